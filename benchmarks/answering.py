@@ -31,7 +31,7 @@ from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ServingConfig
-from trilith.serving.multiprocess.early_fork import fork_early
+from trilith.serving.multiprocess.early_fork import try_early_fork_server
 from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
@@ -77,7 +77,7 @@ def pss_bytes(pid: int) -> int:
 def serve(processes: int, rows: int) -> None:
     """Serve so many rows until each was read; prints the memory in bytes."""
     if processes > 1:
-        fork_early()  # as trilith serve does
+        try_early_fork_server()  # as trilith serve does
     clock, table = SystemClock(), ServingTable(TableSpec("embedding", 1 + DIM, Sgd()), 0)
     stores = {"embedding": TableStores(table, shared=processes > 1)}
     replica = Replica("model", stores, clock, dense=make_model().dense_shapes())

@@ -31,7 +31,7 @@ from trilith.ps.optimizers import AdaGrad, Kalman
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
-from trilith.serving.replica.served_blocks import make_block_preprocessor, served_selection
+from trilith.serving.replica.served_blocks import make_block_preprocessor, replication_selection
 from trilith.serving.sharded.part import Part
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def _read(
     handle = RemoteShard(address, 0, 1, token=_TOKEN, clock=SystemClock())
     for replica in range(replicas):
         buckets = Part(replica % parts + 1, parts).buckets
-        selection = served_selection([spec], buckets) if selects else None
+        selection = replication_selection([spec], buckets) if selects else None
         began_s = time.process_time()
         (block,) = handle.read(Cursor(0, 0), 0.0, selection)
         make_block_preprocessor([spec], buckets=buckets)(block)

@@ -24,7 +24,7 @@ from benchmarks.harness import finish, median, notify, parse_options
 from benchmarks.recommender import log_of
 from trilith.base.clock import SystemClock
 from trilith.serving.config import ImpressionSettings
-from trilith.serving.recommend.messages import recommend_request
+from trilith.serving.recommend.messages import build_recommend_request
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impressions import ImpressionLog, ImpressionSink
@@ -78,7 +78,7 @@ def request_us(items: int, users: int) -> Figures:
     replica.apply(feed.shards[0].export(clock.now_us()))
     metrics, caller = ServingMetrics(replica), _Caller()
     requests = [
-        recommend_request({"user": user}, 10, None, None) for user in range(_MEASURED_USERS)
+        build_recommend_request({"user": user}, 10, None, None) for user in range(_MEASURED_USERS)
     ]
 
     def timed(engine: Engine, *, logs: bool) -> float:

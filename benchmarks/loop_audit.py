@@ -45,7 +45,9 @@ def audit(job: Path) -> tuple[Checksum, Checksum]:
         return unpack_column(records.column(statistics.column), len(statistics.inputs))[0]
 
     def trained(records: pa.RecordBatch) -> F32:
-        return statistics.inputs_view(spec.extract(records, np.zeros(len(records), np.int64)).dense)
+        return statistics.dense_input_slice(
+            spec.extract(records, np.zeros(len(records), np.int64)).dense
+        )
 
     streams = job.parent / "events"
     return _checksum(streams / "impressions", served), _checksum(streams / "examples", trained)

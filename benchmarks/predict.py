@@ -39,7 +39,7 @@ from benchmarks import usual_stack
 from benchmarks.harness import finish, median, medians, notify, parse_options
 from benchmarks.predict_ceiling import forward_vs_onnx
 from benchmarks.predict_server import CANDIDATES, CONTEXT, values_of
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import packed_request, row_wise_request
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -115,7 +115,7 @@ def make_requests() -> tuple[list[bytes], list[bytes]]:
     packed, named = [], []
     for context, columns, candidates in _features():
         packed.append(packed_request(context, columns).SerializeToString())
-        named.append(named_request(context, candidates).SerializeToString())
+        named.append(row_wise_request(context, candidates).SerializeToString())
     return packed, named
 
 

@@ -33,7 +33,7 @@ from trilith.ps.store.serving_record import ModelSource
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.tools.load.open_loop import OK, LoadSettings, OpenLoop, due_times
+from trilith.tools.load.open_loop import OK, LoadSettings, OpenLoop, request_send_times
 from trilith.tools.load.synthetic import SyntheticRequests
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def load(
                 raise PlainError(error) from error
             return response
 
-        due_s = due_times(settings, np.random.default_rng(settings.seed))
+        due_s = request_send_times(settings, np.random.default_rng(settings.seed))
         loop = OpenLoop(
             ask, due_s, callers=settings.callers, deadline_s=DEADLINE_S, clock=SystemClock()
         )

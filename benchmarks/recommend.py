@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.model.features.enricher import Examples
 
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -38,7 +38,7 @@ from trilith.ps.state.names import encode_names
 from trilith.serving.recommend.approximate import IvfIndex
 from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import ItemFactors
-from trilith.serving.recommend.messages import recommend_request
+from trilith.serving.recommend.messages import build_recommend_request
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.metrics import ServingMetrics
@@ -104,7 +104,7 @@ class Shop:
             "model": {"kind": "fm", "dim": DIM},
             "serve": {"recommend": {"item": "item", "shortlist": shortlist}},
         }
-        plan, clock = configure(parse_job(json.dumps(job))), SystemClock()
+        plan, clock = resolve_job_config(parse_job(json.dumps(job))), SystemClock()
         self._examples, self._shard, self._rng = (
             plan.examples,
             Shard(plan.shards[0]),
@@ -151,7 +151,7 @@ class Shop:
             )
 
     def best(self, user: int, k: int, **where: Any) -> I64:
-        request = recommend_request({"user": user % USERS}, k, where, None)
+        request = build_recommend_request({"user": user % USERS}, k, where, None)
         return np.array(self._answers.recommend(request, self).items, np.int64)
 
     @contextmanager

@@ -41,7 +41,7 @@ from trilith.ps.shard.shard import Shard
 from trilith.ps.state.names import filter_name_tables
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.serving.replica.row_store import make_factories
+from trilith.serving.replica.row_store import make_store_factories
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -157,7 +157,7 @@ def memory(job: Path) -> Figures:
         table, stamps = tables[name], np.ones(_ROWS_AT_ONCE, np.uint32)
         rows = np.ones((_ROWS_AT_ONCE, table.width), np.float32)
         state = np.zeros((_ROWS_AT_ONCE, table.state_width), np.float32)
-        store: Any = Shard(spec).table(name) if in_shard else make_factories([spec])[name]()
+        store: Any = Shard(spec).table(name) if in_shard else make_store_factories([spec])[name]()
         prefix, sizes = np.uint64(table.slots[0].slot << 48), []
         for fids in np.arange(2 * _MEASURED_ROWS, dtype=np.uint64).reshape(-1, _ROWS_AT_ONCE):
             store.upsert(fids | prefix, rows, *([state] if in_shard else []), stamps)

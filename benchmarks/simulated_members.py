@@ -20,7 +20,7 @@ import numpy as np
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, PsError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.cluster.coordinator.pace import heartbeat_s
+from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.cluster.fleet.ray import ray_fleet, watch
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
@@ -135,7 +135,7 @@ class SimulatedWorker:
             _PatientCoordination(plan.name, clock, plan.cluster.hang_timeout_s),
             clock,
             self._stages,
-            heartbeat_s(plan.cluster.workers),
+            heartbeat_interval_s(plan.cluster.workers),
         )
         self._generation: int | None = None
         self._own: Sequence[str] = ()
@@ -192,7 +192,7 @@ def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
         for worker in workers:
             stack.enter_context(worker.heartbeats)
             time.sleep(
-                heartbeat_s(len(workers)) / len(workers)
+                heartbeat_interval_s(len(workers)) / len(workers)
             )  # Real workers do not start at the same instant.
         advanced_s, training = 0.0, 0
         while not stop.wait(_POLL_S):

@@ -111,7 +111,7 @@ def train_while_sealing(
     for number in range(rounds):
         turns: dict[bool, Seen] = {}
         for saving in (number % 2 == 0, number % 2 == 1):
-            with job.checkpoints.exclusive():
+            with job.checkpoints.block_checkpoints():
                 before = job.checkpoints.commit_all()
                 with job.store.maintenance_paused():
                     pass  # what the turn before began has ended
@@ -240,7 +240,7 @@ def measure_resharding(store: Path, rows: int, rounds: int, metrics: Figures) ->
 
 def commit_bases(job: SavedJob) -> Manifest:
     """A checkpoint whose chains are bases alone."""
-    with job.checkpoints.exclusive():
+    with job.checkpoints.block_checkpoints():
         job.checkpoints.commit_all()
         job.store.maintenance.compact_now()
         return job.checkpoints.commit_chains()
@@ -264,7 +264,7 @@ def main() -> None:
             fill(job.client, rows)
             commit_bases(job)
             train_while_sealing(job, location, rows, turn_s, rounds, metrics)
-            with job.checkpoints.exclusive():
+            with job.checkpoints.block_checkpoints():
                 manifest = job.checkpoints.commit_all()
                 with job.store.maintenance_paused():
                     measure_compaction(root, location, manifest, rounds, metrics)

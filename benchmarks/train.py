@@ -47,13 +47,13 @@ from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.example_learners import ExampleLearner
-from trilith.worker.learners import BatchLearner, ready_batches
+from trilith.worker.learners import BatchLearner, batches_with_lookups
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.stages import StageTimer
-from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.batching import batches_per_read
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader
 
@@ -226,14 +226,14 @@ def run_trilith(
         examples.event_time,
         columns=examples.columns,
         batch_size=batch_size,
-        at_once=batches_at_once(batch_size),
+        at_once=batches_per_read(batch_size),
     )
     begin = time.perf_counter()
     stream = reader.read(source.partitions(), (), stop=records)
     prepared = prepare_batches(stream, examples, SystemClock(), lambda _: batch_size)
     by_example = isinstance(learner, ExampleLearner)
     layout = examples.features.layout
-    for ready in ready_batches(prepared, layout, lookups=not by_example):
+    for ready in batches_with_lookups(prepared, layout, lookups=not by_example):
         learner.enqueue(ready)
         learner.train_next()
         for outcome in learner.collect():

@@ -38,7 +38,7 @@ from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.opening import open_location
-from trilith.serving.replica.served_blocks import build_replica, served_selection
+from trilith.serving.replica.served_blocks import build_replica, replication_selection
 from trilith.worker.heartbeat import Assignment, DesiredWorkerState
 
 if TYPE_CHECKING:
@@ -238,7 +238,7 @@ def _block_costs(
             seal_s, _ = child.submit(_timed, "seal").result()
             save_s, block_bytes = child.submit(_timed, "save").result()
             shard_s, own_s = child.submit(time.process_time).result(), time.process_time()
-            (block,) = handle.read(cursor, 0.0, served_selection(plan.shards))
+            (block,) = handle.read(cursor, 0.0, replication_selection(plan.shards))
             replica.apply(block)
             own_s = time.process_time() - own_s
             shard_s = child.submit(time.process_time).result() - shard_s

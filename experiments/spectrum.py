@@ -78,7 +78,7 @@ class MidnightBase:
         del number
         return self
 
-    def newest_number(self) -> int:
+    def newest_model_number(self) -> int:
         return self.number
 
 

@@ -17,7 +17,7 @@ from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.server.unattended import UnattendedEpochs
 from trilith.ps.store.opening import open_location
-from trilith.ps.table.memory import rows_budget
+from trilith.ps.table.memory import row_memory_budget
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,7 +52,7 @@ class ShardActorSpec:
     memory_bytes: int | None = None
 
 
-def _forwarded(
+def _make_forwarding_method(
     method: Callable[Concatenate[ShardServer, P], R],
 ) -> Callable[Concatenate[ShardActor, P], R]:
     """Return an actor method that calls `method` of the actor's shard server."""
@@ -84,7 +84,7 @@ class ShardActor:
             ),
             clock=clock,
             node=f"{socket.gethostname()} ({ip})",
-            limits=replace(spec.limits, rows_bytes=rows_budget(memory_bytes)),
+            limits=replace(spec.limits, rows_bytes=row_memory_budget(memory_bytes)),
         )
         self._server = ShardDataServer(
             self.shard_server, token=access.token, tls=access.tls, host=spec.listen or ip
@@ -104,18 +104,18 @@ class ShardActor:
         self._save_executor = ThreadPoolExecutor(1, "saving")
 
     # ActorPort calls these by the names of the shard server's methods.
-    hello = _forwarded(ShardServer.hello)
-    restore = _forwarded(ShardServer.restore)
-    follow = _forwarded(ShardServer.follow)
-    lead = _forwarded(ShardServer.lead)
-    step_down = _forwarded(ShardServer.step_down)
-    compare = _forwarded(ShardServer.compare)
-    roll_back = _forwarded(ShardServer.roll_back)
-    tables = _forwarded(ShardServer.tables)
-    inspect_fid = _forwarded(ShardServer.inspect_fid)
-    inspect_slot = _forwarded(ShardServer.inspect_slot)
-    expire = _forwarded(ShardServer.expire)
-    digest = _forwarded(ShardServer.digest)
+    hello = _make_forwarding_method(ShardServer.hello)
+    restore = _make_forwarding_method(ShardServer.restore)
+    follow = _make_forwarding_method(ShardServer.follow)
+    lead = _make_forwarding_method(ShardServer.lead)
+    step_down = _make_forwarding_method(ShardServer.step_down)
+    compare = _make_forwarding_method(ShardServer.compare)
+    roll_back = _make_forwarding_method(ShardServer.roll_back)
+    tables = _make_forwarding_method(ShardServer.tables)
+    inspect_fid = _make_forwarding_method(ShardServer.inspect_fid)
+    inspect_slot = _make_forwarding_method(ShardServer.inspect_slot)
+    expire = _make_forwarding_method(ShardServer.expire)
+    digest = _make_forwarding_method(ShardServer.digest)
 
     def stay(self) -> None:
         """Block until stop() is called. A caller can wait on this call to detect that the actor has exited."""

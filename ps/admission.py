@@ -120,7 +120,7 @@ class AdmissionFilter:
         self._clock[sketch.SEED : sketch.SEED + 1].view(np.uint64)[0] = seed & (2**64 - 1)
 
     @property
-    def arrays(self) -> FilterArrays:
+    def kernel_arrays(self) -> FilterArrays:
         """The filter's arrays, in the order in which the kernel admits() takes them."""
         return (
             self._slot_policy,
@@ -151,7 +151,7 @@ class AdmissionFilter:
             # One more bit of an ID's hash now chooses between two copies of its line.
             self._cells_by_line[lines:] = self._cells_by_line[:lines]
             self._clock[sketch.KEYS] *= 2
-            self.mark_all()
+            self.mark_all_changed()
 
     def advance_clock(self, now_s: int) -> None:
         """Advance the filter's event time. Called once per push; earlier times are ignored."""
@@ -179,7 +179,7 @@ class AdmissionFilter:
         kind = self._policies[2 * int(self._slot_policy[fid >> _SLOT_BITS])]
         if kind != admit.ADMIT_AFTER:
             return None
-        _, _, cells, wide_cells, periods, clock, _ = self.arrays
+        _, _, cells, wide_cells, periods, clock, _ = self.kernel_arrays
         return int(sketch.sketch_count(np.uint64(fid), cells, wide_cells, periods, clock))
 
     def take_delta(self) -> FilterDelta | None:
@@ -250,14 +250,14 @@ class AdmissionFilter:
             max(int(clock[sketch.NOW_S]), delta.now_s),
         )
 
-    def mark_all(self) -> None:
+    def mark_all_changed(self) -> None:
         """Mark the whole sketch as changed, so that the next take_delta() returns all of it."""
         whole, rest = divmod(self._line_count, _WORD_BITS)
         self._dirty_lines[:whole] = np.uint64(2**64 - 1)
         if rest:
             self._dirty_lines[whole] = np.uint64((1 << rest) - 1)
 
-    def mark_different(self, other: AdmissionFilter) -> None:
+    def mark_differences(self, other: AdmissionFilter) -> None:
         """Mark the parts of the count sketch that differ from `other`, so that the next take_delta() returns them.
 
         Parts that have expired only in `other` are marked too. If the configurations differ, all are marked.
@@ -266,7 +266,7 @@ class AdmissionFilter:
             other._line_count,
             other._clock[sketch.WIDE],
         ):
-            self.mark_all()
+            self.mark_all_changed()
             return
         # A line of period 0 was never written.
         here, theirs = max(self._clock[sketch.PERIOD] - 1, 1), other._clock[sketch.PERIOD] - 1
@@ -285,9 +285,9 @@ class AdmissionFilter:
             first = begin // _WORD_BITS
             self._dirty_lines[first : first + words.size] |= words
 
-    def rewind(self, earlier: AdmissionFilter) -> None:
+    def rewind_to(self, earlier: AdmissionFilter) -> None:
         """Copy the counts and clock of a filter with the same settings, and mark the counts that change."""
-        earlier.mark_different(self)
+        earlier.mark_differences(self)
         self.apply(earlier._export_lines(earlier._changed_lines()), replace=False)
         self._dirty_lines |= earlier._dirty_lines
 
@@ -387,7 +387,7 @@ class AdmissionFilter:
 _SAVED = (sketch.PERIOD, sketch.KEYS, sketch.PERIOD_START_S, sketch.NOW_S)
 
 
-def enlarge_export(export: FilterDelta, lines: int) -> FilterDelta:
+def enlarge_filter_export(export: FilterDelta, lines: int) -> FilterDelta:
     """Return the export that a filter would have after growing to `lines`, a multiple of its size."""
     begins = np.arange(0, lines, export.total_lines, dtype=np.uint32)
     return dataclasses.replace(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from trilith.base.errors import PsError, ShapeError
-from trilith.ps.dense.slices import Slice, is_large, join_weights, parse_slice_key
+from trilith.ps.dense.slices import Slice, is_large_enough_to_slice, join_weights, parse_slice_key
 from trilith.ps.gradients import check_push
 from trilith.ps.kernels.routing import group_by_shard
 from trilith.ps.messages import (
@@ -21,7 +21,7 @@ from trilith.ps.messages import (
     RowGradients,
     StateUpdate,
 )
-from trilith.ps.shard.buckets import dense_owner, even_shard_map
+from trilith.ps.shard.buckets import dense_owner_shard, even_shard_map
 from trilith.ps.shard.handle import BundlingShard, ShardHandle
 from trilith.ps.stream import min_positions
 
@@ -183,9 +183,9 @@ class RoutingClient(ShardHandle):
 
     def positions(self) -> Positions:
         """Return the offset at which each partition resumes, which is its lowest offset on any shard."""
-        return min_positions(self.all_positions())
+        return min_positions(self.positions_by_shard())
 
-    def all_positions(self) -> tuple[Positions, ...]:
+    def positions_by_shard(self) -> tuple[Positions, ...]:
         """Return the stream offsets of every shard, in shard order. A missing partition has offset 0.
 
         A resuming worker starts at the lowest offset, and must split its batches at each shard's offset.
@@ -203,7 +203,9 @@ class RoutingClient(ShardHandle):
 
     def _split_dense(self, grads: Mapping[str, F32]) -> list[dict[str, F32]]:
         """Return each shard's gradients by key. Slices are views of the whole gradient."""
-        if self._sliced is None and any(is_large(grad.size) for grad in grads.values()):
+        if self._sliced is None and any(
+            is_large_enough_to_slice(grad.size) for grad in grads.values()
+        ):
             self.pull_dense()
         split: list[dict[str, F32]] = [{} for _ in self.shards]
         for name, grad in grads.items():
@@ -218,7 +220,9 @@ class RoutingClient(ShardHandle):
 
     def _dense_owner_shard(self, name: str) -> int:
         if name not in self._dense_owners:
-            self._dense_owners[name] = dense_owner(name.removesuffix(WITH_STATE), self._shard_map)
+            self._dense_owners[name] = dense_owner_shard(
+                name.removesuffix(WITH_STATE), self._shard_map
+            )
         return self._dense_owners[name]
 
     def _route_fids(self, fids: U64) -> Route:

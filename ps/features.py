@@ -195,7 +195,9 @@ def describe_changes(
     return lines
 
 
-def reserved_features(stored: Features, job: Features, reset: Collection[str] = ()) -> Features:
+def removed_stored_features(
+    stored: Features, job: Features, reset: Collection[str] = ()
+) -> Features:
     """Return the features that were removed from the job but still have stored embeddings, marked unused."""
     names = {feature.name for feature in job} | set(renamed_features(stored, job).values())
     return tuple(

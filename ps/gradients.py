@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ps.kernels.magnitude import largest_magnitude
 from trilith.ps.messages import WITH_STATE, RowGradients
@@ -23,7 +23,7 @@ _LIMIT_BITS = int(np.float32(GRADIENT_LIMIT).view(np.int32))
 
 def check_gradient(where: str, grads: F32) -> None:
     """Raise NonFiniteGradientError if any gradient is NaN, infinite or above 1e15 in magnitude."""
-    flat = for_kernel(np.asarray(grads, np.float32).ravel())
+    flat = as_kernel_input(np.asarray(grads, np.float32).ravel())
     if largest_magnitude(flat.view(np.int32)) > _LIMIT_BITS:
         raise NonFiniteGradientError(where, GRADIENT_LIMIT)
 

@@ -44,14 +44,14 @@ class StateUpdate(NamedTuple):
     """Rows to merge into a state table. fids: uint64[n], unique. rows: float32[n, width].
 
     For a table with an EntryRule, `rows` holds entries, and `fids` may repeat. For an embedding table, see
-    for_renewal().
+    for_ttl_renewal().
     """
 
     fids: U64
     rows: F32
 
     @classmethod
-    def for_renewal(cls, fids: U64) -> StateUpdate:
+    def for_ttl_renewal(cls, fids: U64) -> StateUpdate:
         """Return the update of an embedding table that creates these rows or renews their TTL, and trains none."""
         return cls(fids, np.empty((len(fids), 0), np.float32))
 

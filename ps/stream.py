@@ -65,12 +65,12 @@ def has_fingerprint(partition: str) -> bool:
     return _FINGERPRINT.search(partition) is not None
 
 
-def staged_name(stage: Stage, until_us: int, partition: str) -> str:
+def stage_partition_name(stage: Stage, until_us: int, partition: str) -> str:
     """Return "STAGE@UNTIL/PARTITION", where UNTIL is the event time at which historical data ends."""
     return f"{stage}@{until_us}/{partition}"
 
 
-def split_stage(partition: str) -> tuple[Stage, int, str] | None:
+def parse_stage_partition(partition: str) -> tuple[Stage, int, str] | None:
     """Split a partition name into ("history" or "live", end time of history, plain name), or return None."""
     found = _STAGED.match(partition)
     return (
@@ -80,7 +80,7 @@ def split_stage(partition: str) -> tuple[Stage, int, str] | None:
     )
 
 
-def current_stage(positions: Mapping[str, int]) -> Stage | None:
+def current_stream_stage(positions: Mapping[str, int]) -> Stage | None:
     """Return "history" or "live" for the data that these offsets refer to, or None without stages."""
     if _STAGED.match(next(iter(positions), "")) is None:
         return None

@@ -10,8 +10,8 @@ from trilith.base.rpc.service_keys import (
     ServiceTls,
     ServiceTokens,
     TracingSection,
-    tls_key,
-    tokens_key,
+    tls_config_field,
+    tokens_config_field,
 )
 from trilith.base.section import Address, Duration, Text, at_most, bounded, key, section
 from trilith.model.selection import SelectionRules
@@ -221,8 +221,8 @@ class ServingConfig:
         "127.0.0.1:9100",
         default=None,
     )
-    tls: ServiceTls = tls_key()
-    tokens: ServiceTokens = tokens_key()
+    tls: ServiceTls = tls_config_field()
+    tokens: ServiceTokens = tokens_config_field()
     anonymous: bool = key(
         "Whether to accept requests from other machines without a token or client certificate, for "
         "example behind an authenticating proxy.",

@@ -18,8 +18,8 @@ from trilith.serving.multiprocess.sole_process import SoleProcessServer
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.follower import replica_status
 from trilith.serving.replica.replication import LeaderReplication
-from trilith.serving.replica.row_store import shared_stores
-from trilith.serving.replica.served_blocks import build_replica, served_selection
+from trilith.serving.replica.row_store import shared_store_factories
+from trilith.serving.replica.served_blocks import build_replica, replication_selection
 from trilith.serving.server.model_set import ModelSet, model_status
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport
@@ -143,7 +143,7 @@ class ReplicaProcess:
             stored,
             kept,
             self.request_heartbeat,
-            served_selection(first, buckets),
+            replication_selection(first, buckets),
         )
         self.server: AnyServer | None = None
         # None if the server has only one model, as with several serving processes.
@@ -178,9 +178,9 @@ class ReplicaProcess:
         return http_url(self.server, self._advertised_host(self._config.http_host))
 
     @property
-    def is_loading_live(self) -> bool:
+    def is_loading_external_model(self) -> bool:
         """Whether the server is still loading another job's model that is to become its main model."""
-        return self._models is not None and self._models.is_loading_live
+        return self._models is not None and self._models.is_loading_external_model
 
     @property
     def is_serving(self) -> bool:
@@ -243,7 +243,7 @@ class ReplicaProcess:
         if isinstance(self.server, SoleProcessServer) and self.replica.ready:
             self.server.wait_serving(timeout_s)
 
-    def stay_behind(self) -> None:
+    def stop_following_job(self) -> None:
         """Stop heartbeats and model updates after training has ended, but keep serving until stop()."""
         self.is_behind = True
         self.replication.stop()
@@ -325,7 +325,9 @@ class ReplicaProcess:
 
     def _start_serving(self, server: AnyServer) -> None:
         self.server = server
-        if isinstance(server, PredictServer) and shared_stores(self.replica.store_factories):
+        if isinstance(server, PredictServer) and shared_store_factories(
+            self.replica.store_factories
+        ):
             logger.warning("serving from threads, because %s", self._config.why_in_threads)
         if self._exchange is not None:
             self._exchange.start()
@@ -367,7 +369,7 @@ class ReplicaProcess:
             self._desired_models = replace(wanted, held=held)
             models.set_desired_models(self._desired_models)
         # After a restart, do not serve the job's own model while the promoted live model is loading.
-        if self.replica.ready or not self.is_loading_live:
+        if self.replica.ready or not self.is_loading_external_model:
             self.replication.set_routing_table(
                 desired.routing_table,
                 publishing=desired.publishing,

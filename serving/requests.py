@@ -42,9 +42,9 @@ _PLURALS = {"string": "strings", "int": "ints", "number": "numbers", "bool": "bo
 def compact_request(
     context: Mapping[str, FeatureValue], candidates: Sequence[Mapping[str, FeatureValue]]
 ) -> pb.PredictRequest:
-    """Build a request that means the same as named_request(), but is columnar if the candidates allow it.
+    """Build a request that means the same as row_wise_request(), but is columnar if the candidates allow it.
 
-    A columnar request takes a tenth of the time to build. Raises like named_request().
+    A columnar request takes a tenth of the time to build. Raises like row_wise_request().
     """
     if isinstance(candidates, list | tuple) and set(map(type, candidates)) == {dict}:
         first = candidates[0]
@@ -53,7 +53,7 @@ def compact_request(
             with suppress(KeyError):
                 if request := columnar_request(context, columns):
                     return request
-    return named_request(context, candidates)
+    return row_wise_request(context, candidates)
 
 
 def columnar_request(
@@ -74,7 +74,7 @@ def columnar_request(
     return request
 
 
-def named_request(
+def row_wise_request(
     context: Mapping[str, FeatureValue], candidates: Sequence[Mapping[str, FeatureValue]]
 ) -> pb.PredictRequest:
     """Build a row-wise request with one feature mapping per candidate. None omits a feature.

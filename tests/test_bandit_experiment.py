@@ -38,7 +38,7 @@ def test_optimal_ranking_scores_100_until_preferences_change():
     assert percent_of_oracle(clicks[5:]) < 60
 
 
-def test_feedback_comes_in_batches_after_the_log_while_the_catalog_rotates():
+def test_feedback_is_batched_after_logged_visits_and_the_catalog_rotates():
     site = Simulation(SLATES, Rules(100, logged_visits=30), 1)
     agent = GoodFirst(site.world, 1)
     first, *_, last = site.run(agent)
@@ -53,7 +53,7 @@ def test_clicks_fall_with_the_position():
     assert np.mean(clicks, axis=0) == pytest.approx([0.6, 0.3, 0.2], abs=0.03)
 
 
-def test_the_biased_log_has_true_propensities():
+def test_biased_logging_policy_reports_true_propensities():
     policy = RandomRanking(SLATES, 1, skew=2)
     choices = [policy.choose(Request("r", 0, np.arange(4))) for _ in range(3_000)]
     same = [choice for choice in choices if choice.candidates.tolist() == [0, 1, 2]]
@@ -78,6 +78,6 @@ def test_simulated_world_is_loaded_from_its_file(tmp_path, monkeypatch):
     assert world.likes.tolist() == [[1, 0, 1], [0, 0, 0]]
 
 
-def test_an_unknown_part_is_rejected():
+def test_unknown_scenario_name_is_rejected():
     with pytest.raises(UnknownPartError, match="unknown hot; use cold, rare"):
         bandit.find(Effort(range(2), only=("hot",)))

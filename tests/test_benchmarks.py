@@ -50,7 +50,7 @@ def test_steady_state_time_excludes_the_warm_up() -> None:
     assert steady_us(marks) == pytest.approx(10.0)
 
 
-def test_a_comparison_is_the_median_of_the_ratios_within_rounds() -> None:
+def test_speedup_is_the_median_of_per_round_ratios() -> None:
     runs = {
         "fm": [{"steady_us": 1.0, "whole_us": us, "log_loss": 0.4} for us in (1.0, 2.0, 10.0)],
         "vw": [{"whole_us": us, "log_loss": 0.5} for us in (3.0, 8.0, 5.0)],

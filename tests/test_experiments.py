@@ -77,7 +77,7 @@ def test_gauc_counts_pairs_within_slates() -> None:
     assert gauc(predicted, labels, pages) == pytest.approx(np.average(areas, weights=weights))
 
 
-def test_the_bootstrap_over_days_gives_the_usual_interval() -> None:
+def test_bootstrap_interval_matches_the_normal_approximation() -> None:
     values = np.random.default_rng(1).normal(size=400)
     assert bootstrap_mean(values, np.ones(400)).margin == pytest.approx(
         1.96 * values.std() / 20, rel=0.1

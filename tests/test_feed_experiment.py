@@ -74,20 +74,20 @@ def test_a_slate_with_repeated_or_future_items_is_rejected(site, slate):
         play(site, WORLD, agent, 1)
 
 
-def test_outside_events_reveal_no_likes_of_visitors(site):
+def test_background_events_come_only_from_users_who_are_not_evaluated(site):
     play(site, WORLD._replace(history=0, outside=1), agent := Recorder(site, Tuning()), 1)
     strangers = {user for events in agent.events for user in events.users}
     assert strangers
     assert strangers.isdisjoint(user for users, _, _ in agent.rounds for user in users)
 
 
-def test_withheld_items_arrive_without_a_history(site):
+def test_held_out_items_arrive_without_past_events(site):
     play(site, WORLD._replace(withheld=0.2), agent := Recorder(site, Tuning()), 1)
     assert min(agent.added) < 200
     assert set(agent.added).isdisjoint(agent.events[0].items)
 
 
-def test_rules_beat_random_slates_and_trials_find_new_items(site):
+def test_item_to_item_beats_random_and_exploration_finds_new_items(site):
     random, rules, with_trials = (
         play(site, WORLD, kind(site, 1, Tuning(trials=trials)), 1)
         for kind, trials in ((Random, 0), (ItemToItem, 0), (ItemToItem, 4))
@@ -112,11 +112,11 @@ def test_every_scenario_writes_its_table(site, monkeypatch):
     assert attributes["rows"][-1][0] == "movies-warm: feed with genres and gender"
 
 
-def test_every_world_has_tuned_baselines():
+def test_every_scenario_has_tuned_baselines():
     assert feed.TUNED.keys() == WORLDS.keys()
 
 
 @pytest.mark.parametrize("only", [("nothing",), ("attributes", "shop-warm")])
-def test_a_selection_without_runs_is_rejected(only):
+def test_scenario_filter_that_matches_no_runs_is_rejected(only):
     with pytest.raises(UnknownPartError):
         feed.find(Effort(range(1, 3), only=only))

@@ -59,7 +59,7 @@ def test_memory_files_work_without_os_memfd_create_or_huge_pages(monkeypatch):
     assert _load_payload(parcel.file) == "value"
     assert not os.get_inheritable(parcel.file)
     assert not RowMemory.create_shared(10, 4).arrays.words.any()
-    assert not memory.reserve(10).any()
+    assert not memory.reserve_memory(10).any()
 
 
 @pytest.mark.parametrize("how", ["madvise", "mmap", "writing"])
@@ -128,9 +128,9 @@ def test_the_tightest_limit_on_address_space_applies(tmp_path, monkeypatch):
 
 def test_address_space_limit_lowers_only_default_capacities(monkeypatch):
     monkeypatch.setattr(memory, "address_space_per_table", lambda: 1 << 20)
-    assert memory.reserved_rows(SPEC) == 8_192
-    assert memory.reserved_rows(replace(SPEC, capacity_rows=10**6)) == 10**6
-    assert all(memory.reserved_rows(table) <= 8_192 for table in name_table_specs({0: None}))
+    assert memory.rows_to_reserve(SPEC) == 8_192
+    assert memory.rows_to_reserve(replace(SPEC, capacity_rows=10**6)) == 10**6
+    assert all(memory.rows_to_reserve(table) <= 8_192 for table in name_table_specs({0: None}))
 
 
 @pytest.mark.system

@@ -123,7 +123,7 @@ def test_tag_gives_the_release_version_and_later_commits_are_higher(clone, tmp_p
         source_tree_build(clone)
 
 
-def test_both_commands_print_the_commit() -> None:
+def test_trilith_and_ps_admin_print_the_version_and_commit() -> None:
     version, commit = running_build()
     if (ROOT / ".git").exists():
         assert commit == git(ROOT, "-c", "safe.directory=*", "rev-parse", "HEAD")[:8]

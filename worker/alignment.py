@@ -38,7 +38,7 @@ class LeftBehindError(WorkerError, OperationalError):
 class Alignment:
     """Keeps one worker in step with the other workers in event time, for as long as it owns its partitions.
 
-    The reader thread calls wait_for_window(), record_handed_over(), drain(), report_idle() and guard_late_batches(), and the training thread
+    The reader thread calls wait_for_window(), count_queued_records(), drain(), report_idle() and prevent_future_leakage(), and the training thread
     calls the rest. The callback `is_over` returns whether the worker is stopping, and marks the worker idle.
     """
 
@@ -67,7 +67,7 @@ class Alignment:
     def wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
         """Wait for permission to read the next record. Return its time window, or None when stopping."""
         window = self._window
-        if window is not None and ticks[0] <= window.end and self._is_recent():
+        if window is not None and ticks[0] <= window.end and self._has_reported_recently():
             is_plain = not (window.has_barrier or (self.is_strict and window.is_behind))
             if is_plain and window.batch_size is None:
                 return window
@@ -82,7 +82,7 @@ class Alignment:
         self._window, self._is_idle, self._is_at_barrier = granted, False, granted.has_barrier
         return granted
 
-    def record_handed_over(self, records: int) -> None:
+    def count_queued_records(self, records: int) -> None:
         """Add to the number of records that the reader thread has passed to the training thread."""
         self._handed_over += records
 
@@ -97,7 +97,7 @@ class Alignment:
 
     def keep_alive(self) -> None:
         """Make the other workers keep waiting for this one, which has not asked for a window yet."""
-        if not self._is_recent():
+        if not self._has_reported_recently():
             self._report_progress(Report(self._reader, "read"), 0.0)
 
     def report_idle(self) -> None:
@@ -116,7 +116,7 @@ class Alignment:
         """Whether this worker lags so far that the shards' state may include events later than its batches."""
         return self._window is not None and self._window.is_behind
 
-    def guard_late_batches(self, batches: Iterator[Ready]) -> Iterator[Ready]:
+    def prevent_future_leakage(self, batches: Iterator[Ready]) -> Iterator[Ready]:
         """Yield the batches, withholding stateful features from late batches to avoid leaking future events."""
         try:
             for ready in batches:
@@ -141,7 +141,11 @@ class Alignment:
 
         Raises LeftBehindError if the statistics read for the batch may include later events.
         """
-        if self._window is None or self._is_idle or (self._is_recent() and not self._is_at_barrier):
+        if (
+            self._window is None
+            or self._is_idle
+            or (self._has_reported_recently() and not self._is_at_barrier)
+        ):
             return True
         response = self._report_progress(Report(self._reader, "read"), _TRAINER_WAIT_S)
         if response is None:
@@ -152,7 +156,7 @@ class Alignment:
         self._is_at_barrier = False
         return True
 
-    def _is_recent(self) -> bool:
+    def _has_reported_recently(self) -> bool:
         return self._clock.monotonic_s() - self._reported_s < _REPORT_EVERY_S
 
     def _report_progress(self, report: Report, wait_s: float) -> Window | None:

@@ -17,14 +17,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
-from trilith.ingest.sources.passes import LABELS, name_in_pass
+from trilith.ingest.sources.passes import LABELS, partition_name_in_pass
 from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
-from trilith.ps.store.retired import expand_retired
+from trilith.ps.store.retired import expand_retired_offsets
 from trilith.ps.stream import min_positions
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics
-from trilith.worker.step import require_spans
+from trilith.worker.step import require_offset_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -127,7 +127,7 @@ class AssignedStream:
         return self.ledger.state()
 
     @property
-    def counted_positions(self) -> Positions:
+    def offsets_in_metrics(self) -> Positions:
         """The stream offset in each partition up to which records are already included in the metrics.
 
         Records that all shards had applied before claim_partitions() are treated as included.
@@ -139,10 +139,14 @@ class AssignedStream:
         return counted
 
     @property
-    def full_positions(self) -> Sequence[Positions]:
+    def offsets_with_retired(self) -> Sequence[Positions]:
         """`states` with the retired offsets. Without them, a source would treat those files as never read."""
         retired = self.assignment.retired
-        return [expand_retired(state, retired) for state in self.states] if retired else self.states
+        return (
+            [expand_retired_offsets(state, retired) for state in self.states]
+            if retired
+            else self.states
+        )
 
     @property
     def are_shards_aligned(self) -> bool:
@@ -162,7 +166,7 @@ class AssignedStream:
             shards, self._partition_names(), self.assignment.generation, suspects
         )  # 1
         client = RoutingClient(shards)
-        self.states = client.all_positions()  # 2
+        self.states = client.positions_by_shard()  # 2
         newest, self.reached = self._max_shard_positions(), min_positions(self.states)
         self.uneven = {name: at for name, at in newest.items() if at > self.reached[name]}
         self._resolve_unacknowledged()
@@ -171,20 +175,20 @@ class AssignedStream:
             self._frozen.reset(shards)
         return client
 
-    def names_per_pass(self, partition: str) -> list[str]:
+    def partition_names_by_pass(self, partition: str) -> list[str]:
         """Return a partition's name in each pass over the data."""
-        return [name_in_pass(partition, number) for number in self._passes]
+        return [partition_name_in_pass(partition, number) for number in self._passes]
 
     def record_outcomes(self, outcomes: Iterable[BatchOutcome]) -> None:
         """Add the results of trained batches to the metrics and stream offsets, in stream order."""
         for prepared, learned in outcomes:
-            spans = require_spans(prepared.batch)
+            spans = require_offset_ranges(prepared.batch)
             if self._uncertain_pushes:
                 first = self._uncertain_pushes.pop(spans, None)
                 # Keep the first prediction: only it was made before any training on the batch.
                 learned = learned if first is None else first.learned
             trained = self.ledger.record_outcome(
-                *_drop_counted(prepared, learned, self.ledger.positions)
+                *_drop_already_counted(prepared, learned, self.ledger.positions)
             )
             if self.is_unchecked:
                 metrics = self.ledger.metrics
@@ -202,7 +206,9 @@ class AssignedStream:
         settled, doubtful = learner.close()
         self.record_outcomes(settled)
         for outcome in doubtful:
-            self._uncertain_pushes.setdefault(require_spans(outcome.prepared.batch), outcome)
+            self._uncertain_pushes.setdefault(
+                require_offset_ranges(outcome.prepared.batch), outcome
+            )
         if doubtful:
             self._is_settled = False
             self._abandoned_learner = learner
@@ -211,7 +217,7 @@ class AssignedStream:
         return [
             name
             for partition in self.assignment.partitions
-            for name in self.names_per_pass(partition)
+            for name in self.partition_names_by_pass(partition)
         ]
 
     def _max_shard_positions(self) -> Positions:
@@ -230,7 +236,7 @@ class AssignedStream:
                 self.record_outcomes([outcome])
 
 
-def _drop_counted(
+def _drop_already_counted(
     prepared: PreparedBatch, learned: BatchResult, counted: Positions
 ) -> tuple[PreparedBatch, BatchResult]:
     """Remove the examples before the offsets `counted` from a batch's outcome.
@@ -240,7 +246,7 @@ def _drop_counted(
     spans, probabilities = prepared.batch.spans, learned.probabilities
     if probabilities is None or all(span.begin >= counted.get(span.partition, 0) for span in spans):
         return prepared, learned
-    rows = prepared.records.rows_from(counted)
+    rows = prepared.records.rows_from_offsets(counted)
     return (
         replace(
             prepared,

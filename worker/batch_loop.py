@@ -12,7 +12,7 @@ from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.shard.alignment import Membership
 from trilith.ps.shard.handle import AligningShard
-from trilith.ps.stream import split_stage
+from trilith.ps.stream import parse_stage_partition
 from trilith.worker.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stream.reader import StreamRequest
@@ -85,7 +85,7 @@ class BatchLoop:
         """
         own, learn = stream.assignment, partial(self._train_stream, stream, client)
         is_live = all(
-            (stage := split_stage(name)) and stage[0] == "live" for name in own.partitions
+            (stage := parse_stage_partition(name)) and stage[0] == "live" for name in own.partitions
         )
         if is_live or not self._settings.stops_early:
             return learn(interruption, only_uneven=only_uneven)
@@ -118,10 +118,10 @@ class BatchLoop:
         """Read the rest of the first pass to find its last batches. Return False if interrupted."""
         own = stream.assignment
         alignment = self._build_alignment(own, client, lambda: False)
-        request = StreamRequest(own.partitions, stream.full_positions, own.skips)
+        request = StreamRequest(own.partitions, stream.offsets_with_retired, own.skips)
         with Prefetcher(next(self._open_stream(request))[1]) as ahead, suppress(StopIteration):
             while interruption() is None:
-                if (prepared := ahead.next_within(_QUIET_S)) is not IDLE:
+                if (prepared := ahead.next_with_timeout(_QUIET_S)) is not IDLE:
                     stopping.add(prepared)
                     self._stages.record_progress()
                     if alignment is not None:
@@ -148,7 +148,7 @@ class BatchLoop:
         alignment = None if only_uneven else self._build_alignment(own, client, is_over)
         request = StreamRequest(
             own.partitions,
-            stream.full_positions,
+            stream.offsets_with_retired,
             own.skips,
             only_uneven=only_uneven,
             is_over=is_over,
@@ -163,7 +163,7 @@ class BatchLoop:
             try:
                 ready = self.learners.prepare_batches(batches, learner)
                 if alignment is not None:
-                    ready = alignment.guard_late_batches(ready)
+                    ready = alignment.prevent_future_leakage(ready)
                 with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
                     self._prefetcher = ahead
                     try:
@@ -184,7 +184,7 @@ class BatchLoop:
             return True  # the held-out records follow
         if alignment is not None:
             alignment.report_finished()
-        stream.ledger.check_usable(has_ended=True)
+        stream.ledger.check_unusable_share(has_ended=True)
         return True
 
     def _build_alignment(
@@ -196,7 +196,7 @@ class BatchLoop:
             shard, AligningShard
         ):
             return None
-        settings, stage = self._settings, split_stage(own.partitions[0])
+        settings, stage = self._settings, parse_stage_partition(own.partitions[0])
         drift_s = MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
         is_exact = settings.enrichers or self.learners.recommends or settings.waiting is not None
         membership = Membership(
@@ -244,7 +244,7 @@ class BatchLoop:
                 self._stages.record_progress()
             elif not in_flight:
                 self._stages.record_progress(self._last_idle_s)
-            stream.ledger.check_usable()
+            stream.ledger.check_unusable_share()
         if reason == "land":
             learner.flush()
             stream.record_outcomes(learner.collect())
@@ -253,7 +253,7 @@ class BatchLoop:
     def _read_next_batch(self, ahead: Prefetcher[Ready], wait_s: float) -> Ready | None:
         clock = self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "read"
-        ready = ahead.next_within(wait_s)
+        ready = ahead.next_with_timeout(wait_s)
         self._stages.add("read", clock.monotonic_s() - began_s)
         return None if ready is IDLE else ready
 

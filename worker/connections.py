@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class LeaderConnections:
-    """A cache of shard handles, keyed by leader. Only close_replaced() is thread-safe."""
+    """A cache of shard handles, keyed by leader. Only close_replaced_leaders() is thread-safe."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
@@ -37,7 +37,7 @@ class LeaderConnections:
 
     @contextmanager
     def cancelable_handles(self, leaders: Sequence[Leader]) -> Iterator[list[ShardHandle]]:
-        """Yield the shard handles, and let close_replaced() cancel calls that hang while connecting."""
+        """Yield the shard handles, and let close_replaced_leaders() cancel calls that hang while connecting."""
         handles = self.handles_for(leaders)
         self._is_connecting = True
         try:
@@ -46,7 +46,7 @@ class LeaderConnections:
             with self._lock:
                 self._is_connecting = False
 
-    def close_replaced(self, routing_table: RoutingTable) -> None:
+    def close_replaced_leaders(self, routing_table: RoutingTable) -> None:
         """Close pending connections to shard leaders that the new routing table has replaced. Thread-safe."""
         with self._lock:
             for key in list(self._handles) if self._is_connecting else ():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from trilith.base.metrics import counter, values_of
+from trilith.base.metrics import counter, metric_values
 
 
 @dataclass(slots=True, kw_only=True)
@@ -40,4 +40,4 @@ class TrainingCounters:
 
     def counts(self) -> dict[str, Any]:
         """Return all counts by their names in JSON."""
-        return values_of(TrainingCounters, self)
+        return metric_values(TrainingCounters, self)

@@ -53,7 +53,7 @@ class DelayedLabels:
         # For each partition of labels: the segment of its oldest waiting record, and the label offset at which that changed.
         self._oldest: dict[str, tuple[int, int]] = {}
 
-    def find_unserved(self, prepared: PreparedBatch, arrivals: Arrivals) -> tuple[I64, I64]:
+    def find_unmatched_labels(self, prepared: PreparedBatch, arrivals: Arrivals) -> tuple[I64, I64]:
         """Return the stream positions of labels whose record was dropped, and of those whose values are lost."""
         usable = np.empty(0, np.int64) if prepared.seen is None else prepared.seen.places
         is_dropped, is_lost = np.zeros((2, len(arrivals.places)), np.bool_)
@@ -79,7 +79,7 @@ class DelayedLabels:
         enriched: The examples of `seen` with their stateful features.
         """
         places = np.empty(0, np.int64) if seen is None else seen.places
-        records = arrivals.rows_at(places)
+        records = arrivals.rows_at_positions(places)
         is_shown = ~arrivals.is_labeled[records] & (True if seen is None else seen.groups >= 0)
         shown = np.flatnonzero(is_shown)
         shown = shown[np.argsort(places[shown], kind="stable")]
@@ -99,7 +99,10 @@ class DelayedLabels:
         """Return the training batch with the stateful features and predictions that were served."""
         assert batch.labels is not None  # noqa: S101  # a training batch has labels
         batch = replace(batch, served=np.full_like(batch.labels, np.nan))
-        records, items = arrivals.rows_at(prepared.records.places), prepared.records.item_indices()
+        records, items = (
+            arrivals.rows_at_positions(prepared.records.places),
+            prepared.records.item_indices(),
+        )
         for span, rows in _group_by_partition(arrivals, labels=True):
             own = np.flatnonzero(np.isin(records, rows))
             offsets = arrivals.offsets[records[own]]
@@ -115,7 +118,7 @@ class DelayedLabels:
             if self._folder.is_temporary:
                 # There are no checkpoints, and a standby is less than a segment behind.
                 self._folder.retain_from({span.partition: position})
-            self._folder.mark_done(span.partition, oldest, span.end)
+            self._folder.mark_segments_done(span.partition, oldest, span.end)
             self._oldest[span.partition] = oldest // SEGMENT_RECORDS, span.end
 
 

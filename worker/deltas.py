@@ -33,14 +33,14 @@ def compute_delta(old: Any, new: Any) -> Delta | None:
     if kind is dict:
         return _dict_delta(old, new)
     if kind is list and len(old) == len(new):
-        return _parts_delta(_ITEMS, dict(enumerate(old)), dict(enumerate(new)))
+        return _delta_by_key(_ITEMS, dict(enumerate(old)), dict(enumerate(new)))
     if kind is bytes and len(new) >= _LEAST_BYTES:
         return _BYTES, len(new), _compress_xor(old, new)
     if kind is np.ndarray and (old.shape, old.dtype) == (new.shape, new.dtype):
         before, after = old.tobytes(), new.tobytes()
         return None if before == after else (_ARRAY, len(after), _compress_xor(before, after))
     if dataclasses.is_dataclass(new):
-        return _parts_delta(_FIELDS, _field_values(old), _field_values(new))
+        return _delta_by_key(_FIELDS, _field_values(old), _field_values(new))
     return _VALUE, new
 
 
@@ -74,10 +74,10 @@ def apply_delta(old: Any, delta: Delta | None) -> Any:
 def _dict_delta(old: dict[Any, Any], new: dict[Any, Any]) -> Delta | None:
     # The order of keys is kept, because the bytes of a checkpoint depend on it.
     keys = list(new)
-    return _parts_delta(_KEYS, old, new, None if keys[: len(old)] == list(old) else keys)
+    return _delta_by_key(_KEYS, old, new, None if keys[: len(old)] == list(old) else keys)
 
 
-def _parts_delta(
+def _delta_by_key(
     kind: int, old: dict[Any, Any], new: dict[Any, Any], keys: list[Any] | None = None
 ) -> Delta | None:
     values, deltas = {}, {}

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from trilith.ingest.sources.passes import name_in_pass, pass_number
+from trilith.ingest.sources.passes import partition_name_in_pass, pass_number
 from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push
@@ -101,7 +101,7 @@ class EarlyStopping:
         """If only some shards have finished the extra passes, finish them on the others without training."""
         for at in self._stream.states if self._stream.uneven else ():
             ends = {
-                name: at.get(name_in_pass(name, self._passes - 1), 0)
+                name: at.get(partition_name_in_pass(name, self._passes - 1), 0)
                 for name in self._own_partitions
             }
             done = {name: end for name, end in ends.items() if end >= at.get(name, 0)}
@@ -126,7 +126,11 @@ class EarlyStopping:
 
 
 def _offsets_for_passes(offsets: Positions, numbers: Iterable[int]) -> Positions:
-    return {name_in_pass(name, number): at for number in numbers for name, at in offsets.items()}
+    return {
+        partition_name_in_pass(name, number): at
+        for number in numbers
+        for name, at in offsets.items()
+    }
 
 
 def _drop_first_records(prepared: PreparedBatch, most: int) -> PreparedBatch:

@@ -18,7 +18,7 @@ from trilith.model.recommender.retrieval_logs import retrieval_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.worker.learners import ForwardingLearner, Ready
-from trilith.worker.step import BatchState, name_updates
+from trilith.worker.step import BatchState, id_string_updates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -48,7 +48,7 @@ class _InFlightUpdates:
     rule: MergeRule | None = None
 
     @cached_property
-    def sort_order(self) -> I64:
+    def fid_sort_order(self) -> I64:
         return np.argsort(self.update.fids)
 
 
@@ -92,7 +92,7 @@ class EnrichingLearner(ForwardingLearner):
         state = BatchState(updates)
         delayed, arrivals = self._delayed, prepared.arrivals
         if delayed is not None and arrivals is not None:
-            dropped, lost = delayed.find_unserved(prepared, arrivals)
+            dropped, lost = delayed.find_unmatched_labels(prepared, arrivals)
             if len(dropped) or len(lost):
                 prepared, are_stale = _drop_labels(prepared, dropped, lost), True
         if self._enrichers or arrivals is not None or prepared.seen is not None:
@@ -136,7 +136,7 @@ class EnrichingLearner(ForwardingLearner):
         needs_all: bool,
     ) -> tuple[Examples, int]:
         """Fill in stateful features and collect their updates. Return the examples and the latest event time."""
-        pulls = any(enricher.needs_variables for enricher in self._enrichers)
+        pulls = any(enricher.needs_dense_variables for enricher in self._enrichers)
         examples = Examples.for_training(
             seen.batch,
             seen.groups,
@@ -169,7 +169,7 @@ class EnrichingLearner(ForwardingLearner):
         pulled = self._client.pull(wanted)
         for pending in (pending for batch in self._in_flight for pending in batch):
             table, later, rule = pending.table, pending.update, pending.rule
-            if table in wanted and len(order := pending.sort_order):
+            if table in wanted and len(order := pending.fid_sort_order):
                 at = np.searchsorted(later.fids, wanted[table], sorter=order)
                 at = order[np.minimum(at, len(order) - 1)]
                 found, rows = later.fids[at] == wanted[table], pulled[table]
@@ -203,11 +203,11 @@ def _new_item_updates(
     """
     if updates.names is None:
         return {}
-    found = {table: StateUpdate.for_renewal(fids) for table, fids in updates.items.items()}
+    found = {table: StateUpdate.for_ttl_renewal(fids) for table, fids in updates.items.items()}
     both = [updates.names] if trained is None else [updates.names, trained]
     fids, first = np.unique(np.concatenate([names.fids for names in both]), return_index=True)
     texts = np.concatenate([names.texts for names in both])
-    return found | name_updates(
+    return found | id_string_updates(
         replace(seen, names=updates.names._replace(fids=fids, texts=texts[first]))
     )
 

@@ -14,14 +14,14 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Inputs
 from trilith.model.features.flatten import flat_lookup_indices, flatten_fids
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.features.slates import are_adjacent
-from trilith.model.labeling.outliers import limit_outliers
+from trilith.model.features.slates import are_slates_contiguous
+from trilith.model.labeling.outliers import neutralize_outliers
 from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.loss import NumericLoss
 from trilith.model.models import build_model
 from trilith.model.models.linear import LINEAR
 from trilith.model.pipeline import Pipeline
-from trilith.model.stages.floor import FLOOR, floor_samples
+from trilith.model.stages.floor import FLOOR, floor_training_samples
 from trilith.model.stages.platt import log_odds
 from trilith.model.stages.stacking import STACKING
 from trilith.model.stages.stage import PipelineSpec
@@ -35,12 +35,12 @@ from trilith.ps.shard.handle import ExampleShard
 from trilith.worker.learners import BatchOutcome, Ready, SynchronousLearner
 from trilith.worker.step import (
     BatchResult,
-    add_projections,
+    add_gradient_projections,
     empty_step,
+    id_string_updates,
     logit_gradients,
-    name_updates,
     require_labels,
-    require_spans,
+    require_offset_ranges,
 )
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class ExampleLearner(SynchronousLearner):
         began_s = clock.monotonic_s()
         pulled = self._pull_weights(ready)
         pulled_s = clock.monotonic_s()
-        batch, extremes = limit_outliers(ready.prepared.batch, self._loss, pulled.dense)
+        batch, extremes = neutralize_outliers(ready.prepared.batch, self._loss, pulled.dense)
         batch, histogram, unit = scale_sample_weights(batch, self._loss, pulled.dense)
         examples = self._build_example_push(ready, batch, pulled)
         if histogram or extremes:
@@ -174,15 +174,15 @@ class ExampleLearner(SynchronousLearner):
                 self._model.spec.layout.paired and STACKING in dense and not dense[STACKING].any()
             )
             if is_first and store and examples.slates is None and batch.served is None:
-                logits = self._correct_in_steps(logits, batch, store)
+                logits = self._correct_incrementally(logits, batch, store)
             else:
                 logits, updates = self._model.apply_stages(logits, inputs, examples.statistics)
             predictions = loss.predictions(logits)
         final[:] = predictions, predictions
         if self._model.floors:
             slates = examples.slates
-            samples = floor_samples(predictions, batch, joined=slates is not None)
-            if slates is not None and are_adjacent(slates):
+            samples = floor_training_samples(predictions, batch, joined=slates is not None)
+            if slates is not None and are_slates_contiguous(slates):
                 samples[JOINED, 1:] = slates[1:] == slates[:-1]
             if store is None:
                 updates[FLOOR] = samples.copy()
@@ -192,7 +192,7 @@ class ExampleLearner(SynchronousLearner):
             final[1] = samples[PREDICTION]
         return updates
 
-    def _correct_in_steps(self, logits: F32, batch: Batch, store: DenseStore) -> F32:
+    def _correct_incrementally(self, logits: F32, batch: Batch, store: DenseStore) -> F32:
         """Correct the first batch in parts, each of which trains the corrections for the next.
 
         Otherwise, the floor and the verdict would judge the model of a small table without its stacked regression.
@@ -208,11 +208,17 @@ class ExampleLearner(SynchronousLearner):
     def _build_example_push(self, ready: Ready, batch: Batch, pulled: PulledWeights) -> ExamplePush:
         """Run the input stages and the layers, and return the examples with their results."""
         model, vectors = self._model, None
-        origin = self._compensation.origin(ready.prepared, pulled) if self._compensation else None
+        origin = (
+            self._compensation.gradient_origin(ready.prepared, pulled)
+            if self._compensation
+            else None
+        )
         if not (model.is_layered and batch.size):
             inputs, logits, updates = model.prepare_examples(batch, pulled.dense)
         else:
-            found = model.forward_layered(Inputs(batch, ready.lookups, pulled.rows, pulled.dense))
+            found = model.forward_with_dense_part(
+                Inputs(batch, ready.lookups, pulled.rows, pulled.dense)
+            )
             predictions = self._loss.predictions(found.logits)
             taught = model.backward_layers(
                 logit_gradients(batch, self._loss, found.logits, predictions)
@@ -221,7 +227,7 @@ class ExampleLearner(SynchronousLearner):
             lookup = ready.lookups[self._table]
             vectors = RowGradients(lookup.fids, taught.rows[self._table], lookup.counts)
             if origin:
-                vectors = add_projections(vectors, pulled.rows[self._table])
+                vectors = add_gradient_projections(vectors, pulled.rows[self._table])
         flat = ready.flat or flatten_fids(batch, self._fields)
         staged = {"inputs": inputs, "logits": logits, "statistics": updates, "vectors": vectors}
         return self.build_push(batch, flat, slates=ready.prepared.slates, origin=origin, **staged)
@@ -229,7 +235,7 @@ class ExampleLearner(SynchronousLearner):
     def build_push(self, batch: Batch, flat: Flat, **others: Any) -> ExamplePush:
         """Return a batch as a push of examples. `others` are further fields, which must include `inputs`."""
         return ExamplePush(
-            spans=require_spans(batch),
+            spans=require_offset_ranges(batch),
             event_ts_us=int(batch.event_ts_us.max(initial=0)),
             ingest_us=batch.ingest_us,
             generation=self._generation,
@@ -242,7 +248,7 @@ class ExampleLearner(SynchronousLearner):
             loss=self._loss.kind,
             known=self._loss.variable,
             distinct=self._has_distinct_fids,
-            state=name_updates(batch),
+            state=id_string_updates(batch),
             fields=len(self._fields),
             field_offsets=flat.field_offsets,
             importance=batch.weights,

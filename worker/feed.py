@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import is_anonymous
 from trilith.model.recommender.clicks import CLICKS
-from trilith.model.recommender.exposure import VIEWS, Shown, view_weights
+from trilith.model.recommender.exposure import VIEWS, Shown, position_bias_weights
 from trilith.model.recommender.feed_sources import Feedback, FeedSource
-from trilith.model.recommender.guests import history_moves
+from trilith.model.recommender.guests import guest_history_transfers
 from trilith.model.recommender.impressions import CLICK, INPUTS, POSITION
 from trilith.model.recommender.kernels.merges import HISTORY_USED
 from trilith.model.recommender.ranker import RANKER
@@ -42,7 +42,7 @@ def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
     assert batch.impressions is not None  # noqa: S101  # the job has selection rules
     is_impression = ~np.isnan(batch.impressions[:, CLICK])
     is_view = is_impression if seen.views is None else is_impression & seen.views
-    views = np.where(is_view, view_weights(batch.impressions[:, POSITION]), np.float32(0))
+    views = np.where(is_view, position_bias_weights(batch.impressions[:, POSITION]), np.float32(0))
     is_click = is_impression & (batch.labels.reshape(batch.size, -1)[:, 0] > 0)
     return Shown(users, items, batch.event_ts_us, views, is_click.astype(np.float32))
 
@@ -87,7 +87,7 @@ def feed_updates(
         known, first = np.unique(guests[logins], return_index=True)
         views = pull({VIEWS: known})[VIEWS].view(np.uint32)
         at = np.flatnonzero(views[:, HISTORY_USED])
-        moves[VIEWS] = history_moves(views[at], known[at], users[logins[first[at]]])
+        moves[VIEWS] = guest_history_transfers(views[at], known[at], users[logins[first[at]]])
     counted = retrieval.exposure.count_impressions(shown, pull)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
     sources = (source for source in retrieval.sources if isinstance(source, FeedSource))
@@ -96,7 +96,7 @@ def feed_updates(
     )
 
 
-def click_step(
+def click_model_step(
     retrieval: Retrieval,
     prepared: PreparedBatch,
     users: U64,
@@ -139,7 +139,11 @@ def _recompute_inputs(
     pull: Pull,
 ) -> F32:
     """Retrieve for the slates of some impressions, and return their inputs, or NaN where there are none."""
-    users, wanted, times_us = users[rows], identities(items[rows]), prepared.batch.event_ts_us[rows]
+    users, wanted, times_us = (
+        users[rows],
+        fids_to_values(items[rows]),
+        prepared.batch.event_ts_us[rows],
+    )
     slates = prepared.records.slate_starts[rows]
     is_next = (users[1:] != users[:-1]) | ((np.diff(times_us) != 0) & (np.diff(slates) != 0))
     firsts, owners = np.flatnonzero(np.append(True, is_next)), np.append(0, np.cumsum(is_next))

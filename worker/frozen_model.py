@@ -17,7 +17,7 @@ from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
 from trilith.ps.shard.handle import WeightsShard
-from trilith.ps.shard.weights import FrozenWeights, empty_tables
+from trilith.ps.shard.weights import FrozenWeights, create_empty_tables
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -89,20 +89,20 @@ class FrozenModel:
             return None
         self._example_budget += self._share * batch.size
         self._row_budget += _ROWS_PER_FID * (self._fields * batch.size + _FIDS_PER_BATCH)
-        if self._weights is None and not self._has_budget:
+        if self._weights is None and not self._can_afford_weight_copy:
             return None
         self._clock_us = max(self._clock_us, int(batch.event_ts_us.max()))
-        compared = None if self._weights is None else self._predict_due_examples(batch)
+        compared = None if self._weights is None else self._predict_at_target_age(batch)
         is_old = self._clock_us >= self._frozen_us + _LATEST * self._delay_us
         if is_old or self._example_budget < 1:
             self._weights = None
-        if self._weights is None and self._has_budget:
+        if self._weights is None and self._can_afford_weight_copy:
             self.freeze()
             self._row_budget = max(0.0, self._row_budget - self._rows_copied - _ROWS_PER_COPY)
         return compared
 
     @property
-    def _has_budget(self) -> bool:
+    def _can_afford_weight_copy(self) -> bool:
         """Whether enough examples have been trained on to justify the cost of another weight copy."""
         return (
             self._example_budget >= _LEAST_EXAMPLES
@@ -118,7 +118,7 @@ class FrozenModel:
             self._shards, self._weights = (), None
             return
         if self._empty is None:
-            self._empty = empty_tables(copies[0].spec)
+            self._empty = create_empty_tables(copies[0].spec)
         self._weights = FrozenWeights(copies, self._empty)
         self._rows_copied = sum(
             len(fids) for snapshot in copies for fids, _ in snapshot.tables.values()
@@ -134,7 +134,7 @@ class FrozenModel:
         logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
         return Pipeline.from_model(self._model).loss.predictions(logits)
 
-    def _predict_due_examples(self, batch: Batch) -> FrozenPredictions | None:
+    def _predict_at_target_age(self, batch: Batch) -> FrozenPredictions | None:
         """Predict with the frozen weights on examples that are 1 to 1.5 times `frozen_s` newer than them."""
         age_us = batch.event_ts_us - self._frozen_us
         ripe = np.flatnonzero((age_us >= self._delay_us) & (age_us < _LATEST * self._delay_us))

@@ -16,7 +16,7 @@ from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import create_example_learner, has_local_shard
 from trilith.worker.grain import Grain, trains_per_example
 from trilith.worker.heartbeat import BEAT_S, Assignment
-from trilith.worker.learners import BatchLearner, ready_batches
+from trilith.worker.learners import BatchLearner, batches_with_lookups
 from trilith.worker.step import Compensation, predict_batch, require_labels
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ class LearnerFactory:
         inner, enrichers = self._build_base_learner(client, own), self._settings.enrichers
         learner = inner if alignment is None else AlignedLearner(inner, alignment)
         if self.recommends:
-            learner = cast("RecommenderLearner", inner).with_planning(learner)
+            learner = cast("RecommenderLearner", inner).wrap_with_push_planning(learner)
         if self._sampler is not None:
             learner = self._sampler.wrap_learner(learner, client)
         if self._settings.exposure is not None and not self.recommends:
@@ -137,9 +137,9 @@ class LearnerFactory:
         """Yield the batches in the form that the learner takes."""
         if self.recommends or any(enricher.id_columns for enricher in self._settings.enrichers):
             # The IDs are not needed, or not known yet.
-            return ready_batches(batches, self._layout, lookups=False)
+            return batches_with_lookups(batches, self._layout, lookups=False)
         flat = self._is_by_example or not learner.needs_lookups
-        return ready_batches(batches, self._layout, lookups=learner.needs_lookups, flat=flat)
+        return batches_with_lookups(batches, self._layout, lookups=learner.needs_lookups, flat=flat)
 
     def compute_loss(self, client: RoutingClient, batches: Iterable[PreparedBatch]) -> float:
         """Return the served model's log loss or squared error, or their geometric mean over several labels."""

@@ -247,7 +247,7 @@ class BatchLearner(SynchronousLearner):
         return self._client.push(step.to_push(self._generation, ready.state))
 
 
-def ready_batches(
+def batches_with_lookups(
     batches: Iterable[PreparedBatch], layout: FeatureLayout, *, lookups: bool, flat: bool = False
 ) -> Iterator[Ready]:
     """Yield each batch with the forms of its feature IDs that a learner needs. Runs on the reader thread.

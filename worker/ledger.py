@@ -97,7 +97,7 @@ class Ledger:
     def metrics(self) -> ProgressiveMetrics:
         """The metrics of all recorded batches."""
         self._flush_predictions()
-        self._flush_earnings()
+        self._flush_loop_traffic()
         return self._metrics
 
     def record_outcome(self, prepared: PreparedBatch, learned: BatchResult) -> int:
@@ -156,7 +156,7 @@ class Ledger:
             replace(state.quarantine, records=0, dropped_batches=0, dropped_positions=0, reasons={})
         )
 
-    def reset_usability(self) -> None:
+    def reset_unusable_counts(self) -> None:
         """Judge the records that follow without those that came before."""
         self._usability = UsabilityMonitor(self._max_unusable)
 
@@ -169,13 +169,13 @@ class Ledger:
     def validate_batches(self, batches: Iterable[PreparedBatch]) -> Iterator[PreparedBatch]:
         """Yield batches without counting them. Raises UnusableDataError if training on them would."""
         for batch in batches:
-            self._check_usability(batch, BatchResult(None))
-            self.check_usable()
+            self._track_unusable_records(batch, BatchResult(None))
+            self.check_unusable_share()
             yield batch
-        self.check_usable(has_ended=True)
-        self.reset_usability()
+        self.check_unusable_share(has_ended=True)
+        self.reset_unusable_counts()
 
-    def check_usable(self, *, has_ended: bool = False) -> None:
+    def check_unusable_share(self, *, has_ended: bool = False) -> None:
         """Raise UnusableDataError if too many recent records are unusable."""
         has_learned = self.examples + self.counters.catalog_updates > 0
         self._usability.check(has_ended=has_ended, has_learned=has_learned)
@@ -200,10 +200,10 @@ class Ledger:
         records, batch = prepared.records, prepared.batch
         self.quarantine.add(records.rejected)
         if prepared.raw is not None and self.validating:
-            self._buffer_earnings(prepared.raw)
+            self._buffer_loop_traffic(prepared.raw)
         is_new = self._advance_positions(batch.spans, records.skipped)
         if is_new and self.validating:
-            self._check_usability(prepared, learned)
+            self._track_unusable_records(prepared, learned)
             self.counters.repeated += prepared.repeated
             if prepared.updates is not None:
                 self.counters.catalog_updates += prepared.updates.records
@@ -246,7 +246,7 @@ class Ledger:
         else:
             scored = probabilities
         if self.validating and not self._metrics.spec.has_labels:
-            self._observe_events(batch, labels)
+            self._send_events_to_guard(batch, labels)
         elif self.validating and (batch.size or not size):
             if batch.served is not None:
                 weights = batch.example_counts(labels)
@@ -264,7 +264,7 @@ class Ledger:
                 self._observer.observe(batch, unshrunk, learned.gradients)
             if self._on_scored is not None and batch.size:
                 self._on_scored(records, scored)
-        self._record_times(times_us)
+        self._record_event_times(times_us)
         self.counters.retimed += prepared.retimed
         updates = int(np.count_nonzero(is_update))
         self.examples += size - updates
@@ -273,26 +273,26 @@ class Ledger:
             self._on_batch(prepared.records, as_logged, probabilities)
         return size - updates
 
-    def _buffer_earnings(self, raw: MicroBatch) -> None:
+    def _buffer_loop_traffic(self, raw: MicroBatch) -> None:
         """Buffer the records of a closed loop that lie beyond the counted offsets."""
-        from trilith.worker.metrics.earnings import earnings_columns
+        from trilith.worker.metrics.earnings import loop_traffic_columns
 
         if any(span.begin < self.positions.get(span.partition, 0) for span in raw.spans):
-            raw = raw.select_rows(raw.rows_from(self.positions))
-        wanted = {COUNTER, *earnings_columns(self._metrics.spec.loop)}
+            raw = raw.select_rows(raw.rows_from_offsets(self.positions))
+        wanted = {COUNTER, *loop_traffic_columns(self._metrics.spec.loop)}
         names = [name for name in raw.columns.schema.names if name in wanted]
         if names and raw.columns.num_rows:
             self._uncounted.append(raw.columns.select(names))
             self._uncounted_rows += raw.columns.num_rows
         if self._uncounted_rows >= 4 * _SCORED_TOGETHER:
-            self._flush_earnings()
+            self._flush_loop_traffic()
 
-    def _flush_earnings(self) -> None:
+    def _flush_loop_traffic(self) -> None:
         batches, self._uncounted, self._uncounted_rows = self._uncounted, [], 0
         if batches and self._metrics.earnings is not None:
             self._metrics.earnings.update(batches)
 
-    def _observe_events(self, batch: Batch, weights: F32) -> None:
+    def _send_events_to_guard(self, batch: Batch, weights: F32) -> None:
         """Show the guard the features of a recommender's events, without catalog updates and with no labels."""
         if self._observer is not None:
             events = batch if weights.all() else select_rows(batch, np.flatnonzero(weights))
@@ -364,7 +364,7 @@ class Ledger:
                 live[rows], frozen, labels[rows], batch.event_ts_us[rows], weights
             )
 
-    def _check_usability(self, prepared: PreparedBatch, learned: BatchResult) -> None:
+    def _track_unusable_records(self, prepared: PreparedBatch, learned: BatchResult) -> None:
         records = prepared.records
         rejected = [record for record in records.rejected if record.reason != LOST]
         lost = len(records.invalid_records) - len(rejected)
@@ -375,7 +375,7 @@ class Ledger:
             count -= prepared.arrivals.label_count
         self._usability.record(count, rejected, learned.dropped)
 
-    def _record_times(self, event_ts_us: I64) -> None:
+    def _record_event_times(self, event_ts_us: I64) -> None:
         if not len(event_ts_us):
             return
         clock = np.maximum(np.maximum.accumulate(event_ts_us), self.event_ts_us)

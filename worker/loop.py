@@ -113,7 +113,7 @@ class WorkerLoop:
             stages,
             settings.beat_s,
             unread,
-            on_routing=self._connections.close_replaced,
+            on_routing=self._connections.close_replaced_leaders,
             on_change=self._batch_loop.wake,
         )
         self._stream: AssignedStream | None = None
@@ -270,7 +270,7 @@ class WorkerLoop:
             with self._connections.cancelable_handles(leaders) as shards:
                 client = stream.claim_partitions(shards, suspects)
             self._leaders = tuple(leaders)
-            self._heartbeats.set_reported_state(stream.state, stream.counted_positions)
+            self._heartbeats.set_reported_state(stream.state, stream.offsets_in_metrics)
             self._heartbeats.set_phase(seen, "learning")
             self._has_ended = self._batch_loop.train(
                 stream,
@@ -371,7 +371,7 @@ class WorkerLoop:
         self._reported_batches = stream.batches
         self._heartbeats.set_progress(stream.ledger.examples, stream.event_ts_us)
         observed = None if self._observer is None else self._observer.snapshot()
-        self._heartbeats.set_reported_state(stream.state, stream.counted_positions, observed)
+        self._heartbeats.set_reported_state(stream.state, stream.offsets_in_metrics, observed)
 
 
 def _empty_assignment(assignment: Assignment) -> Assignment:

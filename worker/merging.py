@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.metrics import summed
+from trilith.base.metrics import sum_records
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError, WorkerStateError
 from trilith.worker.metrics.heads import new_metrics
@@ -32,7 +32,7 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
         positions=_max_positions(state.positions for state in states),
         event_ts_us=max(state.event_ts_us for state in states),
         examples=sum(state.examples for state in states),
-        counters=summed(TrainingCounters, (state.counters for state in states)),
+        counters=sum_records(TrainingCounters, (state.counters for state in states)),
         # An assignment that has ended keeps its progress, however many records it covered.
         passes=max(passes, key=lambda entry: (entry.generation, entry), default=None),
     )

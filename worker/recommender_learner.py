@@ -15,12 +15,12 @@ from trilith.model.recommender.guests import login_changes
 from trilith.model.recommender.impressions import CLICK
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
-from trilith.model.recommender.updates import compute_batch_changes, hiding_changes
+from trilith.model.recommender.updates import compute_batch_changes, hidden_item_changes
 from trilith.ps.messages import Origin, RowGradients
-from trilith.worker.feed import click_step, feed_updates
+from trilith.worker.feed import click_model_step, feed_updates
 from trilith.worker.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
-from trilith.worker.step import BatchState, empty_step, name_updates
+from trilith.worker.step import BatchState, empty_step, id_string_updates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -52,7 +52,7 @@ class _PlannedStep(NamedTuple):
 
 
 class RecommenderLearner(SynchronousLearner):
-    """A learner that pushes what with_planning() computes. Planning reads state, so it must precede the alignment."""
+    """A learner that pushes what wrap_with_push_planning() computes. Planning reads state, so it must precede the alignment."""
 
     needs_lookups = False
 
@@ -71,7 +71,7 @@ class RecommenderLearner(SynchronousLearner):
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
         self._planned: deque[_PlannedStep] = deque()
 
-    def with_planning(self, learner: Learner) -> Learner:
+    def wrap_with_push_planning(self, learner: Learner) -> Learner:
         """Wrap this learner, or a wrapper of it, so that each batch is planned when it is offered."""
         return _PlanningLearner(learner, self)
 
@@ -90,18 +90,20 @@ class RecommenderLearner(SynchronousLearner):
         step = replace(
             empty_step(batch),
             probabilities=np.zeros(batch.size, np.float32),
-            names=name_updates(batch),
+            names=id_string_updates(batch),
         )
         if retrieval.clicks is None:
-            return self._count_and_train(step, batch, seen=None, pulled=pulled)
+            return self._count_and_train_ranker(step, batch, seen=None, pulled=pulled)
         users, guests, items = self._user_guest_item_ids(batch)
         users = users if guests is None else np.where(is_anonymous(users), guests, users)
-        found = click_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
+        found = click_model_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
         step = replace(step, probabilities=found[0], dense=found[1])
         if seen is None or not seen.batch.size:
             return _PlannedStep(step, {}, sample=None)
         newest_us = max(step.event_ts_us, int(seen.batch.event_ts_us.max()))
-        return self._count_and_train(replace(step, event_ts_us=newest_us), seen.batch, seen, pulled)
+        return self._count_and_train_ranker(
+            replace(step, event_ts_us=newest_us), seen.batch, seen, pulled
+        )
 
     def _user_guest_item_ids(self, batch: Batch) -> tuple[U64, U64 | None, U64]:
         """Return a batch's users, its guests if the model has any, and its items."""
@@ -109,7 +111,7 @@ class RecommenderLearner(SynchronousLearner):
         guests = None if options.guest is None else columns[options.guest].fids
         return columns[options.user].fids, guests, columns[options.item].fids
 
-    def _count_and_train(
+    def _count_and_train_ranker(
         self, step: TrainingStep, batch: Batch, seen: CountedExamples | None, pulled: PulledWeights
     ) -> _PlannedStep:
         """Add the counts of a batch to a step, and train the ranker on its events. A feed counts `seen`."""
@@ -118,7 +120,9 @@ class RecommenderLearner(SynchronousLearner):
         sampled = max(_LEAST_REQUESTS, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
         state = self._retrieval.state
         pull: Pull = self._client.pull
-        others = [hiding_changes(state, batch, users, guests, items, pull)] if state.hides else []
+        others = (
+            [hidden_item_changes(state, batch, users, guests, items, pull)] if state.hides else []
+        )
         if guests is not None:
             others.append(logins := login_changes(state, batch, users, guests, items, pull))
             users, pull = logins.owners, logins.wrap_pull(pull)

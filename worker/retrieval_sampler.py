@@ -175,7 +175,7 @@ class RetrievalSampler:
         self._examples += size
         self._events += int(np.count_nonzero(positive))
         found = None
-        if (requests := self._affordable_requests()) and positive.any():
+        if (requests := self._requests_within_budget()) and positive.any():
             rows = np.flatnonzero(positive & ~is_anonymous(items))
             found = (
                 self._run_sample_requests(prepared, client, rows, requests) if len(rows) else None
@@ -187,7 +187,7 @@ class RetrievalSampler:
     def _request_cost(self) -> float:
         return _PER_REQUEST + _PER_ITEM * min(self._recommender.shortlist, len(self._items))
 
-    def _affordable_requests(self) -> int:
+    def _requests_within_budget(self) -> int:
         """Return the size of a round of requests, or 0 if the budget does not allow one yet."""
         of_items = _PER_ROUND + _PER_ITEM * len(self._items)
         requests = min(max(round(of_items / self._request_cost), _LEAST_REQUESTS), _MOST_REQUESTS)

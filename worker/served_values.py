@@ -62,7 +62,7 @@ class ServedValues:
             file = self._segment_path(span.partition, first // SEGMENT_RECORDS)
             if not file.parent.exists():
                 file.parent.mkdir(parents=True, exist_ok=True)
-            self._folder.mark_needed(span.partition, first // SEGMENT_RECORDS)
+            self._folder.mark_segment_needed(span.partition, first // SEGMENT_RECORDS)
             with os.fdopen(os.open(file, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as out:
                 at = max(SEGMENT_RECORDS, -(-out.seek(0, os.SEEK_END) // _WORD))
                 words = self._encode_batch(batch.slice(own, ()), offsets[own] - first, at)

@@ -54,7 +54,7 @@ class PassProgress(NamedTuple):
     has_stopped: bool = False
     generation: int = 0
 
-    def facts(self) -> dict[str, Any]:
+    def pass_count_summary(self) -> dict[str, Any]:
         """Return the number of passes and its reason, as JSON-compatible values."""
         if not self.held_out:
             return {"made": self.passes, "reason": "too few new records to stop early"}

@@ -12,7 +12,7 @@ from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.fids import IDENTITY_BITS
-from trilith.model.labeling.outliers import limit_outliers
+from trilith.model.labeling.outliers import neutralize_outliers
 from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.pipeline import Pipeline
 from trilith.ps.gradients import check_push
@@ -151,7 +151,7 @@ class Compensation:
     fields: int
     batch_size: int = 1
 
-    def origin(self, prepared: PreparedBatch, pulled: PulledWeights) -> Origin:
+    def gradient_origin(self, prepared: PreparedBatch, pulled: PulledWeights) -> Origin:
         # Negatives that were sampled out still count.
         size = max(prepared.batch.size, prepared.records.end - prepared.records.begin)
         return Origin(pulled.versions, min(size / self.batch_size, 1.0), self.fields)
@@ -161,13 +161,13 @@ class Compensation:
     ) -> TrainingStep:
         """Return the step with the pulled weight versions and gradient projections for delay compensation."""
         rows = {
-            table: add_projections(gradients, pulled.rows[table])
+            table: add_gradient_projections(gradients, pulled.rows[table])
             for table, gradients in step.rows.items()
         }
-        return replace(step, rows=rows, origin=self.origin(prepared, pulled))
+        return replace(step, rows=rows, origin=self.gradient_origin(prepared, pulled))
 
 
-def add_projections(gradients: RowGradients, rows: F32) -> RowGradients:
+def add_gradient_projections(gradients: RowGradients, rows: F32) -> RowGradients:
     """Return the gradients together with their projections on the pulled embeddings, for delay compensation."""
     return RowGradients(
         gradients.fids, gradients.grads, gradients.counts, row_dot_products(gradients.grads, rows)
@@ -177,7 +177,7 @@ def add_projections(gradients: RowGradients, rows: F32) -> RowGradients:
 def empty_step(batch: Batch) -> TrainingStep:
     """Return a training step without gradients, which only advances the shards' stream offsets."""
     return TrainingStep(
-        require_spans(batch),
+        require_offset_ranges(batch),
         int(batch.event_ts_us.max(initial=0)),
         batch.ingest_us,
         np.empty((0,) if batch.labels is None else (0, *batch.labels.shape[1:]), np.float32),
@@ -197,7 +197,7 @@ def compute_step(
     does not come from a stream.
     """
     inputs = Inputs(batch, lookups, rows, dense)
-    step = _masked_step(Pipeline.from_model(model), inputs)
+    step = _step_excluding_rows(Pipeline.from_model(model), inputs)
     return step or step_without_outliers(model, inputs, "the model's output is not finite")
 
 
@@ -230,7 +230,7 @@ def _try_step_without_rows(model: Model, inputs: Inputs, left_out: I64) -> Train
     numbers = inputs.batch.dense.copy()
     numbers[left_out] = 0.0
     inputs = replace(inputs, batch=replace(inputs.batch, dense=numbers))
-    step = _masked_step(Pipeline.from_model(model), inputs, left_out)
+    step = _step_excluding_rows(Pipeline.from_model(model), inputs, left_out)
     try:
         if step is not None:
             step.check()
@@ -239,15 +239,15 @@ def _try_step_without_rows(model: Model, inputs: Inputs, left_out: I64) -> Train
     return step
 
 
-def _masked_step(
+def _step_excluding_rows(
     model: Pipeline, inputs: Inputs, left_out: I64 | None = None
 ) -> TrainingStep | None:
     """Compute a step that trains on all rows except `left_out`. Return None if a logit is not finite."""
     loss = model.loss
-    batch, extremes = limit_outliers(inputs.batch, loss, inputs.dense)
+    batch, extremes = neutralize_outliers(inputs.batch, loss, inputs.dense)
     batch, histogram, metrics_unit = scale_sample_weights(batch, loss, inputs.dense)
     inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense)
-    logits = model.forward_core(inputs)
+    logits = model.uncorrected_logits(inputs)
     if not np.isfinite(logits).all():
         return None
     predictions = loss.predictions(logits)
@@ -267,7 +267,7 @@ def _masked_step(
             table: RowGradients(lookup.fids, gradients.rows[table], lookup.counts)
             for table, lookup in inputs.lookups.items()
         },
-        names=name_updates(batch),
+        names=id_string_updates(batch),
         dense={**gradients.dense, **updates, **of_floors, **histogram, **extremes},
         spoilers=left_out,
         metrics_unit=metrics_unit,
@@ -283,7 +283,7 @@ def predict_batch(model: Model, client: RoutingClient, builder: LookupBuilder, b
     return Pipeline.from_model(model).loss.predictions(model.forward(inputs))
 
 
-def name_updates(batch: Batch) -> dict[str, StateUpdate]:
+def id_string_updates(batch: Batch) -> dict[str, StateUpdate]:
     """Return the state updates that store the original strings of the batch's IDs, with their latest times."""
     if batch.names is None or not len(known := np.sort(batch.names.fids)):
         return {}
@@ -308,7 +308,7 @@ def non_finite_reason(error: NonFiniteGradientError) -> str:
     return f"gradient for {error.where} is not finite"
 
 
-def require_spans(batch: Batch) -> Spans:
+def require_offset_ranges(batch: Batch) -> Spans:
     """Return the ranges of stream offsets that the batch covers. Raises WorkerError if it has none."""
     if not batch.spans:
         raise WorkerError(

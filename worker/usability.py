@@ -90,7 +90,7 @@ _ADVICE: Sequence[tuple[str, str]] = (
 )
 
 
-def advice_for(reason: str) -> str:
+def advice_for_rejection(reason: str) -> str:
     """Return advice on the setting that may fix records rejected for this reason."""
     found = (advice for pattern, advice in _ADVICE if re.search(pattern, reason))
     return next(found, "set train.quarantine to a file and inspect the rejected records there")
@@ -166,7 +166,7 @@ class UsabilityMonitor:
             reason=reason,
             count=count,
             value=next((value for value, _ in values.most_common(1)), None),
-            advice=advice_for(reason),
+            advice=advice_for_rejection(reason),
         )
 
 

@@ -51,7 +51,7 @@ class WaitingFolder:
             shutil.rmtree(self._path, ignore_errors=True)
             self._path = None
 
-    def safe_offsets(self, partition: str) -> list[int]:
+    def safe_resume_offsets(self, partition: str) -> list[int]:
         """Return the ascending offsets of a partition at which no label was waiting."""
         file = self.partition_folder(partition) / "ends"
         return json.loads(file.read_text()) if file.exists() else []
@@ -59,10 +59,10 @@ class WaitingFolder:
     def set_safe_offsets(self, partition: str, ends: Sequence[int]) -> None:
         _write_atomically(self.partition_folder(partition) / "ends", json.dumps(sorted({*ends})))
 
-    def mark_needed(self, partition: str, segment: int) -> None:
+    def mark_segment_needed(self, partition: str, segment: int) -> None:
         (self.partition_folder(partition) / f"{segment}.done").unlink(missing_ok=True)
 
-    def mark_done(self, partition: str, before: int, position: int) -> None:
+    def mark_segments_done(self, partition: str, before: int, position: int) -> None:
         """Record that the segments before the source offset `before` end at this offset of the labels."""
         for file in [*self.partition_folder(partition).glob("*.*")]:
             done = file.with_suffix(".done")

@@ -21,7 +21,7 @@ from trilith.cluster.admin.errors import (
     AdminTimeoutError,
     AdminUnreachableError,
 )
-from trilith.cluster.admin.messages import encode_pausable, encode_ranges, to_report
+from trilith.cluster.admin.messages import encode_pause_target, encode_ranges, report_from_proto
 from trilith.cluster.coordinator.reports import (
     Checkpoint,
     FailoverReport,
@@ -118,12 +118,12 @@ class AdminClient(CloseOnExit):
     def status(self, *, within_s: float = QUICK_S) -> JobStatus:
         """Return the job's status without waiting for training."""
         response = self._call(self._stub.GetStatus, pb.GetStatusRequest(), within_s)
-        return to_report(JobStatus, response)
+        return report_from_proto(JobStatus, response)
 
     def tables(self) -> list[TableStatus]:
         """Return the status of every embedding table."""
         response = self._call(self._stub.ListTables, pb.ListTablesRequest(), QUICK_S)
-        return [to_report(TableStatus, table) for table in response.tables]
+        return [report_from_proto(TableStatus, table) for table in response.tables]
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
@@ -131,7 +131,7 @@ class AdminClient(CloseOnExit):
         """Return a feature ID's rows in `table`, or in all tables. `feature` is the name of its feature."""
         request = pb.InspectFidRequest(fid=fid, table=table, feature=feature)
         response = self._call(self._stub.InspectFid, request, QUICK_S)
-        return [to_report(InspectedRow, row) for row in response.rows]
+        return [report_from_proto(InspectedRow, row) for row in response.rows]
 
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
@@ -147,60 +147,60 @@ class AdminClient(CloseOnExit):
         )
         # The job reads every row of the table.
         response = self._call(self._stub.InspectSlot, request, LONG_S)
-        return [to_report(InspectedSlot, slot) for slot in response.slots]
+        return [report_from_proto(InspectedSlot, slot) for slot in response.slots]
 
     def checkpoints(self) -> list[Checkpoint]:
         """Return the checkpoints in the store, oldest first."""
         request = pb.ListCheckpointsRequest()
         response = self._call(self._stub.ListCheckpoints, request, LONG_S)
-        return [to_report(Checkpoint, checkpoint) for checkpoint in response.checkpoints]
+        return [report_from_proto(Checkpoint, checkpoint) for checkpoint in response.checkpoints]
 
     def create_snapshot(self, name: str) -> Checkpoint:
         """Write a checkpoint with all shards at the same stream offsets, and keep it as a named snapshot."""
         request = pb.CreateSnapshotRequest(name=name)
         response = self._call(self._stub.CreateSnapshot, request, LONG_S, changes=True)
-        return to_report(Checkpoint, response)
+        return report_from_proto(Checkpoint, response)
 
     def prune(self, *, dry_run: bool) -> PruneReport:
         """Delete the checkpoints and files that exceed the retention limits."""
         request = pb.PruneRequest(dry_run=dry_run)
         response = self._call(self._stub.Prune, request, LONG_S, changes=not dry_run)
-        return to_report(PruneReport, response)
+        return report_from_proto(PruneReport, response)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
         """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`."""
         ranges = {partition: encode_ranges(ranges) for partition, ranges in skips.items()}
         request = pb.RollbackRequest(epoch=epoch, skips=ranges, dry_run=dry_run)
         response = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run, grows=True)
-        return to_report(RollbackReport, response)
+        return report_from_proto(RollbackReport, response)
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
         """Change the number of shards."""
         request = pb.ReshardRequest(shards=shards, dry_run=dry_run)
         usual_s = LONG_S if dry_run else RESHARD_S
         response = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run, grows=True)
-        return to_report(ReshardReport, response)
+        return report_from_proto(ReshardReport, response)
 
     def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
         """Change the numbers of workers and replicas. None keeps a number."""
         request = pb.ScaleRequest(workers=workers, replicas=replicas)
         response = self._call(self._stub.Scale, request, RESHARD_S, changes=True)
-        return to_report(ScaleReport, response)
+        return report_from_proto(ScaleReport, response)
 
     def failover(self, shard: int) -> FailoverReport:
         """Promote the shard's standby, or restore the shard from the store."""
         request = pb.FailoverRequest(shard=shard)
         response = self._call(self._stub.Failover, request, LONG_S, changes=True, grows=True)
-        return to_report(FailoverReport, response)
+        return report_from_proto(FailoverReport, response)
 
     def pause(self, what: Pausable) -> None:
         """Pause training, or publishing to replicas. Serving continues. Idempotent."""
-        request = pb.PauseRequest(what=encode_pausable(what))
+        request = pb.PauseRequest(what=encode_pause_target(what))
         self._call(self._stub.Pause, request, LONG_S, changes=True)
 
     def resume(self, what: Pausable) -> None:
         """Resume training or publishing, whether an operator or the anomaly guard paused it. Idempotent."""
-        request = pb.ResumeRequest(what=encode_pausable(what))
+        request = pb.ResumeRequest(what=encode_pause_target(what))
         self._call(self._stub.Resume, request, LONG_S, changes=True)
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
@@ -221,7 +221,7 @@ class AdminClient(CloseOnExit):
         Returns once the operation has ended. Raises JobBusyError if it has already begun to change the job.
         """
         response = self._call(self._stub.Cancel, pb.CancelRequest(name=name), LONG_S)
-        return to_report(Operation, response.operation)
+        return report_from_proto(Operation, response.operation)
 
     def models(self) -> list[ServedModel]:
         """Return the served models, with the live model first."""
@@ -262,7 +262,7 @@ class AdminClient(CloseOnExit):
         changes = request.WhichOneof("change") is not None
         # Uses the long deadline because the job reads the stores of other jobs.
         response = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
-        return [to_report(ServedModel, model) for model in response.models]
+        return [report_from_proto(ServedModel, model) for model in response.models]
 
     def _call(
         self,
@@ -285,7 +285,9 @@ class AdminClient(CloseOnExit):
                 status = self._call(
                     self._stub.GetStatus, pb.GetStatusRequest(), QUICK_S, changes=changes
                 )
-                if (store := to_report(JobStatus, status).store) and store.state == "failing":
+                if (
+                    store := report_from_proto(JobStatus, status).store
+                ) and store.state == "failing":
                     why = f"the operation still waits in the job: {store.last_error}"
                     raise AdminTimeoutError(self.target, why)
         except grpc.RpcError as error:
@@ -356,7 +358,7 @@ def replicas_from_admin(
     addresses = [part.strip() for part in address.split(",")]
     first = 0  # index of the address that responded last
 
-    def ask(number: int) -> tuple[str, ...]:
+    def query_ready_replicas(number: int) -> tuple[str, ...]:
         nonlocal first
         number %= len(addresses)
         with AdminClient(addresses[number], token=token, tls=tls, timeout_s=timeout_s) as job:
@@ -368,8 +370,8 @@ def replicas_from_admin(
         *others, last = range(first, first + len(addresses))
         for number in others:
             with suppress(AdminUnreachableError, AdminTimeoutError):
-                return ask(number)
-        return ask(last)
+                return query_ready_replicas(number)
+        return query_ready_replicas(last)
 
     return ready_replicas
 

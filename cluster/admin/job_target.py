@@ -12,7 +12,7 @@ from trilith.base.errors import JobBusyError, SpecError
 from trilith.cluster.admin import journal, operation_names
 from trilith.cluster.admin.journal import OperationLog
 from trilith.cluster.coordinator.operations import inspection, models, scaling, snapshot
-from trilith.cluster.coordinator.operations.failover import check_shard, fail_over
+from trilith.cluster.coordinator.operations.failover import check_shard_exists, fail_over
 from trilith.cluster.coordinator.operations.resharding import plan_reshard, reshard
 from trilith.cluster.coordinator.operations.rollback import (
     plan_rollback,
@@ -118,9 +118,9 @@ class JobTarget:
     def create_snapshot(self, name: str) -> Checkpoint:
         """Create a snapshot. Training pauses while changes since the last checkpoint are saved."""
         return self._run_operation(
-            operation_names.snapshot(name),
+            operation_names.snapshot_label(name),
             lambda requested: snapshot.create_snapshot(self._coordinator, name, requested),
-            journal.snapshot_line,
+            journal.summarize_snapshot,
             is_alone=True,
             first=lambda requested: snapshot.prepare_snapshot(self._coordinator, name, requested),
         )
@@ -135,16 +135,16 @@ class JobTarget:
             requested.mark_uncancelable()
             return snapshot.prune_store(store, dry_run=False)
 
-        return self._run_operation(operation_names.PRUNE, prune, journal.prune_line)
+        return self._run_operation(operation_names.PRUNE, prune, journal.summarize_pruning)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
         coordinator = self._coordinator
         if dry_run:
             return plan_rollback(coordinator, epoch, skips)
         return self._run_operation(
-            operation_names.rollback(epoch, skips),
+            operation_names.rollback_label(epoch, skips),
             lambda requested: roll_back(coordinator, epoch, skips, requested),
-            journal.rollback_line,
+            journal.summarize_rollback,
             is_alone=True,
             state="rolling back",
             first=lambda requested: prepare_rollback(coordinator, epoch, skips, requested),
@@ -157,12 +157,17 @@ class JobTarget:
 
         def run_reshard(requested: RunningOperation) -> ReshardReport:
             def hold_operation_lock() -> AbstractContextManager[None]:
-                return self._operations.exclusive(requested, "resharding", timeout_s=_LONG_TURN_S)
+                return self._operations.hold_operation_lock(
+                    requested, "resharding", timeout_s=_LONG_TURN_S
+                )
 
             return reshard(self._coordinator, shards, requested, hold_operation_lock)
 
         return self._run_operation(
-            operation_names.reshard(shards), run_reshard, journal.reshard_line, is_single=True
+            operation_names.reshard_label(shards),
+            run_reshard,
+            journal.summarize_reshard,
+            is_single=True,
         )
 
     def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
@@ -171,12 +176,12 @@ class JobTarget:
 
     def failover(self, shard: int) -> FailoverReport:
         return self._run_operation(
-            operation_names.failover(shard),
+            operation_names.failover_label(shard),
             lambda requested: fail_over(self._coordinator, shard, requested),
-            journal.failover_line,
+            journal.summarize_failover,
             is_alone=True,
             state="failing over",
-            first=lambda _: check_shard(self._job, shard),
+            first=lambda _: check_shard_exists(self._job, shard),
         )
 
     def pause(self, what: Pausable) -> None:
@@ -215,7 +220,7 @@ class JobTarget:
             return inspection.expire_rows(self._job, requested=requested)
 
         return self._run_operation(
-            operation_names.EXPIRE, expire, journal.expire_line, is_alone=True
+            operation_names.EXPIRE, expire, journal.summarize_expiry, is_alone=True
         )
 
     def cancel(self, name: str | None = None) -> Operation:
@@ -237,17 +242,17 @@ class JobTarget:
             except ClusterError as error:
                 raise SpecError(str(error)) from error
 
-        return self._change_models(operation_names.add_model(source.file, share), add)
+        return self._change_models(operation_names.add_model_label(source.file, share), add)
 
     def share_model(self, name: str, share: float) -> list[ServedModel]:
         return self._change_models(
-            operation_names.share_model(name, share),
+            operation_names.share_model_label(name, share),
             lambda requested: models.set_model_share(self._coordinator, name, share, requested),
         )
 
     def remove_model(self, name: str) -> list[ServedModel]:
         return self._change_models(
-            operation_names.remove_model(name),
+            operation_names.remove_model_label(name),
             lambda requested: models.remove_model(self._coordinator, name, requested),
         )
 
@@ -257,12 +262,12 @@ class JobTarget:
         def promote(requested: WaitReporter) -> None:
             models.promote(self._coordinator, name, max_behind_s=max_behind_s, requested=requested)
 
-        return self._change_models(operation_names.promote(name), promote)
+        return self._change_models(operation_names.promote_label(name), promote)
 
     def _change_models(
         self, what: str, change: Callable[[WaitReporter], None]
     ) -> list[ServedModel]:
-        self._run_operation(what, change, lambda _: journal.models_line(self._served_models()))
+        self._run_operation(what, change, lambda _: journal.summarize_models(self._served_models()))
         return self._served_models()
 
     def _served_models(self) -> list[ServedModel]:
@@ -299,7 +304,11 @@ class JobTarget:
         def run() -> T:
             with self._operations.track(name, is_single=is_single) as requested:
                 first(requested)
-                with self._operations.exclusive(requested, state) if is_alone else nullcontext():
+                with (
+                    self._operations.hold_operation_lock(requested, state)
+                    if is_alone
+                    else nullcontext()
+                ):
                     return do(requested)
 
         return self._journal.record(name, run, line_of)

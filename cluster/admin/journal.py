@@ -45,7 +45,7 @@ class OperationLog:
         self._notify(f"operator: {what}: {result} ({seconds:.2f} s)")
 
 
-def rollback_line(report: RollbackReport) -> str:
+def summarize_rollback(report: RollbackReport) -> str:
     again = format_ranges(report.learned_again, {})
     return (
         f"went back from epoch {report.from_epoch} to {report.to_epoch}, continues as epoch "
@@ -55,32 +55,32 @@ def rollback_line(report: RollbackReport) -> str:
     )
 
 
-def reshard_line(report: ReshardReport) -> str:
+def summarize_reshard(report: ReshardReport) -> str:
     return (
         f"from {report.shards_before} to {report.shards_after} shards with {report.rows:,} rows, "
         f"continues as epoch {report.epoch}, generation {report.generation}"
     )
 
 
-def failover_line(report: FailoverReport) -> str:
+def summarize_failover(report: FailoverReport) -> str:
     how = "replaced by its standby" if report.source == "standby" else "restored from the store"
     return f"{how} at epoch {report.epoch}, generation {report.generation}"
 
 
-def snapshot_line(checkpoint: Checkpoint) -> str:
+def summarize_snapshot(checkpoint: Checkpoint) -> str:
     return f"epoch {checkpoint.epoch}, {checkpoint.rows:,} rows"
 
 
-def prune_line(report: PruneReport) -> str:
+def summarize_pruning(report: PruneReport) -> str:
     return (
         f"{len(report.checkpoints):,} checkpoints and {report.files:,} files deleted, "
         f"{report.bytes:,} bytes"
     )
 
 
-def expire_line(freed: Mapping[str, int]) -> str:
+def summarize_expiry(freed: Mapping[str, int]) -> str:
     return "freed " + (", ".join(f"{n:,} rows of {table}" for table, n in freed.items()) or "none")
 
 
-def models_line(models: Iterable[ServedModel]) -> str:
+def summarize_models(models: Iterable[ServedModel]) -> str:
     return ", ".join(f"{model.name} {model.share:.4g} ({model.label})" for model in models)

@@ -56,13 +56,13 @@ _PAUSABLE: dict[Pausable, pb.Pausable.ValueType] = {
 }
 
 
-def to_message(kind: type[_Message], report: object) -> _Message:
+def report_to_proto(kind: type[_Message], report: object) -> _Message:
     """Convert a report to a protobuf message. Fields that are None stay unset."""
     message: _Message = kind(**PAIRS[kind.DESCRIPTOR.name].to_dict(report))
     return message
 
 
-def to_report(kind: type[_Report], message: Message) -> _Report:
+def report_from_proto(kind: type[_Report], message: Message) -> _Report:
     """Convert a protobuf message to a report, with sequences as tuples and mappings sorted.
 
     Fields that an older sender omits are None or zero. Raises SpecError for an unknown Pausable value.
@@ -71,11 +71,11 @@ def to_report(kind: type[_Report], message: Message) -> _Report:
     return report
 
 
-def encode_pausable(what: Pausable) -> pb.Pausable.ValueType:
+def encode_pause_target(what: Pausable) -> pb.Pausable.ValueType:
     return _PAUSABLE[what]
 
 
-def decode_pausable(number: pb.Pausable.ValueType) -> Pausable:
+def decode_pause_target(number: pb.Pausable.ValueType) -> Pausable:
     """Convert a protobuf enum value to "training" or "publishing". Raises SpecError if it is unknown."""
     for name, known in _PAUSABLE.items():
         if known == number:
@@ -109,7 +109,7 @@ class ReportCodec:
             )
         self._values = attrgetter(*self._names)
         # Precompute which fields are optional and which need converting.
-        rules = {name: _converters(described[name]) for name in self._names}
+        rules = {name: _field_converters(described[name]) for name in self._names}
         self._optional = [name for name in self._names if described[name].has_presence]
         self._field_encoders = [(name, encode) for name, (encode, _) in rules.items() if encode]
         self._field_decoders = [(name, read) for name, (_, read) in rules.items() if read]
@@ -131,13 +131,13 @@ class ReportCodec:
         return self.report(**values)
 
 
-def _converters(field: Any) -> tuple[_Change | None, _Change | None]:
+def _field_converters(field: Any) -> tuple[_Change | None, _Change | None]:
     """Return the (encode, decode) functions for a FieldDescriptor. None means no conversion."""
     kind = field.message_type or field.enum_type
     if kind is None:
         return None, tuple if is_repeated(field) else None
     if field.message_type and kind.GetOptions().map_entry:
-        notify, read = _converters(kind.fields_by_name["value"])
+        notify, read = _field_converters(kind.fields_by_name["value"])
         return notify and partial(_map_values, notify), partial(_map_values, read)
     pair = PAIRS.get(kind.name)
     notify, read = (pair.to_dict, pair.decode) if pair else _RULES[kind.name]
@@ -154,7 +154,7 @@ def _map_values(change: _Change | None, values: Mapping[Any, Any]) -> dict[Any, 
 _RULES: dict[str, tuple[_Change, _Change]] = {
     # protobuf 5 accepts no dict for a message in a map.
     "Metric": (lambda value: pb.Metric(value=value), _decode_metric),
-    "Pausable": (encode_pausable, decode_pausable),
+    "Pausable": (encode_pause_target, decode_pause_target),
     "Ranges": (encode_ranges, decode_ranges),
 }
 # Nested reports must be listed before the reports that contain them.

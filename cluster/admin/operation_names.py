@@ -12,33 +12,33 @@ EXPIRE = "expire"
 SCALE = "scale"
 
 
-def snapshot(name: str) -> str:
+def snapshot_label(name: str) -> str:
     return f"snapshot {name}"
 
 
-def rollback(epoch: int, skips: Skips) -> str:
+def rollback_label(epoch: int, skips: Skips) -> str:
     return f"{'rollback' if skips else 'restore'} to epoch {epoch}"
 
 
-def reshard(shards: int) -> str:
+def reshard_label(shards: int) -> str:
     return f"reshard to {shards}"
 
 
-def failover(shard: int) -> str:
+def failover_label(shard: int) -> str:
     return f"failover of shard {shard}"
 
 
-def promote(model: str) -> str:
+def promote_label(model: str) -> str:
     return f"promote {model}"
 
 
-def add_model(file: str, share: float) -> str:
+def add_model_label(file: str, share: float) -> str:
     return f"add the model of {file} for {share:.2%}"
 
 
-def share_model(model: str, share: float) -> str:
+def share_model_label(model: str, share: float) -> str:
     return f"give {model} {share:.2%}"
 
 
-def remove_model(model: str) -> str:
+def remove_model_label(model: str) -> str:
     return f"remove {model}"

@@ -28,7 +28,7 @@ def replicas_from_store(
     """
     location = open_location(str(url), deadline_s=timeout_s)
 
-    def replicas() -> tuple[str, ...]:
+    def read_addresses() -> tuple[str, ...]:
         try:
             return tuple(location.read(ADDRESSES).decode().split())
         except FileMissingError as error:
@@ -37,7 +37,7 @@ def replicas_from_store(
                 "has started"
             ) from error
 
-    return replicas
+    return read_addresses
 
 
 # The name in earlier releases.

@@ -37,7 +37,7 @@ class AdminServer(StartStopContext):
     def __init__(self, target: JobTarget, settings: AdminSection | None = None) -> None:
         """Create the server. Raises SpecError if the settings would expose the job without protection."""
         self.settings = settings or AdminSection()
-        check_settings(self.settings)
+        check_admin_settings(self.settings)
         service = AdminService(target)
         self._server = GrpcServer(
             SERVICE,
@@ -82,7 +82,7 @@ class AdminServer(StartStopContext):
         self._server.stop(grace_s)
 
 
-def check_settings(settings: AdminSection) -> None:
+def check_admin_settings(settings: AdminSection) -> None:
     """Raise SpecError if the address is invalid, or is not loopback and lacks a token or TLS."""
     if not settings.host:
         raise SpecError(

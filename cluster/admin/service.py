@@ -14,7 +14,7 @@ from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.base.rpc.metadata import abort_call
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
-from trilith.cluster.admin.messages import decode_pausable, decode_ranges, to_message
+from trilith.cluster.admin.messages import decode_pause_target, decode_ranges, report_to_proto
 from trilith.ps.net.grpc_errors import error_metadata, grpc_status_code
 from trilith.ps.store.names import is_snapshot_name
 from trilith.ps.store.serving_record import ModelSource
@@ -53,7 +53,7 @@ class AdminService(pb_grpc.AdminServicer):
     ) -> pb.JobStatus:
         del request
         with _errors_as_status("status", context):
-            return to_message(pb.JobStatus, self._target.status())
+            return report_to_proto(pb.JobStatus, self._target.status())
 
     def ListTables(  # noqa: N802
         self, request: pb.ListTablesRequest, context: grpc.ServicerContext
@@ -62,7 +62,7 @@ class AdminService(pb_grpc.AdminServicer):
         with _errors_as_status("tables", context):
             tables = self._target.tables()
             return pb.ListTablesResponse(
-                tables=[to_message(pb.TableStatus, table) for table in tables]
+                tables=[report_to_proto(pb.TableStatus, table) for table in tables]
             )
 
     def InspectFid(  # noqa: N802
@@ -72,7 +72,9 @@ class AdminService(pb_grpc.AdminServicer):
             table = request.table if request.HasField("table") else None
             feature = request.feature if request.HasField("feature") else None
             rows = self._target.inspect_fid(request.fid, table, feature)
-            return pb.InspectFidResponse(rows=[to_message(pb.InspectedRow, row) for row in rows])
+            return pb.InspectFidResponse(
+                rows=[report_to_proto(pb.InspectedRow, row) for row in rows]
+            )
 
     def InspectSlot(  # noqa: N802
         self, request: pb.InspectSlotRequest, context: grpc.ServicerContext
@@ -90,7 +92,7 @@ class AdminService(pb_grpc.AdminServicer):
                 slot, table, request.rows, "weight" if request.heaviest else "seen"
             )
             return pb.InspectSlotResponse(
-                slots=[to_message(pb.InspectedSlot, slot) for slot in slots]
+                slots=[report_to_proto(pb.InspectedSlot, slot) for slot in slots]
             )
 
     def ListCheckpoints(  # noqa: N802
@@ -99,103 +101,104 @@ class AdminService(pb_grpc.AdminServicer):
         del request
         with _errors_as_status("snapshot list", context):
             checkpoints = [
-                to_message(pb.Checkpoint, checkpoint) for checkpoint in self._target.checkpoints()
+                report_to_proto(pb.Checkpoint, checkpoint)
+                for checkpoint in self._target.checkpoints()
             ]
             return pb.ListCheckpointsResponse(checkpoints=checkpoints)
 
     def CreateSnapshot(  # noqa: N802
         self, request: pb.CreateSnapshotRequest, context: grpc.ServicerContext
     ) -> pb.Checkpoint:
-        def work() -> pb.Checkpoint:
+        def handle_request() -> pb.Checkpoint:
             if not is_snapshot_name(request.name):
                 raise SpecError(
                     f"a snapshot cannot be called {request.name!r}; use up to 100 letters, digits, "
                     "dots and dashes"
                 )
-            return to_message(pb.Checkpoint, self._target.create_snapshot(request.name))
+            return report_to_proto(pb.Checkpoint, self._target.create_snapshot(request.name))
 
-        return self._run_operation(f"snapshot create {request.name}", context, work)
+        return self._run_operation(f"snapshot create {request.name}", context, handle_request)
 
     def Prune(  # noqa: N802
         self, request: pb.PruneRequest, context: grpc.ServicerContext
     ) -> pb.PruneReport:
-        def work() -> pb.PruneReport:
-            return to_message(pb.PruneReport, self._target.prune(dry_run=request.dry_run))
+        def handle_request() -> pb.PruneReport:
+            return report_to_proto(pb.PruneReport, self._target.prune(dry_run=request.dry_run))
 
-        return self._run_operation("prune", context, work, dry_run=request.dry_run)
+        return self._run_operation("prune", context, handle_request, dry_run=request.dry_run)
 
     def Rollback(  # noqa: N802
         self, request: pb.RollbackRequest, context: grpc.ServicerContext
     ) -> pb.RollbackReport:
-        def work() -> pb.RollbackReport:
+        def handle_request() -> pb.RollbackReport:
             skips = {
                 partition: decode_ranges(ranges) for partition, ranges in request.skips.items()
             }
             for partition, ranges in skips.items():
                 _check_ranges(partition, ranges)
             report = self._target.rollback(request.epoch, skips, dry_run=request.dry_run)
-            return to_message(pb.RollbackReport, report)
+            return report_to_proto(pb.RollbackReport, report)
 
         return self._run_operation(
-            f"rollback to epoch {request.epoch}", context, work, dry_run=request.dry_run
+            f"rollback to epoch {request.epoch}", context, handle_request, dry_run=request.dry_run
         )
 
     def Reshard(  # noqa: N802
         self, request: pb.ReshardRequest, context: grpc.ServicerContext
     ) -> pb.ReshardReport:
-        def work() -> pb.ReshardReport:
+        def handle_request() -> pb.ReshardReport:
             report = self._target.reshard(request.shards, dry_run=request.dry_run)
-            return to_message(pb.ReshardReport, report)
+            return report_to_proto(pb.ReshardReport, report)
 
         return self._run_operation(
-            f"reshard to {request.shards}", context, work, dry_run=request.dry_run
+            f"reshard to {request.shards}", context, handle_request, dry_run=request.dry_run
         )
 
     def Scale(self, request: pb.ScaleRequest, context: grpc.ServicerContext) -> pb.ScaleReport:  # noqa: N802
-        def work() -> pb.ScaleReport:
+        def handle_request() -> pb.ScaleReport:
             given = {field.name: count for field, count in request.ListFields()}
-            return to_message(pb.ScaleReport, self._target.scale(**given))
+            return report_to_proto(pb.ScaleReport, self._target.scale(**given))
 
-        return self._run_operation("scale", context, work)
+        return self._run_operation("scale", context, handle_request)
 
     def Failover(  # noqa: N802
         self, request: pb.FailoverRequest, context: grpc.ServicerContext
     ) -> pb.FailoverReport:
-        def work() -> pb.FailoverReport:
-            return to_message(pb.FailoverReport, self._target.failover(request.shard))
+        def handle_request() -> pb.FailoverReport:
+            return report_to_proto(pb.FailoverReport, self._target.failover(request.shard))
 
-        return self._run_operation(f"failover of shard {request.shard}", context, work)
+        return self._run_operation(f"failover of shard {request.shard}", context, handle_request)
 
     def Pause(  # noqa: N802
         self, request: pb.PauseRequest, context: grpc.ServicerContext
     ) -> pb.PauseResponse:
         """Pause training or publishing without waiting for running operations."""
         with _errors_as_status("pause", context):
-            self._target.pause(decode_pausable(request.what))
+            self._target.pause(decode_pause_target(request.what))
             return pb.PauseResponse()
 
     def Resume(  # noqa: N802
         self, request: pb.ResumeRequest, context: grpc.ServicerContext
     ) -> pb.ResumeResponse:
         with _errors_as_status("resume", context):
-            self._target.resume(decode_pausable(request.what))
+            self._target.resume(decode_pause_target(request.what))
             return pb.ResumeResponse()
 
     def Expire(  # noqa: N802
         self, request: pb.ExpireRequest, context: grpc.ServicerContext
     ) -> pb.ExpireResponse:
-        def work() -> pb.ExpireResponse:
+        def handle_request() -> pb.ExpireResponse:
             dry_run = request.dry_run
             return pb.ExpireResponse(rows=self._target.expire(dry_run=dry_run), dry_run=dry_run)
 
-        return self._run_operation("expire", context, work, dry_run=request.dry_run)
+        return self._run_operation("expire", context, handle_request, dry_run=request.dry_run)
 
     def Cancel(  # noqa: N802
         self, request: pb.CancelRequest, context: grpc.ServicerContext
     ) -> pb.CancelResponse:
         with _errors_as_status("cancel", context):
             cancelled = self._target.cancel(request.name if request.HasField("name") else None)
-            return pb.CancelResponse(operation=to_message(pb.Operation, cancelled))
+            return pb.CancelResponse(operation=report_to_proto(pb.Operation, cancelled))
 
     def ServeModels(  # noqa: N802
         self, request: pb.ServeModelsRequest, context: grpc.ServicerContext
@@ -204,7 +207,7 @@ class AdminService(pb_grpc.AdminServicer):
         change = request.WhichOneof("change")
         with _errors_as_status(f"models {change or 'list'}", context):
             models = _apply_model_change(self._target, request)
-            return pb.Models(models=[to_message(pb.ServedModel, model) for model in models])
+            return pb.Models(models=[report_to_proto(pb.ServedModel, model) for model in models])
 
     def _run_operation(
         self,

@@ -41,7 +41,7 @@ def paused_workers(
         job.fleet.request_heartbeat()
         try:
             _wait_until_paused(job, number, what, by_s, requested)  # 2
-            if _is_aligned(job, what, by_s, requested):  # 3
+            if _are_offsets_aligned(job, what, by_s, requested):  # 3
                 requested.end_wait()
                 yield
                 return
@@ -92,7 +92,9 @@ def _unpaused_workers(job: CoordinatorContext, number: int) -> list[int]:
     return found
 
 
-def _is_aligned(job: CoordinatorContext, what: str, by_s: float, requested: WaitReporter) -> bool:
+def _are_offsets_aligned(
+    job: CoordinatorContext, what: str, by_s: float, requested: WaitReporter
+) -> bool:
     """Return whether all shards are at the same stream offsets. Raises JobBusyError if a shard has no leader."""
     while not job.leaders.wait_for_leaders(_POLL_S):
         if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.is_set():

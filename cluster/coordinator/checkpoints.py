@@ -17,9 +17,9 @@ from trilith.base.errors import (
     StoreError,
     error_signature,
 )
-from trilith.cluster.coordinator.leaders import extend_while_progressing
+from trilith.cluster.coordinator.leaders import make_deadline_extender
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.cluster.coordinator.pace import heartbeat_s, is_throttled
+from trilith.cluster.coordinator.pace import heartbeat_interval_s, is_throttled
 from trilith.ingest.sources.passes import strip_pass_suffix
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.worker.state import read_worker_state
@@ -98,7 +98,7 @@ class Checkpoints:
         return self._job.store.require_store("a checkpoint")
 
     @contextmanager
-    def exclusive(self, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
+    def block_checkpoints(self, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
         """Wait for any running checkpoint, then block new ones. Raises OperationCancelledError."""
         while not self._commit_lock.acquire(timeout=_POLL_S):
             requested.report_waiting("the current checkpoint to be saved")
@@ -135,7 +135,7 @@ class Checkpoints:
         FencedError, StaleTermError, StoreError, OperationCancelledError and, if `whole` is set, the shard
         servers' errors.
         """
-        with self.exclusive(requested), self._store.timed_call():
+        with self.block_checkpoints(requested), self._store.timed_call():
             saved = self._seal_and_save(whole=whole, requested=requested)
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
@@ -156,7 +156,7 @@ class Checkpoints:
 
         If given, `worker` replaces the serialized worker state, and `skips` the offset ranges to skip.
         """
-        with self.exclusive(requested):
+        with self.block_checkpoints(requested):
             saved, job = self._seal_and_save(whole=True, requested=requested), self._job
             worker = self._worker_state_for(saved) if worker is None else worker
             self._drop_replaced_blocks(saved, whole=True)
@@ -284,7 +284,7 @@ class Checkpoints:
             deadline_s,
             requested,
             # The next periodic version does not wait for a slow shard.
-            extend_while_progressing("seal") if deadline_s >= _SEAL_S else None,
+            make_deadline_extender("seal") if deadline_s >= _SEAL_S else None,
         )
         for cursor in answers.results.values():
             job.epochs.record(cursor.epoch)
@@ -303,7 +303,7 @@ class Checkpoints:
             lambda shard, leader: leader.instance.port.save(job.term, after[shard], upto),
             _SAVE_S,
             requested,
-            extend_while_progressing("save"),
+            make_deadline_extender("save"),
         )
         self._handle_leader_errors(answers.errors)
         if whole:
@@ -370,7 +370,9 @@ class Checkpoints:
             if owned.get(partition, owned.get(strip_pass_suffix(partition))) in live
         }
         # In a large job, a request would cost an extra heartbeat from every worker. The regular ones come as soon.
-        between_s = heartbeat_s(job.fleet.workers) if is_throttled(job.fleet.workers) else 0.0
+        between_s = (
+            heartbeat_interval_s(job.fleet.workers) if is_throttled(job.fleet.workers) else 0.0
+        )
         if not job.members.wait_for_metrics(awaited, 2 * between_s):
             self.state_request += 1
             job.members.wait_for_metrics(awaited, _COUNTED_S + between_s)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, StoreError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.base.priority import run_below_training
+from trilith.base.priority import deprioritize_below_training
 from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.compatibility import CodeVersionCheck
@@ -32,16 +32,19 @@ from trilith.cluster.coordinator.model_choice import ServedModelSet
 from trilith.cluster.coordinator.operation_tracker import OperationTracker
 from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
-from trilith.cluster.coordinator.recovery import Recovery, adapt_plan, plan_recovery
+from trilith.cluster.coordinator.recovery import Recovery, adapt_plan_to_checkpoint, plan_recovery
 from trilith.cluster.coordinator.schedule import Schedule
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.store import NoStore
-from trilith.cluster.coordinator.stream_state import describe_metric_resets, uneven_partitions
+from trilith.cluster.coordinator.stream_state import (
+    describe_metric_resets,
+    misaligned_in_checkpoint,
+)
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
-from trilith.job.recipe.delay import waiting_folder
+from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.ps.store.resume import ResumeSpec
-from trilith.ps.store.retired import load_retired
+from trilith.ps.store.retired import load_retired_offsets
 from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
@@ -119,7 +122,9 @@ class Coordinator:
             try:
                 wanted = resume_from or ResumeSpec()
                 with store.open_catalog() as catalog:
-                    fitted = adapt_plan(plan, catalog, ResumeSpec() if successor else wanted)
+                    fitted = adapt_plan_to_checkpoint(
+                        plan, catalog, ResumeSpec() if successor else wanted
+                    )
                 plan = fitted.plan.with_pinned_encoders()
                 changes, start = fitted.changes, fitted.start
                 recovery = plan_recovery(plan, store, wanted, successor=successor, start=start)  # 2
@@ -145,14 +150,16 @@ class Coordinator:
                 store,
                 clock,
                 is_fit=compatibility.allows_worker,
-                parallelism=Parallelism(plan.train, fleet.shared_cpus),
+                parallelism=Parallelism(plan.train, fleet.shared_cpu_count),
             ),
             barrier=PauseBarrier(store.term * _BARRIERS_PER_TERM),
             compatibility=compatibility,
             fanout=Fanout(),
             # On a cluster these threads only wait, and a low-priority thread that holds the GIL stalls all
             # others.
-            saving=Fanout("save", run_below_training if fleet.stops_at_checkpoints else None),
+            saving=Fanout(
+                "save", deprioritize_below_training if fleet.stops_at_checkpoints else None
+            ),
             clock=clock,
             notify=notify,
             layout=ShardLayout(recovery.specs),
@@ -200,7 +207,9 @@ class Coordinator:
         self._last_checkpoint = LastCheckpoint(
             self.job, self.checkpoints, self._training, self._heartbeats.request_exit
         )
-        self.schedule = Schedule(self.job, self.checkpoints, self._training.is_worth_saving)
+        self.schedule = Schedule(
+            self.job, self.checkpoints, self._training.has_enough_valid_records
+        )
         self._history_switch = (
             None
             if partitions.staged is None
@@ -262,7 +271,7 @@ class Coordinator:
             if damaged <= tried or self._is_successor:
                 break
             tried |= damaged
-            self._resume_from_intact(damaged)
+            self._resume_from_undamaged(damaged)
         else:
             return
         missing = [
@@ -295,7 +304,7 @@ class Coordinator:
         return None if self._history_switch is None else self._history_switch.progress()
 
     @property
-    def failed_heartbeat(self) -> WorkerHeartbeat | None:
+    def failed_worker_heartbeat(self) -> WorkerHeartbeat | None:
         """The heartbeat of a worker that failed in its current assignment, or None."""
         return self._training.failed_heartbeat
 
@@ -346,13 +355,15 @@ class Coordinator:
     def _restore_stream(self, manifest: Manifest, reset: tuple[str, ...] = ()) -> None:
         """Restore a checkpoint's stream offsets, offset ranges to skip, and training metrics."""
         job = self.job
-        positions = load_retired(job.store.require_store("resuming").location, manifest.positions)
+        positions = load_retired_offsets(
+            job.store.require_store("resuming").location, manifest.positions
+        )
         self._partitions.resume_at(positions, manifest.event_ts_us, self.plan.train.passes)
         state = read_worker_state(manifest)
         job.members.reset(state, job.term)
         job.ownership.skips = dict(manifest.skips)
         job.ownership.record_positions(manifest.positions)
-        self._partitions.uneven = uneven_partitions(manifest)
+        self._partitions.uneven = misaligned_in_checkpoint(manifest)
         where = f"epoch {manifest.at.epoch}"
         url = job.store.require_store("resuming").url
         if self._is_successor:
@@ -366,11 +377,11 @@ class Coordinator:
         for what in describe_metric_resets(state, self.plan.train.metrics):
             job.notify(f"reset on resume: {what}")
 
-    def _resume_from_intact(self, damaged: set[str]) -> None:
+    def _resume_from_undamaged(self, damaged: set[str]) -> None:
         """Resume from a checkpoint that needs none of the damaged files. Raises NoCheckpointError, StoreError."""
         job = self.job
         store = job.store.require_store("resuming from an older checkpoint")
-        with self.leadership.suspended(_ROOM_S):
+        with self.leadership.suspend_elections(_ROOM_S):
             recovery = plan_recovery(
                 self.plan, store, ResumeSpec(), successor=self._is_successor, damaged=damaged
             )
@@ -406,4 +417,4 @@ def _release_unneeded_records(plan: Plan, partitions: Partitions, positions: Pos
     """Release the records and served values that no checkpoint at these stream offsets needs."""
     partitions.retain_from(plan.name, positions, plan.train.passes)
     if plan.train.delay is not None:
-        waiting_folder(plan).retain_from(positions)
+        delayed_examples_folder(plan).retain_from(positions)

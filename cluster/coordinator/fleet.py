@@ -91,7 +91,7 @@ class Fleet(Protocol):
         ...
 
     @property
-    def shared_cpus(self) -> int | None:
+    def shared_cpu_count(self) -> int | None:
         """The number of CPUs that the workers share if they are threads of one process, else None."""
         ...
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
-from trilith.cluster.coordinator.pace import heartbeat_s
+from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.serving.heartbeat import DesiredReplicaState, addresses_by_partition
 from trilith.worker.heartbeat import DesiredWorkerState
@@ -74,7 +74,7 @@ class HeartbeatHandler:
             barrier=job.barrier.request_id,
             state_request=self._checkpoints.state_request,
             wait=self._checkpoints.is_cutting,
-            beat_s=heartbeat_s(job.fleet.workers),
+            beat_s=heartbeat_interval_s(job.fleet.workers),
             stop=self.ending,
         )
 

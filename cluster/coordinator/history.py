@@ -9,7 +9,7 @@ from trilith.base.errors import PsError, error_signature
 from trilith.base.formatting import format_timestamp
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.passes import pass_number
-from trilith.ps.stream import split_stage
+from trilith.ps.stream import parse_stage_partition
 from trilith.worker.metrics.progress import HistoryProgress
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class HistorySwitch:
         """Commit a checkpoint, and return whether it covers all historical data in every shard."""
         if self._job.plan.store is None:
             return True  # the shards live and die with this process
-        counted = self._job.members.counted_positions
+        counted = self._job.members.metrics_positions
         manifest = self._checkpoints.commit_all()  # 3
         return all(manifest.positions.get(name, 0) >= at for name, at in counted.items())  # 4
 
@@ -133,8 +133,8 @@ class HistorySwitch:
         length_us = max(1, self._source.until_us - self._first_us)
         first = min(1.0, max(0.0, (sum(times) / len(times) - self._first_us) / length_us))
         passes, records = self._job.plan.train.passes, [0, 0]
-        for name, at in self._job.members.counted_positions.items():
-            if split_stage(name) is not None:
+        for name, at in self._job.members.metrics_positions.items():
+            if parse_stage_partition(name) is not None:
                 records[pass_number(name) > 0] += at
         return min(1.0, (first + records[1] / max(1, records[0])) / passes)
 

@@ -11,7 +11,7 @@ from trilith.base.errors import NoCheckpointError, PsError, StoreUnavailableErro
 from trilith.cluster.coordinator.context import Hold
 from trilith.ps.store.catalog import CheckpointCatalog, summarize_checkpoints
 from trilith.ps.store.inventory import age_sort_key
-from trilith.ps.store.names import held_snapshot
+from trilith.ps.store.names import serving_snapshot_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import HeldModels
 from trilith.ps.store.snapshots import create_snapshot, delete_snapshot
@@ -61,7 +61,7 @@ class HoldManager:
         """Restore the saved state, before any replica reports. Raises StoreUnavailableError."""
         job, state, held = self._job, self._job.publishing, self._models.load().held
         if job.plan.store is not None:  # a failing store can delay the snapshot
-            self._store.maintenance.protect(lambda: [state.checkpoint])
+            self._store.maintenance.protect_from_pruning(lambda: [state.checkpoint])
         if held is None:
             return
         at = held.checkpoint if held.checkpoint and self._is_servable(held.checkpoint) else None
@@ -79,7 +79,7 @@ class HoldManager:
         """Stop publishing, and make replicas serve a checkpoint of the present or the guard's checkpoint."""
         job = self._job
         if self._update_publishing(is_paused=True):
-            pin = partial(self._pin_current, job.publishing.since_us, job.clock.monotonic_s())
+            pin = partial(self._pin_current_model, job.publishing.since_us, job.clock.monotonic_s())
             self.save(wait_s=0.0)  # the checkpoint may take long
             self.save(pin)
         else:
@@ -135,9 +135,9 @@ class HoldManager:
         self._job.fleet.request_heartbeat()
         return was_on
 
-    def _pin_current(self, since_us: int, began_s: float) -> None:
+    def _pin_current_model(self, since_us: int, began_s: float) -> None:
         job, state = self._job, self._job.publishing
-        with self._checkpoints.exclusive():
+        with self._checkpoints.block_checkpoints():
             # If the commit fails, an older checkpoint serves. The job reports a failing store anyway.
             with suppress(PsError):
                 if job.clock.monotonic_s() - began_s < _PROMPT_S:
@@ -145,7 +145,7 @@ class HoldManager:
             newest = job.store.newest
             with self._lock:
                 is_due = state.is_paused and state.since_us == since_us and state.checkpoint is None
-                if is_due and newest is not None and newest.holds_all_shards:
+                if is_due and newest is not None and newest.includes_all_shards:
                     state.pinned = newest.at
         job.fleet.request_heartbeat()
 
@@ -207,7 +207,7 @@ class HoldManager:
             checkpoint
             for checkpoint in summarize_checkpoints(inventory)
             if checkpoint.model == model.specs[0].model and not checkpoint.missing_files
-            if inventory.manifests[checkpoint.at].holds_model
+            if inventory.manifests[checkpoint.at].has_trained_model
         ]
         if not usable:
             raise NoCheckpointError(f"model {model.name} has no trained checkpoint yet")
@@ -246,14 +246,16 @@ class HoldManager:
 
     def _create_hold_snapshot(self, catalog: CheckpointCatalog, at: Cursor) -> None:
         job = self._job
-        create_snapshot(catalog, held_snapshot(job.plan.name, at), at, now_us=job.clock.now_us())
+        create_snapshot(
+            catalog, serving_snapshot_name(job.plan.name, at), at, now_us=job.clock.now_us()
+        )
 
     def _delete_snapshots(self, url: str | None, kept: Cursor | None) -> None:
         """Delete this job's snapshots, except that of `kept`, from another job's store or (None) its own."""
         location = self._store.location if url is None else open_location(url)
         for snapshot in list(CheckpointCatalog(location).snapshots()):
             at = snapshot.manifest.at
-            if at != kept and snapshot.name == held_snapshot(self._job.plan.name, at):
+            if at != kept and snapshot.name == serving_snapshot_name(self._job.plan.name, at):
                 self._store.renew_lease()  # a replaced coordinator must not delete its successor's
                 delete_snapshot(location, snapshot.name)
 

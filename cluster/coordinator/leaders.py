@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.ps.net.routing_table import Leader, RoutingTable
-from trilith.ps.server.port import Work, time_left_s
+from trilith.ps.server.port import Work, time_until_stall_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -48,9 +48,9 @@ class ShardLeader:
         return self.instance.process == self.process
 
 
-def extend_while_progressing(work: Work) -> Callable[[ShardLeader | InstanceProcess, float], float]:
+def make_deadline_extender(work: Work) -> Callable[[ShardLeader | InstanceProcess, float], float]:
     """Return an `extend` for Fanout.call_all(), with which the deadline counts only time without progress."""
-    return lambda target, deadline_s: time_left_s(target.instance.port, work, deadline_s)
+    return lambda target, deadline_s: time_until_stall_s(target.instance.port, work, deadline_s)
 
 
 class LeaderRegistry:

@@ -20,7 +20,7 @@ from trilith.cluster.coordinator.election import Candidate, elect_leader, has_un
 from trilith.cluster.coordinator.leaders import ShardLeader, live_processes
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ps.net.routing_table import Leader
-from trilith.ps.server.port import time_left_s
+from trilith.ps.server.port import time_until_stall_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -88,7 +88,7 @@ class LeaderElector:
             nonlocal by_s
             for instance, count in list(self._restores.values()):
                 if now_s() >= by_s and count <= _MOST_RESTORES:
-                    by_s = time_left_s(instance.port, "load", timeout_s) + now_s()
+                    by_s = time_until_stall_s(instance.port, "load", timeout_s) + now_s()
             return max(0.0, by_s - now_s())
 
         return remaining_s
@@ -104,7 +104,9 @@ class LeaderElector:
         return self._suspend_count > 0
 
     @contextmanager
-    def suspended(self, timeout_s: float, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
+    def suspend_elections(
+        self, timeout_s: float, requested: WaitReporter = NO_REPORTER
+    ) -> Iterator[None]:
         """Suspend elections, after waiting for running attempts. Raises JobBusyError, OperationCancelledError."""
         by_s = self._job.clock.monotonic_s() + timeout_s
         with self._changed:

@@ -175,7 +175,7 @@ class Members:
             return examples, max((report.event_ts_us for report in reports), default=0)
 
     @property
-    def counted_positions(self) -> Positions:
+    def metrics_positions(self) -> Positions:
         """The stream offsets up to which workers have reported metrics since the last reset(), as a copy."""
         with self._changed:
             return dict(self._counting.counted)

@@ -87,7 +87,7 @@ class RunningOperation(WaitReporter):
             self._cancelled = why
             return True
 
-    def snapshot(self) -> Operation:
+    def to_report(self) -> Operation:
         return Operation(self.name, self._waits_for, self._since_us, not self._is_changing)
 
     def _raise_if_canceled(self) -> None:
@@ -113,7 +113,7 @@ class OperationTracker:
 
     def list_running(self) -> tuple[Operation, ...]:
         with self._lock:
-            return tuple(operation.snapshot() for operation in self._in_flight)
+            return tuple(operation.to_report() for operation in self._in_flight)
 
     @contextmanager
     def track(self, name: str, *, is_single: bool = False) -> Iterator[RunningOperation]:
@@ -153,7 +153,7 @@ class OperationTracker:
                 self._in_flight.remove(operation)
 
     @contextmanager
-    def exclusive(
+    def hold_operation_lock(
         self, operation: RunningOperation, state: str | None, *, timeout_s: float = TURN_S
     ) -> Iterator[None]:
         """Hold the lock for changing the job, and report `state` as the job's state meanwhile.
@@ -190,7 +190,7 @@ class OperationTracker:
         if name is None and len(chosen) > 1:
             raise SpecError(f"several operations are in progress; name the one to cancel: {names}")
         operation = chosen[-1]
-        seen = operation.snapshot()
+        seen = operation.to_report()
         if not operation.cancel("by an operator"):
             raise JobBusyError(
                 f"{operation.name} is already changing the job, so it can no longer be canceled; it will run "

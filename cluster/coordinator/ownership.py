@@ -8,18 +8,18 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.cluster.coordinator.pace import heartbeat_s
+from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.cluster.coordinator.parallelism import Parallelism, WorkerLimit
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import resume_source
 from trilith.ingest.sources.passes import pass_number, positions_in_all_passes, strip_pass_suffix
 from trilith.ingest.sources.staged import as_staged_source
-from trilith.ingest.stream.events import as_live, as_retaining_source, match_partitions
-from trilith.ps.store.names import retired_files
-from trilith.ps.store.retired import load_retired
-from trilith.ps.stream import current_stage, split_stage
+from trilith.ingest.stream.events import as_live_source, as_retaining_source, match_partitions
+from trilith.ps.store.names import retired_offset_files
+from trilith.ps.store.retired import load_retired_offsets
+from trilith.ps.stream import current_stream_stage, parse_stage_partition
 from trilith.worker.heartbeat import Assignment
-from trilith.worker.metrics.progressive import carry_over_state
+from trilith.worker.metrics.progressive import state_kept_after_reset
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -66,14 +66,14 @@ class Partitions:
         self.staged = as_staged_source(source)
         self.stage: Stage | None = None if self.staged is None else "history"
         self.uneven: frozenset[str] = frozenset()
-        self.is_live = as_live(source) is not None
+        self.is_live = as_live_source(source) is not None
         self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
         """Return the names of the partitions to train on now. `known` lists the names already in use."""
         found = self.names_in_stage(self.stage, known)
         gone = sorted(self.uneven.difference(found))
-        return [*found, *(name for name in gone if current_stage({name: 1}) == self.stage)]
+        return [*found, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
 
     def names_in_stage(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
@@ -100,7 +100,9 @@ class Partitions:
         Raises SpecError if only one of the checkpoint and the job uses separate history and live stages.
         """
         resume_source(self._source, positions_in_all_passes(positions, passes), event_ts_us)
-        stages = {None if found is None else found[0] for found in map(split_stage, positions)}
+        stages = {
+            None if found is None else found[0] for found in map(parse_stage_partition, positions)
+        }
         if not stages:
             self.stage = None if self.staged is None else "history"
             return
@@ -178,7 +180,7 @@ class PartitionOwnership:
         if not self._in_use.issuperset(positions):
             self._in_use |= {name for name in positions if pass_number(name) == 0}
 
-    def record_uneven(self, uneven: frozenset[str]) -> None:
+    def record_offset_mismatch(self, uneven: frozenset[str]) -> None:
         """Record the partitions in which the shard leaders' offsets differ now. See Partitions.uneven."""
         self._partitions.uneven = uneven
         if not uneven.issubset(self._known_partitions):
@@ -194,7 +196,7 @@ class PartitionOwnership:
         return self._partitions.stage == "history"
 
     @property
-    def is_empty(self) -> bool:
+    def is_source_empty(self) -> bool:
         """Whether the source has no partitions and never will, as with an empty file."""
         return (
             self._polled_s is not None
@@ -204,7 +206,7 @@ class PartitionOwnership:
 
     def live_workers(self) -> dict[int, str]:
         """Return the process ID of each worker that is up, has reported recently, and runs the job's code."""
-        silent_s = max(SILENT_S, _SILENT_BEATS * heartbeat_s(self._fleet.workers))
+        silent_s = max(SILENT_S, _SILENT_BEATS * heartbeat_interval_s(self._fleet.workers))
         return {
             worker: report.process
             for worker, report in sorted(self._members.recent_heartbeats(silent_s).items())
@@ -228,7 +230,7 @@ class PartitionOwnership:
         if must_wait(set(self._known_partitions)):
             return []
         with self._lock:
-            if retired_files(self._saved_positions()) != self._retired_files:
+            if retired_offset_files(self._saved_positions()) != self._retired_files:
                 return []  # a rollback has just replaced them
             self.returned = self._retired.intersection(
                 self._known_partitions
@@ -279,8 +281,10 @@ class PartitionOwnership:
 
     def _load_retired_offsets(self) -> None:
         saved = self._saved_positions()
-        if (files := retired_files(saved)) != self._retired_files:
-            positions = load_retired(self._store.require_store("reading offsets").location, saved)
+        if (files := retired_offset_files(saved)) != self._retired_files:
+            positions = load_retired_offsets(
+                self._store.require_store("reading offsets").location, saved
+            )
             self.record_positions(positions)
             self._retired_offsets = {
                 partition: at for partition, at in positions.items() if partition not in saved
@@ -305,7 +309,7 @@ class PartitionOwnership:
         continues = is_fresh and len(own) == total
         if state is not None and not continues:
             # The worker then starts its metrics from zero, so they are not sent.
-            state = replace(state, metrics=carry_over_state(state.metrics))
+            state = replace(state, metrics=state_kept_after_reset(state.metrics))
         retired = self._retired_offsets if own else {}
         return Assignment(generation, own, self.skips, state, continues, total, retired)
 

@@ -22,7 +22,7 @@ _SEALS_PER_POLL = 4
 _MERGED_PER_S, _ALWAYS_MERGED = 20, 4
 
 
-def heartbeat_s(workers: int) -> float:
+def heartbeat_interval_s(workers: int) -> float:
     """Return the time between two regular heartbeats of a worker."""
     return min(workers / _HEARTBEATS_PER_S, _LONGEST_BEAT_S) if is_throttled(workers) else BEAT_S
 
@@ -32,9 +32,11 @@ def is_throttled(workers: int) -> bool:
     return workers > _PROMPT_WORKERS
 
 
-def review_interval_s(workers: int) -> float:
+def heartbeat_scan_interval_s(workers: int) -> float:
     """Return the minimum interval between scans of all worker heartbeats, in seconds."""
-    return min(heartbeat_s(workers) / 2, _LONGEST_REVIEW_S) if is_throttled(workers) else 0.0
+    return (
+        min(heartbeat_interval_s(workers) / 2, _LONGEST_REVIEW_S) if is_throttled(workers) else 0.0
+    )
 
 
 def shard_poll_interval_s(shards: int) -> float:
@@ -50,7 +52,7 @@ def max_metrics_age_s(workers: int) -> float:
 def checkpoint_interval_s(workers: int, wanted_s: float) -> float:
     """Return the checkpoint interval in seconds: `wanted_s`, or longer if the job has many workers."""
     return (
-        max(wanted_s, _BEATS_PER_CHECKPOINT * heartbeat_s(workers))
+        max(wanted_s, _BEATS_PER_CHECKPOINT * heartbeat_interval_s(workers))
         if is_throttled(workers)
         else wanted_s
     )

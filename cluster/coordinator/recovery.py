@@ -53,7 +53,7 @@ class FittedPlan(Generic[AnyConfig]):
     rows: Mapping[str, int] | None = None  # of each table in the checkpoint
 
 
-def adapt_plan(
+def adapt_plan_to_checkpoint(
     plan: AnyConfig, catalog: CheckpointCatalog, wanted: ResumeSpec
 ) -> FittedPlan[AnyConfig]:
     """Adapt a job configuration to the checkpoint that the job resumes or warm-starts from.
@@ -93,14 +93,14 @@ def adapt_plan(
 def check_plan(plan: AnyConfig, wanted: ResumeSpec) -> FittedPlan[AnyConfig]:
     """Check that a job is compatible with its checkpoint store, without locking the store or reading weights.
 
-    Raises IncompatibleModelError, SpecError, and the errors of adapt_plan().
+    Raises IncompatibleModelError, SpecError, and the errors of adapt_plan_to_checkpoint().
     """
     if plan.store is None:
         return FittedPlan(plan)
     location = open_location(plan.store.url)
     catalog = CheckpointCatalog(location)
-    fitted = adapt_plan(plan, catalog, wanted)
-    restorer = Restorer(location, catalog, _notify_nothing, plan.store.compact_after.memory_bytes)
+    fitted = adapt_plan_to_checkpoint(plan, catalog, wanted)
+    restorer = Restorer(location, catalog, _ignore_message, plan.store.compact_after.memory_bytes)
     restorer.check(fitted.plan.shards, wanted)
     return fitted
 
@@ -141,5 +141,5 @@ def plan_recovery(
     return Recovery(tuple(specs), chosen.chains, manifest, chosen.newest, is_new)
 
 
-def _notify_nothing(message: str) -> None:
+def _ignore_message(message: str) -> None:
     del message

@@ -6,7 +6,11 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NonFiniteWeightsError, PsError, error_signature
-from trilith.cluster.coordinator.pace import checkpoint_interval_s, heartbeat_s, seal_interval_s
+from trilith.cluster.coordinator.pace import (
+    checkpoint_interval_s,
+    heartbeat_interval_s,
+    seal_interval_s,
+)
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.heartbeat import REST_BEATS
 
@@ -84,7 +88,7 @@ class Schedule:
             if (state := (job.members.changes, job.leaders.routing_table.version)) != known:
                 known, idle_from_s = (
                     state,
-                    began_s + 2 * REST_BEATS * heartbeat_s(job.fleet.workers),
+                    began_s + 2 * REST_BEATS * heartbeat_interval_s(job.fleet.workers),
                 )
             if began_s >= idle_from_s and ago_s < _IDLE_SEAL_S:
                 pause_s, seen = every_s, checkpoints.seals

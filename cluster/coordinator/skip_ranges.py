@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.base.formatting import format_timestamp
-from trilith.ingest.sources.passes import SourcePass, skips_in_pass
-from trilith.ingest.stream.offset_ranges import difference, union_ranges
+from trilith.ingest.sources.passes import SourcePass, skipped_ranges_in_pass
+from trilith.ingest.stream.offset_ranges import subtract_ranges, union_ranges
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.ps.store.names import retired_files
-from trilith.ps.store.retired import expand_retired, load_retired
+from trilith.ps.store.names import retired_offset_files
+from trilith.ps.store.retired import expand_retired_offsets, load_retired_offsets
 from trilith.ps.stream import EVENT_TIME, display_name, display_names
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _NAMES_SHOWN = 10
 
 
-def merge_skips(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
+def merge_skip_ranges(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
     """Return the ranges to skip after a rollback: those stored in `target`, plus `skips`.
 
     Raises SpecError if `skips` names an unknown partition, or records that the checkpoint has trained on.
@@ -41,9 +41,11 @@ def merge_skips(plan: Plan, store: CheckpointStore, target: Manifest, skips: Ski
         *plan.source.partitions(),
         *(p for number in range(1, passes) for p in SourcePass(plan.source, number).partitions()),
     ]
-    target = replace(target, positions=load_retired(store.location, target.positions))
+    target = replace(target, positions=load_retired_offsets(store.location, target.positions))
     # The guard also skips records of files that have been deleted since.
-    read = load_retired(store.location, store.require_newest().positions) if skips else {}
+    read = (
+        load_retired_offsets(store.location, store.require_checkpoint().positions) if skips else {}
+    )
     skips = union_ranges(
         *(
             {name if name in read or name == EVENT_TIME else _find_partition(name, known): ranges}
@@ -52,7 +54,7 @@ def merge_skips(plan: Plan, store: CheckpointStore, target: Manifest, skips: Ski
     )
     learned = _trained_ranges(target, skips, passes)
     if learned:
-        before = _newest_clean_epoch(store, skips, passes)
+        before = _last_epoch_before_skips(store, skips, passes)
         parts = "; ".join(_describe_ranges(target, partition, learned) for partition in learned)
         advice = (
             "no retained checkpoint precedes those records"
@@ -66,22 +68,22 @@ def merge_skips(plan: Plan, store: CheckpointStore, target: Manifest, skips: Ski
     return union_ranges(target.skips, skips)
 
 
-def skips_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Skips:
+def skip_ranges_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Skips:
     """Return the ranges to skip after a rollback to `good` that drops all records up to `present`.
 
     They start at the shard that is furthest, and include the ranges that `present` skips beyond that. Raises
     SpecError if `good` has trained on one of those ranges, because that would undo an operator's rollback.
     """
-    good = replace(good, positions=load_retired(store.location, good.positions))
+    good = replace(good, positions=load_retired_offsets(store.location, good.positions))
     if _trained_ranges(good, present.skips, passes=1):
         raise SpecError(
             f"not rolling back to checkpoint {good.at.epoch}, which has trained on records that an "
             "operator's rollback removed; check the model, and then run ps-admin resume publishing"
         )
-    ends = load_retired(store.location, present.positions)
+    ends = load_retired_offsets(store.location, present.positions)
     read = union_ranges({name: ((0, end),) for name, end in ends.items() if end}, present.skips)
     names = [name for name in read if name in ends or name == EVENT_TIME]
-    return difference(
+    return subtract_ranges(
         {name: read[name] for name in names},
         {name: ((0, _max_position(good, name)),) for name in names},
     )
@@ -112,22 +114,22 @@ def _trained_ranges(manifest: Manifest, skips: Skips, passes: int) -> Skips:
         )
         for partition, ranges in _skips_in_all_passes(skips, passes).items()
     }
-    return difference(behind, _skips_in_all_passes(manifest.skips, passes))
+    return subtract_ranges(behind, _skips_in_all_passes(manifest.skips, passes))
 
 
-def _newest_clean_epoch(store: CheckpointStore, skips: Skips, passes: int) -> int | None:
+def _last_epoch_before_skips(store: CheckpointStore, skips: Skips, passes: int) -> int | None:
     """Return the number of the newest checkpoint that trained on no record in `skips`, or None."""
     with store.open_catalog() as catalog:
         manifests = catalog.take_inventory().oldest_first()
 
     @cache
     def read_retired_offsets(file: str) -> Positions:
-        return load_retired(store.location, {file: 0})
+        return load_retired_offsets(store.location, {file: 0})
 
     for manifest in reversed(manifests):
         positions = manifest.positions
-        for file in retired_files(positions):
-            positions = expand_retired(positions, read_retired_offsets(file))
+        for file in retired_offset_files(positions):
+            positions = expand_retired_offsets(positions, read_retired_offsets(file))
         if not _trained_ranges(replace(manifest, positions=positions), skips, passes):
             return manifest.at.epoch
     return None
@@ -143,7 +145,7 @@ def _max_position(manifest: Manifest, partition: str) -> int:
 
 
 def _skips_in_all_passes(skips: Skips, passes: int) -> Skips:
-    return union_ranges(*(skips_in_pass(skips, number) for number in range(passes)))
+    return union_ranges(*(skipped_ranges_in_pass(skips, number) for number in range(passes)))
 
 
 def _describe_ranges(manifest: Manifest, partition: str, learned: Skips) -> str:

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from trilith.worker.state import WorkerState
 
 
-def uneven_partitions(manifest: Manifest) -> frozenset[str]:
+def misaligned_in_checkpoint(manifest: Manifest) -> frozenset[str]:
     """Return the partitions for which a checkpoint's shards are at different stream offsets."""
-    return partitions_that_differ([chain.positions for chain in manifest.shards])
+    return misaligned_partitions([chain.positions for chain in manifest.shards])
 
 
-def partitions_that_differ(reached: Sequence[Positions]) -> frozenset[str]:
+def misaligned_partitions(reached: Sequence[Positions]) -> frozenset[str]:
     """Return the partitions in which these shards' offsets differ. A missing offset is 0."""
     differing = (item for other in reached[1:] for item in reached[0].items() ^ other.items())
     return frozenset(strip_pass_suffix(name) for name, offset in differing if offset)

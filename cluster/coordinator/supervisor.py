@@ -11,7 +11,7 @@ from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.leaders import live_processes
 from trilith.cluster.coordinator.memory import MemoryForecast
 from trilith.cluster.coordinator.pace import shard_poll_interval_s
-from trilith.cluster.coordinator.stream_state import partitions_that_differ
+from trilith.cluster.coordinator.stream_state import misaligned_partitions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -77,7 +77,7 @@ class Supervisor:
         It has its own thread, so that a slow source or store does not delay the replacement of leaders.
         """
 
-        def review_ownership() -> None:
+        def rebalance_partitions() -> None:
             job, before = self._job, self._job.ownership.active
             if job.ownership.rebalance(must_wait):
                 job.fleet.request_heartbeat()
@@ -89,7 +89,7 @@ class Supervisor:
                     )
                 )
 
-        self._run_periodically(review_ownership, self._step_done)
+        self._run_periodically(rebalance_partitions, self._step_done)
 
     def _run_periodically(self, do: Callable[[], None], woken: threading.Event) -> None:
         """Call `do` whenever `woken` is set, and every POLL_S. A failure is logged once and retried."""
@@ -121,13 +121,13 @@ class Supervisor:
     def step(self) -> None:
         """Check shard leaders, standbys, stream partitions and surplus processes. Raises FencedError."""
         if not self._leadership.is_suspended:
-            self._review_leaders()
+            self._check_leader_health()
         if self._is_poll_due():
             self.poll_shards()
         if not self._leadership.is_suspended:
             self._standbys.reconcile(self.seen)
         self._step_done.set()
-        self._review_retiring_shards()
+        self._check_retiring_shards()
 
     def _is_poll_due(self) -> bool:
         job, (due_s, version) = self._job, self._poll_due
@@ -159,9 +159,9 @@ class Supervisor:
         # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in replies.errors if name in self.seen}
         self.seen = {**late, **fit}
-        self._review_offsets(fit)
+        self._reread_lost_records(fit)
 
-    def _review_offsets(self, said: Mapping[str, ShardServerStatus]) -> None:
+    def _reread_lost_records(self, said: Mapping[str, ShardServerStatus]) -> None:
         """Have workers read a deleted partition again if a replaced leader has lost some of its records."""
         reached = [
             status.positions
@@ -171,9 +171,9 @@ class Supervisor:
             and (status.cursor and status.cursor.generation) == led.leader.generation
         ]
         if len(reached) == self._job.shard_count:
-            self._job.ownership.record_uneven(partitions_that_differ(reached))
+            self._job.ownership.record_offset_mismatch(misaligned_partitions(reached))
 
-    def _review_leaders(self) -> None:
+    def _check_leader_health(self) -> None:
         job = self._job
         with self._lock:
             suspects, self._suspects = self._suspects, set()
@@ -214,7 +214,7 @@ class Supervisor:
             or (status.cursor and status.cursor.generation) != led.leader.generation
         ]
 
-    def _review_retiring_shards(self) -> None:
+    def _check_retiring_shards(self) -> None:
         by_s, job = self._retire_by_s, self._job
         if by_s is None:
             return

@@ -74,7 +74,7 @@ class TrainerLeaseMonitor:
         before, self._newest = self._newest, record
         self._last_renewal_s = self._clock.monotonic_s()
         if before is None:
-            if record.holder.is_on_this_kernel():
+            if record.holder.is_same_machine_and_boot():
                 self._last_renewal_s -= max(0.0, (self._clock.now_us() - record.renewed_us) / 1e6)
         elif before.holder.nonce != record.holder.nonce:
             self._every_s = None

@@ -32,21 +32,21 @@ class TrainingState:
     def finished_version(self) -> tuple[int, int] | None:
         """The routing table version at which training reached the end of the stream, or None if it has not."""
         routing = self._job.leaders.routing_table
-        has_ended = not self._job.ownership.is_in_history and self._has_finished_under(routing)
+        has_ended = not self._job.ownership.is_in_history and self._is_finished_for_routing(routing)
         return routing.version if has_ended else None
 
     @property
     def has_read_all(self) -> bool:
         """Whether the workers have read every partition to its end and pushed it to the current shards."""
-        return self._has_finished_under(self._job.leaders.routing_table)
+        return self._is_finished_for_routing(self._job.leaders.routing_table)
 
-    def _has_finished_under(self, routing: RoutingTable) -> bool:
+    def _is_finished_for_routing(self, routing: RoutingTable) -> bool:
         job = self._job
         owned, live = job.ownership.partition_owners(), job.ownership.live_workers()
         if (
             not routing.has_all_leaders
             or job.ownership.returned
-            or not (owned or job.ownership.is_empty)
+            or not (owned or job.ownership.is_source_empty)
         ):
             return False
         for worker in set(owned.values()):
@@ -78,7 +78,7 @@ class TrainingState:
         failure = self.failed_heartbeat
         return failure is not None and isinstance(failure.error, UnusableDataError)
 
-    def is_worth_saving(self) -> bool:
+    def has_enough_valid_records(self) -> bool:
         """Return False if too many of the records read so far were invalid.
 
         Early progress is then not saved, so that a corrected job trains from the first record.

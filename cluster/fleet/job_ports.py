@@ -70,7 +70,7 @@ def _listen_addresses(plan: Deployment, service: Service) -> Iterator[tuple[str,
             yield from ((f"serve.{key}", *address) for key, address in server.ports.items())
 
 
-def share_ports(plan: Deployment, claims: ExitStack) -> None:
+def claim_shared_ports(plan: Deployment, claims: ExitStack) -> None:
     """Claim the serving ports, sharing them with processes that use the same store, until `claims` closes.
 
     Raises ServerStartError if an unrelated process has one of the ports.

@@ -9,12 +9,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.fingerprint import code_fingerprint
-from trilith.cluster.coordinator.pace import heartbeat_s
+from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.engine.worker_settings import worker_settings
 from trilith.ingest.sources.staged import as_staged_source
-from trilith.ingest.stream.events import ReadFailures, as_live
+from trilith.ingest.stream.events import ReadFailures, as_live_source
 from trilith.job.opening.stream import open_stream as stream_of_plan
-from trilith.job.recipe.delay import waiting_folder
+from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.loop import WorkerLoop
 
@@ -61,16 +61,16 @@ def make_worker(
     `on_batch` and `on_scored` observe batches (worker.ledger), and `open_stream` overrides the plan's stream.
     """
     unread, settings = ReadFailures(plan.source), worker_settings(plan)
-    is_finite = as_live(plan.source) is None or as_staged_source(plan.source) is not None
+    is_finite = as_live_source(plan.source) is None or as_staged_source(plan.source) is not None
     settings = replace(
         settings,
         quarantine=_worker_quarantine_file(settings.quarantine, number, workers),
         staleness=staleness,
         stops_early=settings.stops_early and is_finite,
-        beat_s=heartbeat_s(workers),
+        beat_s=heartbeat_interval_s(workers),
         # The guard is needed only if there are replicas.
         guard=plan.guard if plan.serve.replicas else None,
-        waiting=None if plan.train.delay is None else waiting_folder(plan),
+        waiting=None if plan.train.delay is None else delayed_examples_folder(plan),
     )
     return WorkerLoop(
         WorkerIdentity(number, uuid.uuid4().hex, node, code_fingerprint()),
@@ -123,7 +123,7 @@ def make_replica(
         specs=plan.shard_specs,
         features=plan.examples.features,
         make_model=plan.make_model,
-        config=with_events(config or plan.serve.for_replica(number), plan, events_at),
+        config=with_events_endpoint(config or plan.serve.for_replica(number), plan, events_at),
         coordination=coordination,
         connect=connect,
         store=store,
@@ -156,7 +156,7 @@ def stop_replicas(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> 
         thread.join()
 
 
-def with_events(
+def with_events_endpoint(
     config: ServingConfig, plan: Deployment, events_at: str | None = None
 ) -> ServingConfig:
     """Return server settings whose HTTP port also accepts the job's events.

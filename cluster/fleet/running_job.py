@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import xxhash
 
 from trilith.base.errors import PsError
-from trilith.base.metrics import summed
+from trilith.base.metrics import sum_records
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.coordinator.pace import shard_poll_interval_s
@@ -25,13 +25,13 @@ from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_
 from trilith.cluster.status_page.health import MISCALIBRATED, find_problems
 from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
-from trilith.job.model_recipe import recipe_facts
+from trilith.job.model_recipe import explained_decisions
 from trilith.job.training_setup import training_setup
 from trilith.ps.status import TableStats
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.diagnosis import Underperformance, diagnose_underperformance
-from trilith.worker.metrics.loop_diagnosis import LoopProblem, diagnose_loop
+from trilith.worker.metrics.loop_diagnosis import LoopProblem, diagnose_closed_loop
 from trilith.worker.metrics.progress import LABEL_METRICS, RunProgress
 from trilith.worker.metrics.worker_skew import WorkerSkew
 from trilith.worker.state import WorkerState
@@ -212,25 +212,25 @@ class RunningJob:
             is_replaced=self._is_replaced,
             lately=RequestCounts() if page is None else page.lately,
             counters=TrainingCounters() if stream is None else stream.counters,
-            underperformance=self._underperformance(status.shards),
-            loop_problem=self._loop_problem(),
+            underperformance=self._compare_with_baseline(status.shards),
+            loop_problem=self._diagnose_closed_loop(),
             evicts=plan.shards[0].evicts,
         )
 
-    def _loop_problem(self, final: ProgressiveMetrics | None = None) -> LoopProblem | None:
+    def _diagnose_closed_loop(self, final: ProgressiveMetrics | None = None) -> LoopProblem | None:
         """Diagnose a closed loop, and log a new problem. Until the metrics are final, a recent result is reused."""
         job, spec = self.coordinator.job, self.coordinator.plan.train.metrics
         now_s, (due_s, found) = job.clock.monotonic_s(), self._cached_loop_problem
         if spec.loop is not None and (final is not None or now_s >= due_s):
             metrics = final or restore_metrics(job.members.cached_merged_state(), spec)
-            found = diagnose_loop(metrics.earnings)
+            found = diagnose_closed_loop(metrics.earnings)
             self._cached_loop_problem = now_s + _COMPARE_S, found
             if found and final is None and now_s >= self._warn_at_s.get(found.cause, now_s):
                 self._warn_at_s[found.cause] = now_s + _WARN_S
                 job.notify(f"warning: {found}")
         return found
 
-    def _underperformance(
+    def _compare_with_baseline(
         self, shards: Sequence[ShardStatus], final: ProgressiveMetrics | None = None
     ) -> Underperformance | None:
         """Compare the model with the base-rate baseline. Until the metrics are final, a recent result is reused."""
@@ -262,7 +262,7 @@ class RunningJob:
         job = self.coordinator.job
         state = "finished" if ended else "stopped" if stopped else self.target.state()
         shards = shard_statuses(self.coordinator) if shards is None else shards
-        tables = summed(TableStats, chain.from_iterable(self._embedding_tables().values()))
+        tables = sum_records(TableStats, chain.from_iterable(self._embedding_tables().values()))
         replicas = [heartbeat.status for heartbeat in job.members.replica_heartbeats()]
         workers = live_worker_heartbeats(job)
         found = () if ended or stopped else stall_problems(state, workers, self._joining())
@@ -276,7 +276,7 @@ class RunningJob:
         return RunProgress(
             elapsed_s=job.clock.monotonic_s() - self._began_s,
             examples=stream.examples,
-            recipe=recipe_facts(job.plan.recipe, job.plan.mode),
+            recipe=explained_decisions(job.plan.recipe, job.plan.mode),
             examples_before=self._examples_before,
             examples_per_s=(
                 sum(worker.examples_per_s for worker in workers) if state == "training" else None
@@ -293,7 +293,7 @@ class RunningJob:
             staleness_p50_s=_max_or_none(replica.staleness_p50_s for replica in replicas),
             staleness_p99_s=_max_or_none(replica.staleness_p99_s for replica in replicas),
             **stream.counters.counts(),
-            passes=stream.passes.facts() if stream.passes else None,
+            passes=stream.passes.pass_count_summary() if stream.passes else None,
             quarantined=dict(stream.quarantine.reasons),
             store=None if store is None else store.state,
             saved_epoch=None if store is None else store.committed_epoch,
@@ -305,8 +305,10 @@ class RunningJob:
             stall=next((problem.text for problem in found), ""),
             skew=WorkerSkew.from_shards(shards),
             loop={name: value for name, value in summary.items() if name.startswith("loop_")},
-            loop_problem=self._loop_problem(metrics if ended or stopped else None),
-            underperformance=self._underperformance(shards, metrics if ended or stopped else None),
+            loop_problem=self._diagnose_closed_loop(metrics if ended or stopped else None),
+            underperformance=self._compare_with_baseline(
+                shards, metrics if ended or stopped else None
+            ),
         )
 
     def result(self, *, ended: bool) -> RunProgress:

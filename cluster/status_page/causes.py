@@ -50,10 +50,10 @@ def sort_problems(found: Sequence[Problem]) -> list[Problem]:
         elif (problem.kind, cause.kind) not in _MEANT:
             followers.setdefault(id(cause), []).append(problem)
 
-    def with_effects(problem: Problem, cause: str) -> Iterator[Problem]:
+    def iter_with_consequences(problem: Problem, cause: str) -> Iterator[Problem]:
         """Yield a health problem, followed by the problems that it causes. No problem is yielded twice."""
         after = [
-            list(with_effects(follower, problem.text))
+            list(iter_with_consequences(follower, problem.text))
             for follower in followers.get(id(problem), ())
         ]
         levels = [problem.level, *(entry.level for some in after for entry in some)]
@@ -64,7 +64,9 @@ def sort_problems(found: Sequence[Problem]) -> list[Problem]:
 
     return [
         problem
-        for some in sorted((list(with_effects(root, "")) for root in roots), key=_severity_rank)
+        for some in sorted(
+            (list(iter_with_consequences(root, "")) for root in roots), key=_severity_rank
+        )
         for problem in some
     ]
 

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.metrics import summed, values_of
+from trilith.base.metrics import metric_values, sum_records
 from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.history import Sample
 from trilith.ps.status import TableStats
@@ -122,7 +122,7 @@ def _tables_to_json(job: JobSnapshot) -> list[dict[str, Any]]:
     for table in chain.from_iterable(job.tables.values()):
         by_name.setdefault(table.name, []).append(table)
     return [
-        {"table": name, **values_of(TableStats, summed(TableStats, parts))}
+        {"table": name, **metric_values(TableStats, sum_records(TableStats, parts))}
         for name, parts in by_name.items()
     ]
 

@@ -9,8 +9,8 @@ from trilith.cluster.coordinator.reports import Problem, summarize_reasons
 from trilith.cluster.status_page.causes import sort_problems
 from trilith.cluster.status_page.learning_health import learning_problems
 from trilith.cluster.status_page.process_health import (
-    describe_held_versions,
-    format_numbers,
+    describe_pinned_versions,
+    join_with_commas,
     process_problems,
     replica_problems,
     shard_problems,
@@ -48,14 +48,16 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
             *(problem for rule in _RULES for problem in rule(job)),
             *_request_problems(job.lately),
             *(() if job.evicts else filter(None, map(memory_problem, job.status.shards))),
-            *_diagnosed(job.loop_problem, "loop"),
+            *_diagnosis_as_problems(job.loop_problem, "loop"),
             *_prediction_problems(job),
-            *_diagnosed(job.underperformance, "quality"),
+            *_diagnosis_as_problems(job.underperformance, "quality"),
         ]
     )
 
 
-def _diagnosed(found: LoopProblem | Underperformance | None, kind: Kind) -> Iterator[Problem]:
+def _diagnosis_as_problems(
+    found: LoopProblem | Underperformance | None, kind: Kind
+) -> Iterator[Problem]:
     if found is not None:
         yield Problem("warning", found.text, f"likely cause: {found.cause}", kind)
 
@@ -69,7 +71,7 @@ def _state_problems(job: JobSnapshot) -> Iterator[Problem]:
         yield Problem("warning", f"{what.capitalize()} is paused", f"ps-admin resume {what}", kind)
     failed = [worker.worker for worker in job.workers if worker.phase == "failed"]
     if failed and status.state != "failed":
-        yield Problem("bad", f"Worker {format_numbers(failed)} has failed", "check the job's log")
+        yield Problem("bad", f"Worker {join_with_commas(failed)} has failed", "check the job's log")
 
 
 def _guard_problems(job: JobSnapshot) -> Iterator[Problem]:
@@ -77,7 +79,7 @@ def _guard_problems(job: JobSnapshot) -> Iterator[Problem]:
     if guard is None or guard.state != "holding":
         return
     text = f"The guard is holding back model updates: {summarize_reasons(guard.reasons)}"
-    yield Problem("bad", text, describe_held_versions(job.status, job.replicas), "guard")
+    yield Problem("bad", text, describe_pinned_versions(job.status, job.replicas), "guard")
 
 
 def _store_problems(job: JobSnapshot) -> Iterator[Problem]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base.metrics import summed
+from trilith.base.metrics import sum_records
 from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.serving.server.request_counts import RequestCounts
 
@@ -81,7 +81,7 @@ class StatusHistory:
     def lately(self) -> RequestCounts:
         """The counts of the Predict requests received in the last 30 seconds."""
         with self._lock:
-            return summed(RequestCounts, (requests for _, requests in self._recent_intervals))
+            return sum_records(RequestCounts, (requests for _, requests in self._recent_intervals))
 
     @property
     def latest(self) -> Sample:
@@ -94,7 +94,7 @@ class StatusHistory:
         now_s = round(job.status.now_us / 1e6, 2)  # the precision that clients see
         span_s = 0.0 if self._previous_sample_s is None else now_s - self._previous_sample_s
         self._previous_sample_s = now_s
-        requests = self._new_requests(job)
+        requests = self._requests_since_sample(job)
         if span_s > 0:
             with self._lock:
                 self._recent_intervals.append((span_s, requests))
@@ -127,7 +127,7 @@ class StatusHistory:
             calls = sum(requests.calls for _, requests in self._recent_intervals)
         return calls / spans_s if spans_s else float("nan")
 
-    def _new_requests(self, job: JobSnapshot) -> RequestCounts:
+    def _requests_since_sample(self, job: JobSnapshot) -> RequestCounts:
         """Return the request counts since the last sample, summed over all replicas.
 
         A replica's first report is skipped, because its totals may span days.
@@ -142,7 +142,7 @@ class StatusHistory:
             if replica in replicas
         ]
         self._requests = known
-        return summed(RequestCounts, new)
+        return sum_records(RequestCounts, new)
 
 
 def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from trilith.base.metrics import summed
+from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.reports import Problem
 from trilith.ingest.joiner.status import RECENT_MINUTES
 from trilith.serving.server.request_counts import RequestCounts
@@ -47,7 +47,7 @@ def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
-    served = summed(RequestCounts, (replica.counts.requests for replica in job.replicas))
+    served = sum_records(RequestCounts, (replica.counts.requests for replica in job.replicas))
     lost, recent = served.dropped_impressions, job.lately.dropped_impressions
     total = served.written_impressions + sum(lost.values())
     yield from _dropped_record_problems("Replicas have", lost, total, recent)

@@ -27,7 +27,7 @@ from trilith.serving.heartbeat import ReplicaCounts
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.heartbeat import WorkerHeartbeat
-from trilith.worker.metrics.loop_figures import source_counts
+from trilith.worker.metrics.loop_figures import candidate_source_counts
 from trilith.worker.metrics.progress import CATCHING_UP
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
@@ -63,7 +63,7 @@ class JobMetrics:
         job = self._take()
         yield from _job_metrics(job)
         saved = (
-            _loop_metrics(job.status.metrics),
+            _closed_loop_metrics(job.status.metrics),
             _training_metrics(job),
             _shard_metrics(job),
             _joiner_metrics(job.joined),
@@ -72,10 +72,10 @@ class JobMetrics:
             yield self._counters.make_monotonic(family, job)
         yield from _serving_metrics(job.replicas)
         yield from _model_metrics(job.status.models)
-        yield from _store_and_guard(job.status)
+        yield from _store_and_guard_metrics(job.status)
 
 
-def _family(kind: str, name: str, text: str, samples: Iterable[_Sample]) -> Metric:
+def _metric_family(kind: str, name: str, text: str, samples: Iterable[_Sample]) -> Metric:
     """Return a family without the samples whose value is None."""
     family = Metric(f"trilith_{name}", text, kind)
     sample_name = f"{family.name}_total" if kind == "counter" else family.name
@@ -85,10 +85,12 @@ def _family(kind: str, name: str, text: str, samples: Iterable[_Sample]) -> Metr
     return family
 
 
-_gauge, _counter = partial(_family, "gauge"), partial(_family, "counter")
+_gauge, _counter = partial(_metric_family, "gauge"), partial(_metric_family, "counter")
 
 
-def _declared(record_type: type, records: Sequence[tuple[_Labels, object]]) -> Iterator[Metric]:
+def _declared_metrics(
+    record_type: type, records: Sequence[tuple[_Labels, object]]
+) -> Iterator[Metric]:
     """Yield the families that a class declares, with the samples of these labelled records."""
     families: dict[tuple[str, str, str], list[_Sample]] = {}
     for name, spec in declared_metrics(record_type).items():
@@ -102,10 +104,10 @@ def _declared(record_type: type, records: Sequence[tuple[_Labels, object]]) -> I
             else:
                 values = {**dict.fromkeys(spec.keys, 0), **value}
                 samples += [({**labels, spec.by: key}, values[key]) for key in values]
-    return (_family(*declaration, samples) for declaration, samples in families.items())
+    return (_metric_family(*declaration, samples) for declaration, samples in families.items())
 
 
-def _states(current: str, states: Iterable[str], **labels: object) -> list[_Sample]:
+def _state_samples(current: str, states: Iterable[str], **labels: object) -> list[_Sample]:
     return [({**labels, "state": state}, state == current) for state in states]
 
 
@@ -115,7 +117,7 @@ def _job_metrics(job: JobSnapshot) -> Iterator[Metric]:
     text = "Always 1. The labels give the job name, the model, the Trilith version and the coordinator's host."
     yield _gauge("job_info", text, [({**info, "host": status.host}, 1)])
     text = "1 for the job's current state, 0 for the other states."
-    yield _gauge("job_state", text, _states(status.phase, _STATES))
+    yield _gauge("job_state", text, _state_samples(status.phase, _STATES))
     levels = [problem.level for problem in problems]
     text = "Number of current problems on the status page, by level."
     yield _gauge("job_problems", text, [({"level": key}, levels.count(key)) for key in LEVELS])
@@ -146,7 +148,7 @@ def _process_names(job: JobSnapshot) -> list[str]:
     return [*names, *(name for name in job.absent if name not in names)]
 
 
-def _loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric]:
+def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric]:
     for name in ("requests", "clicks"):
         text = f"The closed loop's {name}, counted when training reads their examples."
         yield _counter(f"loop_{name}", text, [({}, metrics.get(f"loop_{name}"))])
@@ -171,15 +173,19 @@ def _loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric]:
         [({"quantile": p / 100}, metrics.get(f"loop_new_item_wait_p{p}_s")) for p in (50, 90)],
     )
     for at, name in enumerate(("impressions", "clicks")):
-        samples = [({"source": source}, counts[at]) for source, *counts in source_counts(metrics)]
+        samples = [
+            ({"source": source}, counts[at]) for source, *counts in candidate_source_counts(metrics)
+        ]
         text = f"The closed loop's {name}, by the candidate source of the item."
         yield _counter(f"loop_source_{name}", text, samples)
 
 
 def _training_metrics(job: JobSnapshot) -> Iterator[Metric]:
-    yield from _declared(JobStatus, [({}, job.status)])
-    yield from _declared(TrainingCounters, [({}, job.counters)])
-    yield from _declared(WorkerHeartbeat, [({"worker": beat.worker}, beat) for beat in job.workers])
+    yield from _declared_metrics(JobStatus, [({}, job.status)])
+    yield from _declared_metrics(TrainingCounters, [({}, job.counters)])
+    yield from _declared_metrics(
+        WorkerHeartbeat, [({"worker": beat.worker}, beat) for beat in job.workers]
+    )
     yield _gauge(
         "training_quality",
         "Progressive validation metrics, over all examples and over the latest closed event-time window.",
@@ -203,7 +209,7 @@ def _training_metrics(job: JobSnapshot) -> Iterator[Metric]:
 
 def _shard_metrics(job: JobSnapshot) -> Iterator[Metric]:
     shards = [({"shard": status.shard}, status) for status in job.status.shards]
-    yield from _declared(ShardStatus, shards)
+    yield from _declared_metrics(ShardStatus, shards)
     yield _gauge(
         "shard_standby_lag_epochs",
         "Number of model versions by which a shard's standby lags its leader.",
@@ -218,22 +224,26 @@ def _shard_metrics(job: JobSnapshot) -> Iterator[Metric]:
         for shard, statuses in job.tables.items()
         for table in statuses
     ]
-    yield from _declared(TableStats, tables)
+    yield from _declared_metrics(TableStats, tables)
 
 
 def _joiner_metrics(joined: JoinCounts | None) -> Iterator[Metric]:
     if joined is not None:
-        yield from _declared(JoinCounts, [({}, joined)])
+        yield from _declared_metrics(JoinCounts, [({}, joined)])
         text = "Impressions that are waiting for their labels."
         yield _gauge("join_waiting", text, [({}, joined.waiting_count)])
 
 
 def _serving_metrics(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]:
     replicas = [({"replica": beat.replica}, beat) for beat in heartbeats]
-    yield from _declared(ReplicaStatus, [(labels, beat.status) for labels, beat in replicas])
-    yield from _declared(ReplicaCounts, [(labels, beat.counts) for labels, beat in replicas])
+    yield from _declared_metrics(
+        ReplicaStatus, [(labels, beat.status) for labels, beat in replicas]
+    )
+    yield from _declared_metrics(
+        ReplicaCounts, [(labels, beat.counts) for labels, beat in replicas]
+    )
     requests = [(labels, beat.counts.requests) for labels, beat in replicas]
-    yield from _declared(RequestCounts, requests)
+    yield from _declared_metrics(RequestCounts, requests)
     latency = HistogramMetricFamily(
         "trilith_serving_prediction_seconds", "Latency of Predict requests.", labels=("replica",)
     )
@@ -245,21 +255,23 @@ def _serving_metrics(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]
 
 def _model_metrics(served: Sequence[ServedModel]) -> Iterator[Metric]:
     models = [({"model": model.name}, model) for model in served]
-    yield from _declared(ServedModel, models)
+    yield from _declared_metrics(ServedModel, models)
     text = "1 for the live model, 0 for challengers."
     yield _gauge("model_live", text, [(labels, model.label == "live") for labels, model in models])
     trainers = [(labels, model.trainer) for labels, model in models if model.trainer is not None]
-    yield from _declared(Trainer, trainers)
-    states = (_states(job.state, get_args(TrainerState), **labels) for labels, job in trainers)
+    yield from _declared_metrics(Trainer, trainers)
+    states = (
+        _state_samples(job.state, get_args(TrainerState), **labels) for labels, job in trainers
+    )
     text = "1 for the current state of the job that trains a model."
     yield _gauge("model_trainer_state", text, chain.from_iterable(states))
 
 
-def _store_and_guard(status: JobStatus) -> Iterator[Metric]:
+def _store_and_guard_metrics(status: JobStatus) -> Iterator[Metric]:
     if status.store is not None:
-        yield from _declared(StoreStatus, [({}, status.store)])
+        yield from _declared_metrics(StoreStatus, [({}, status.store)])
         text = "1 if the checkpoint store works, 0 while it is failing."
         yield _gauge("store_ok", text, [({}, status.store.state == "ok")])
     if status.guard is not None:
         text = "1 for the guard's current state: learning its baseline, watching, or holding back updates."
-        yield _gauge("guard_state", text, _states(status.guard.state, _GUARD_STATES))
+        yield _gauge("guard_state", text, _state_samples(status.guard.state, _GUARD_STATES))

@@ -93,7 +93,7 @@ def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
         if shard.standby_epoch is None and f"shard-{shard.shard}" not in away
     ]
     if alone:
-        text = f"Shard {format_numbers(alone)} has no standby"
+        text = f"Shard {join_with_commas(alone)} has no standby"
         why = next(
             (job.standby_faults[shard] for shard in alone if shard in job.standby_faults), None
         )
@@ -110,7 +110,7 @@ def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
     ]
     if behind:
         yield Problem(
-            "warning", f"The standby of shard {format_numbers(behind)} is behind", "", "standby"
+            "warning", f"The standby of shard {join_with_commas(behind)} is behind", "", "standby"
         )
 
 
@@ -149,7 +149,7 @@ def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
         )
 
 
-def describe_held_versions(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) -> str:
+def describe_pinned_versions(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) -> str:
     """Describe the versions of the live model that the replicas report during the guard's hold."""
     epoch = 0 if status.guard is None else status.guard.epoch
     if epoch and is_own_model_live(status):
@@ -190,5 +190,5 @@ def _format_count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def format_numbers(numbers: Sequence[int]) -> str:
+def join_with_commas(numbers: Sequence[int]) -> str:
     return ", ".join(map(str, numbers))

@@ -54,7 +54,7 @@ class DenseDelta:
     indexes: U32 | None = None
 
 
-def check_indexes(name: str, delta: DenseDelta, state_size: int) -> None:
+def check_state_indexes(name: str, delta: DenseDelta, state_size: int) -> None:
     """Raise ShapeError if a partial optimizer state does not fit a whole state of this size."""
     if delta.indexes is not None and (delta.indexes >= state_size).any():
         raise ShapeError(

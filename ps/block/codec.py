@@ -55,10 +55,10 @@ _FILTER_LINE_BYTES = 64
 
 def encode_block(block: Block) -> bytes:
     """Serialize a model update deterministically. Raises ShapeError if its arrays are inconsistent."""
-    return b"".join(encoded_parts(block))
+    return b"".join(iter_encoded_chunks(block))
 
 
-def encoded_parts(block: Block) -> Iterator[bytes | memoryview]:
+def iter_encoded_chunks(block: Block) -> Iterator[bytes | memoryview]:
     """Yield the bytes of encode_block() in pieces, without copying the arrays.
 
     Any ShapeError is raised before the first piece.
@@ -226,7 +226,7 @@ class _BodyReader:
             )
 
 
-def checksums(read: Read, size: int) -> tuple[bytes, bytes]:
+def compute_and_read_checksum(read: Read, size: int) -> tuple[bytes, bytes]:
     """Return the computed and the stored checksum of a block of any format version."""
     checksum, end = xxhash.xxh3_128(), size - _CHECKSUM_BYTES
     for at in range(0, end, PIECE_BYTES):
@@ -250,7 +250,7 @@ def _verify_envelope(read: Read, size: int) -> tuple[bytes | memoryview, int, in
     expected = body_at + body_bytes + _CHECKSUM_BYTES
     if size != expected:
         raise CorruptBlockError(f"block has {size} bytes, but its header declares {expected}")
-    found, stored = checksums(read, size)
+    found, stored = compute_and_read_checksum(read, size)
     if found != stored:
         raise CorruptBlockError(
             f"block of {size} bytes has checksum {found.hex()}, expected {stored.hex()}"
@@ -277,19 +277,22 @@ def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
         sealed_us=header.read_time_us(),
         ingest_us=header.read_optional_time_us(),
         positions=header.read_ints_by_name("positions"),
-        tables={name: _read_table(entry, body) for name, entry in header.read_named("tables", 5)},
+        tables={
+            name: _read_table(entry, body) for name, entry in header.read_named_entries("tables", 5)
+        },
         dense={
             name: _read_dense(entry, body, flags)
-            for name, entry in header.read_named("dense", 4 if flags else 3)
+            for name, entry in header.read_named_entries("dense", 4 if flags else 3)
         },
         filters={
-            name: _read_filter(entry, body) for name, entry in header.read_named("filters", 8)
+            name: _read_filter(entry, body)
+            for name, entry in header.read_named_entries("filters", 8)
         },
         after=header.read_optional_cursor(),
         owners=header.read_ints_by_name("owners"),
         counters={
             name: TableCounter(*(entry.read_int() for _ in range(4)))
-            for name, entry in header.read_named("counters", 5)
+            for name, entry in header.read_named_entries("counters", 5)
         },
         pushes_applied=header.read_int(),
         pushes_repeated=header.read_int(),

@@ -91,7 +91,9 @@ class FieldReader:
             for entry in self.read_nested(what)._remaining  # noqa: SLF001
         )
 
-    def read_named(self, what: str, length: int | None) -> Iterator[tuple[str, FieldReader]]:
+    def read_named_entries(
+        self, what: str, length: int | None
+    ) -> Iterator[tuple[str, FieldReader]]:
         """Yield (name, entry) for a list of entries that each start with a name. Names must strictly ascend."""
         last: str | None = None
         for entry in self.read_entries(what, length):
@@ -105,7 +107,7 @@ class FieldReader:
 
     def read_ints_by_name(self, what: str) -> dict[str, int]:
         """Read a sorted list of [name, integer] pairs."""
-        return {name: entry.read_int() for name, entry in self.read_named(what, 2)}
+        return {name: entry.read_int() for name, entry in self.read_named_entries(what, 2)}
 
     def read_field(self) -> object:
         """Read the next field without validating it."""

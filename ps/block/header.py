@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import BlockGapError, ForeignBlockError
-from trilith.ps.block.block import Block, DenseDelta, check_indexes
+from trilith.ps.block.block import Block, DenseDelta, check_state_indexes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -24,7 +24,7 @@ def block_header(block: Block) -> Block:
     return replace(block, tables={})
 
 
-def fold_header(before: Block | None, block: Block, *, at: Cursor | None = None) -> Block:
+def merge_headers(before: Block | None, block: Block, *, at: Cursor | None = None) -> Block:
     """Merge an incremental update's header into the accumulated header `before`, and return the result.
 
     The update's stream offsets, partition owners, clocks, counters, dense variables and admission counts
@@ -69,7 +69,7 @@ def merge_dense_deltas(
         if new.indexes is None or old is None:
             continue
         if old.indexes is None:
-            check_indexes(name, new, old.state.size)
+            check_state_indexes(name, new, old.state.size)
             state = old.state.copy()
             state[new.indexes] = new.state
             merged[name] = DenseDelta(new.weights, state)
@@ -81,13 +81,15 @@ def merge_dense_deltas(
 
 def to_base_header(folded: Block) -> Block:
     """Convert the merged headers of all of a shard's model updates into the header of a base snapshot."""
-    filters = {name: _keep_active_lines(change) for name, change in folded.filters.items()}
+    filters = {name: _drop_expired_counts(change) for name, change in folded.filters.items()}
     return replace(folded, base=True, after=None, tables={}, filters=filters)
 
 
-def fold_onto_base(base: Block | None, block: Block) -> Block:
+def merge_into_base_header(base: Block | None, block: Block) -> Block:
     """Merge a model update's header into a base snapshot's. `base` is None for the shard's first update."""
-    return to_base_header(fold_header(None, block)) if base is None else fold_header(base, block)
+    return (
+        to_base_header(merge_headers(None, block)) if base is None else merge_headers(base, block)
+    )
 
 
 def merge_filter_deltas(
@@ -100,7 +102,7 @@ def merge_filter_deltas(
     """
     shape = (change.wide, change.total_lines)
     if before is None or (before.wide, before.total_lines) != shape:
-        return _keep_active_lines(change) if counting_only else change
+        return _drop_expired_counts(change) if counting_only else change
     kept = ~np.isin(before.lines, change.lines, assume_unique=True)
     lines = np.concatenate([before.lines[kept], change.lines])
     order = np.argsort(lines, kind="stable")
@@ -109,10 +111,10 @@ def merge_filter_deltas(
         lines=lines[order],
         cells=np.concatenate([before.cells[kept], change.cells])[order],
     )
-    return _keep_active_lines(merged) if counting_only else merged
+    return _drop_expired_counts(merged) if counting_only else merged
 
 
-def _keep_active_lines(change: FilterDelta) -> FilterDelta:
+def _drop_expired_counts(change: FilterDelta) -> FilterDelta:
     periods = np.ascontiguousarray(change.cells[:, :_PERIOD_BYTES]).view("<i8")[:, 0]
     counting = (periods > 0) & (periods >= change.period - 1)
     if counting.all():

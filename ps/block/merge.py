@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from trilith.base.errors import ForeignBlockError, ShapeError, SpecError
 from trilith.ps.block.block import Block, TableDelta
-from trilith.ps.block.header import fold_header
+from trilith.ps.block.header import merge_headers
 from trilith.ps.kernels import merge
 from trilith.ps.kernels.routing import BUCKETS, group_by_shard
 
@@ -53,7 +53,7 @@ class ChangeSet:
         self._expected = expected
         self._count = 0
         self._grouped: tuple[I64, I64] | None = None
-        self._index: I32 = new_index(_FIRST_ENTRIES)
+        self._index: I32 = allocate_hash_index(_FIRST_ENTRIES)
         self._index.fill(-1)
         self.fids: U64 = np.empty(_FIRST_ENTRIES, dtype=np.uint64)
         self.kinds: U8 = np.empty(_FIRST_ENTRIES, dtype=np.uint8)
@@ -129,7 +129,7 @@ class ChangeSet:
                 f"too many changes to one table to merge at once ({needed:,}); use a smaller bucket range"
             )
         if self._index.size < 2 * needed:
-            self._index = new_index(needed)
+            self._index = allocate_hash_index(needed)
             merge.fill_index(self._index, self.fids, self._count)
         if needed <= self.fids.size:
             return
@@ -147,7 +147,7 @@ class ChangeSet:
             setattr(self, name, new)
 
 
-def new_index(entries: int, memory: I32 | None = None) -> I32:
+def allocate_hash_index(entries: int, memory: I32 | None = None) -> I32:
     """Return an uninitialized hash index that `entries` entries fill at most halfway.
 
     The index reuses `memory` if that is large enough.
@@ -158,7 +158,7 @@ def new_index(entries: int, memory: I32 | None = None) -> I32:
     return np.empty(size, dtype=np.int32)
 
 
-def entry_bytes(width: int, state_width: int) -> int:
+def changed_row_bytes(width: int, state_width: int) -> int:
     """Estimate the memory use of one changed row in bytes."""
     return 8 + 1 + 4 + 4 * (width + state_width) + _INDEX_BYTES_PER_ENTRY
 
@@ -184,13 +184,13 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
     if not blocks:
         raise SpecError("no blocks to merge; pass at least one")
     first = blocks[0]
-    header = fold_header(None, first)
+    header = merge_headers(None, first)
     if len(blocks) == 1:
         return first
     changes: dict[str, list[TableDelta]] = {}
     for block in blocks:
         if block is not first:
-            header = fold_header(header, block)
+            header = merge_headers(header, block)
         if block.model != first.model:
             raise ForeignBlockError(
                 f"cannot merge the updates of two different models, {first.model} and {block.model}; "

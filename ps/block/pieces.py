@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
 
 
-def first_piece(model: str, shard: int, rows: Mapping[str, int]) -> Block:
+def make_opening_block(model: str, shard: int, rows: Mapping[str, int]) -> Block:
     """Return the piece that starts a stream, and announces about how many rows each table will have."""
     counters = {name: TableCounter(rows_admitted=count) for name, count in rows.items()}
     return Block(
@@ -39,7 +39,7 @@ def first_piece(model: str, shard: int, rows: Mapping[str, int]) -> Block:
     )
 
 
-def announced_rows(first: Block) -> dict[str, int]:
+def expected_row_counts(first: Block) -> dict[str, int]:
     """Return the row counts that a first piece announces, for which a reader can size its indexes."""
     return (
         {}
@@ -48,11 +48,11 @@ def announced_rows(first: Block) -> dict[str, int]:
     )
 
 
-def rows_piece(first: Block, tables: Mapping[str, TableDelta]) -> Block:
+def make_rows_block(first: Block, tables: Mapping[str, TableDelta]) -> Block:
     """Return a piece with rows and removals for the stream that starts with `first`."""
     return replace(first, base=False, tables=tables, counters={})
 
 
-def last_piece(header: Block) -> Block:
+def make_closing_block(header: Block) -> Block:
     """Return the piece that ends a stream, given the header of the base snapshot."""
     return replace(header, base=False)

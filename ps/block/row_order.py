@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 RowOrder = Literal["seen", "weight"]
 
 
-def first_rows_in_order(rows: TableDelta, places: I64, order: RowOrder, count: int) -> I64:
+def top_row_indexes(rows: TableDelta, places: I64, order: RowOrder, count: int) -> I64:
     """Sort the row indexes `places` in the given order, and return the first `count`. Feature IDs break ties."""
     if order == "seen":
         key = -rows.last_seen_s[places].astype(np.int64)
@@ -26,7 +26,7 @@ def first_rows_in_order(rows: TableDelta, places: I64, order: RowOrder, count: i
     return first
 
 
-def order_key(row: InspectedRow, order: RowOrder) -> tuple[float, int]:
-    """Return a sort key that orders rows from different shards or files as first_rows_in_order() does."""
+def row_sort_key(row: InspectedRow, order: RowOrder) -> tuple[float, int]:
+    """Return a sort key that orders rows from different shards or files as top_row_indexes() does."""
     first = float(row.last_seen_s or 0) if order == "seen" else math.hypot(*row.weights)
     return -first, row.fid

@@ -56,14 +56,14 @@ class Slice(NamedTuple):
         return DenseDelta(whole.weights.reshape(-1)[self.flat_range].copy(), state)
 
 
-def is_large(size: int) -> bool:
+def is_large_enough_to_slice(size: int) -> bool:
     """Return whether a dense variable with `size` elements is large enough to be split across shards."""
     return size >= MIN_SLICED_SIZE
 
 
 def is_sliced(size: int, optimizer: Optimizer) -> bool:
     """Return whether a dense variable of this size and optimizer is split across a job's shards."""
-    return is_large(size) and optimizer.is_elementwise
+    return is_large_enough_to_slice(size) and optimizer.is_elementwise
 
 
 @lru_cache(maxsize=1 << 16)
@@ -115,7 +115,7 @@ def join_weights(held: Mapping[str, F32]) -> dict[str, F32]:
     return whole
 
 
-def join_lazily(held: Mapping[str, F32], before: Mapping[str, F32]) -> Mapping[str, F32]:
+def join_weights_lazily(held: Mapping[str, F32], before: Mapping[str, F32]) -> Mapping[str, F32]:
     """Return a mapping of dense weights that reassembles each variable from its slices on first access.
 
     Reassembling lazily avoids one copy of the variable for each shard's update.

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import ShapeError, SpecError
-from trilith.ps.block.block import DenseDelta, check_indexes
+from trilith.ps.block.block import DenseDelta, check_state_indexes
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.gradients import check_push
 from trilith.ps.kernels.dense import init_variable, step_dense_variable
@@ -184,7 +184,7 @@ class DenseStore:
             variable = self._variables[name]
             spec = variable.spec
             variable.moved = True
-            given = for_kernel(np.asarray(grad))
+            given = as_kernel_input(np.asarray(grad))
             if isinstance(spec.optimizer, SampleMerger):
                 spec.optimizer.merge(variable.weights, variable.state, given)
                 continue
@@ -210,7 +210,7 @@ class DenseStore:
         """Return copies of the variables that changed since the previous call, and reset change tracking."""
         return {name: v.seal() for name, v in self._variables.items() if v.moved}
 
-    def mark_all(self) -> None:
+    def mark_all_changed(self) -> None:
         """Mark every variable as changed."""
         for variable in self._variables.values():
             variable.moved, variable.sealed = True, None
@@ -240,7 +240,7 @@ class DenseStore:
         """Raise ShapeError if restore() cannot load these variables."""
         for name, delta in deltas.items():
             variable = self._get_variable(name)
-            check_indexes(name, delta, variable.state.size)
+            check_state_indexes(name, delta, variable.state.size)
             state = delta.state if delta.indexes is None else variable.state
             found = (delta.weights.shape, state.shape)
             expected = (variable.spec.shape, variable.state.shape)

@@ -68,7 +68,7 @@ class Channel:
 
     def receive(self) -> list[wire.ArrayMessage]:
         """Return the messages of the next frame. Their arrays are writable. Raises CorruptMessageError."""
-        size, checksum = wire.read_prelude(self.read(self._prelude))
+        size, checksum = wire.read_size_and_checksum(self.read(self._prelude))
         body = self.read(np.empty(size, np.uint8).data)
         return wire.split_messages(body, checksum, self._received)
 

@@ -172,7 +172,7 @@ class LeaderFeed:
                 at = piece.cursor
                 yield piece
         except NotLeadingError:
-            self._notify_moved()
+            self._notify_leader_moved()
             raise
         why = (
             "replication has stopped" if self._closed else "publishing is paused; resume publishing"
@@ -223,7 +223,7 @@ class LeaderFeed:
             source.read,
             self._notify_blocks,
             wait_s=self._wait_s,
-            on_moved=self._notify_moved,
+            on_moved=self._notify_leader_moved,
         )
         followed = _FollowedShard(leader, source, watch)
         if before is not None:
@@ -235,7 +235,7 @@ class LeaderFeed:
     def _notify_blocks(self) -> None:
         self._on_update()
 
-    def _notify_moved(self) -> None:
+    def _notify_leader_moved(self) -> None:
         self._on_moved()
 
     def _fetch_missed(self, followed: _FollowedShard, after: Cursor) -> list[Block]:

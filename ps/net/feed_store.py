@@ -11,7 +11,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpointPoller
-from trilith.ps.store.names import block_name, end_version
+from trilith.ps.store.names import block_end_version, block_name
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.whole_shard import read_shard_pieces
 
@@ -112,7 +112,7 @@ class StoredBlocks:
     def snapshots_at(self, at: Cursor) -> list[Iterator[Block]]:
         """Return the pieces of each shard in one checkpoint, whatever its shard count. Raises StoreError."""
         manifest = CheckpointCatalog(self._location).read(at)
-        if not manifest.holds_all_shards:
+        if not manifest.includes_all_shards:
             raise NoCheckpointError(f"checkpoint {at.epoch} holds no model; resume publishing")
         return [self._read_pieces(manifest, chain) for chain in manifest.shards]
 
@@ -136,7 +136,7 @@ class StoredBlocks:
         return None if found is None or found.model != self._model else found
 
     def _read_blocks(self, chain: ShardChain, first: int, after: Cursor) -> list[Block]:
-        begin = chain.base if first == 0 else end_version(chain.blocks[first - 1])
+        begin = chain.base if first == 0 else block_end_version(chain.blocks[first - 1])
         blocks: list[Block] = []
         for at in chain.blocks[first : first + _MOST_BLOCKS]:
             block = replace(read_block(self._location, chain.shard, at), model=self._model)
@@ -156,7 +156,7 @@ class StoredBlocks:
 
 def _next_block_index(chain: ShardChain, after: Cursor) -> int | None:
     """Return the index of the checkpointed update that follows model version `after`, or None."""
-    ends = list(map(end_version, chain.blocks))
+    ends = list(map(block_end_version, chain.blocks))
     for number, end in enumerate(ends):
         begin = ends[number - 1] if number else chain.base or Cursor(0, end.generation)
         if after == begin:

@@ -13,7 +13,7 @@ from trilith.base.errors import CorruptMessageError, ShapeError
 from trilith.ps.messages import Origin, PulledWeights, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net.grpc_errors import deserialize_error, serialize_error
 from trilith.ps.net.selection import Selection
-from trilith.ps.net.wire import Message, MessageKind, encode_message, pack
+from trilith.ps.net.wire import Message, MessageKind, encode_message, pack_message
 from trilith.ps.shard.alignment import Membership, Report, State, Window
 from trilith.ps.store.rows import BUCKETS, BucketRange
 from trilith.ps.stream import Span
@@ -54,7 +54,7 @@ class ReadRequest(NamedTuple):
     selection: Selection | None
 
 
-def encode_open(requested: TargetShard) -> bytes:
+def encode_open_request(requested: TargetShard) -> bytes:
     """Encode a request for a connection, all of whose pushes and pulls address one shard."""
     return encode_message(MessageKind.OPEN, [*requested])
 
@@ -75,7 +75,7 @@ def decode_open_response(data: bytes) -> tuple[int, bytes]:
 
 def encode_pull_request(fids: Mapping[str, arrays.U64], *, dense: bool) -> Packed:
     """Encode a pull request for uint64[n] feature IDs by table. Raises ShapeError."""
-    return pack(MessageKind.PULL, (dense,), (fids,))
+    return pack_message(MessageKind.PULL, (dense,), (fids,))
 
 
 def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], bool]:
@@ -85,7 +85,7 @@ def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], b
 
 def encode_pull_response(pulled: PulledWeights) -> Packed:
     """Encode the weights that one shard returns to a worker. Raises ShapeError."""
-    return pack(MessageKind.PULLED, pulled.versions or (-1,), (pulled.rows, pulled.dense))
+    return pack_message(MessageKind.PULLED, pulled.versions or (-1,), (pulled.rows, pulled.dense))
 
 
 def decode_pull_response(message: ArrayMessage) -> PulledWeights:
@@ -121,7 +121,9 @@ def encode_push_request(push: Push) -> Packed:
     for span in push.spans:
         numbers += span.begin, span.end
     groups = fids, grads, counts, projections, push.dense, state_fids, state
-    return pack(MessageKind.PUSH, numbers, groups, tuple(span.partition for span in push.spans))
+    return pack_message(
+        MessageKind.PUSH, numbers, groups, tuple(span.partition for span in push.spans)
+    )
 
 
 def decode_push_request(message: ArrayMessage) -> Push:
@@ -151,7 +153,9 @@ def decode_push_request(message: ArrayMessage) -> Push:
 
 
 def encode_push_response(receipt: PushReceipt) -> Packed:
-    return pack(MessageKind.RECEIPT, (receipt.applied, receipt.rows_created, receipt.rows_rejected))
+    return pack_message(
+        MessageKind.RECEIPT, (receipt.applied, receipt.rows_created, receipt.rows_rejected)
+    )
 
 
 def decode_push_response(message: ArrayMessage) -> PushReceipt:
@@ -163,7 +167,7 @@ def decode_push_response(message: ArrayMessage) -> PushReceipt:
 def pack_error_response(error: PsError) -> Packed:
     """Encode the error that a shard sends instead of the response to a failed push or pull."""
     kind, facts = serialize_error(error)
-    return pack(MessageKind.REJECTION, (), labels=(kind, facts.decode()))
+    return pack_message(MessageKind.REJECTION, (), labels=(kind, facts.decode()))
 
 
 def _expect_kind(message: ArrayMessage, kind: MessageKind) -> None:
@@ -337,7 +341,7 @@ def _target_shard(head: FieldReader) -> TargetShard:
 
 def _decode_selection(head: FieldReader) -> Selection:
     tables = []
-    for name, entry in head.read_named("tables", 2):
+    for name, entry in head.read_named_entries("tables", 2):
         fields = entry.read_nested("columns")
         columns = tuple(fields.read_int() for _ in range(fields.length))
         if len(set(columns)) < len(columns):

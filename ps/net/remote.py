@@ -129,7 +129,9 @@ class RemoteShard(ShardHandle):
                 raise self._mark_down("the client's connection to the shard was closed")
             stream = self._streams.get(name)
             if stream is None or stream.has_ended:
-                call = self._open(messages.encode_open(self._target_shard), metadata=self._metadata)
+                call = self._open(
+                    messages.encode_open_request(self._target_shard), metadata=self._metadata
+                )
                 stream = self._streams[name] = RequestStream(
                     call,
                     self._connect,

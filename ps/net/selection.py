@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.base.errors import ShapeError
 from trilith.ps.block.block import DenseDelta
-from trilith.ps.block.codec import encoded_parts
+from trilith.ps.block.codec import iter_encoded_chunks
 from trilith.ps.store.rows import ALL_BUCKETS, BucketRange, rows_in_buckets
 
 if TYPE_CHECKING:
@@ -82,11 +82,11 @@ class SelectionCache:
     ) -> list[bytes | memoryview]:
         """Serialize the selected part of a block, and return the bytes in pieces. Raises ShapeError."""
         if selection is None:
-            return list(encoded_parts(block))
+            return list(iter_encoded_chunks(block))
         found = self._get_cache_entry(block)
         with found.lock:
             if selection not in found.parts:
-                found.parts[selection] = list(encoded_parts(selection.select_from(block)))
+                found.parts[selection] = list(iter_encoded_chunks(selection.select_from(block)))
             return found.parts[selection]
 
     def _get_cache_entry(self, block: Block) -> _Encodings:

@@ -113,7 +113,7 @@ class ArrayMessage(NamedTuple):
     groups: list[dict[str, npt.NDArray[Any]]]
 
 
-def pack(
+def pack_message(
     kind: MessageKind,
     numbers: Sequence[float],
     groups: Sequence[Mapping[str, npt.NDArray[Any]]] = (),
@@ -134,14 +134,14 @@ def pack(
             values += array.shape
             parts += np.ascontiguousarray(array), _GAPS[array.nbytes & 7]
     try:
-        parts[0] = _head_struct(kind, len(labels), len(values) - len(numbers)).pack(*values)
+        parts[0] = _header_struct(kind, len(labels), len(values) - len(numbers)).pack(*values)
     except struct.error as error:
         raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
     return (kind, labels, tuple(listed)), parts
 
 
 @lru_cache(1_024)
-def _head_struct(kind: int, labels: int, dimensions: int) -> struct.Struct:
+def _header_struct(kind: int, labels: int, dimensions: int) -> struct.Struct:
     return struct.Struct(f"<{_FORMS[kind].numbers}{_FORMS[kind].per_label * labels}{dimensions}Q")
 
 
@@ -168,7 +168,7 @@ def join_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> b
     return frame
 
 
-def read_prelude(prelude: memoryview) -> tuple[int, int]:
+def read_size_and_checksum(prelude: memoryview) -> tuple[int, int]:
     """Return the size and checksum of a frame's body. Raises CorruptMessageError."""
     size, checksum = FRAME.unpack(prelude)
     if not 0 < size <= MOST_BYTES:
@@ -217,7 +217,7 @@ class MessageLayout:
         self._labels = tuple(labels.read_str() for _ in range(labels.length))
         self._groups: list[dict[str, npt.NDArray[Any]]] = [{}] * len(form.groups)
         self._arrays: list[tuple[int, str, np.dtype[Any], slice]] = []
-        self._number_count = end = _head_struct(self._kind, labels.length, 0).size // 8
+        self._number_count = end = _header_struct(self._kind, labels.length, 0).size // 8
         for entry in fields.read_entries("arrays", 3):
             group, name = entry.read_int(most=len(form.groups) - 1), entry.read_str()
             _, dtype, rank = form.groups[group]
@@ -225,7 +225,7 @@ class MessageLayout:
             self._arrays.append((group, name, dtype, slice(begin, end)))
         if len({array[:2] for array in self._arrays}) < len(self._arrays):
             raise fields.corruption_error("lists an array twice")
-        self._head = _head_struct(self._kind, labels.length, end - self._number_count)
+        self._head = _header_struct(self._kind, labels.length, end - self._number_count)
 
     def read(self, body: memoryview, at: int) -> tuple[ArrayMessage, int]:
         """Return the message at an offset, and its end. struct and NumPy reject sizes that overrun `body`."""

@@ -10,7 +10,7 @@ from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.kalman import BASE_RATE, GAINS, Kalman, RunningMean
 from trilith.ps.optimizers.quantiles import QuantileSketch
 from trilith.ps.optimizers.registry import OPTIMIZERS, optimizer_from_mapping
-from trilith.ps.optimizers.spec import Optimizer, SampleMerger, settings_of
+from trilith.ps.optimizers.spec import Optimizer, SampleMerger, configurable_fields
 from trilith.ps.optimizers.stacking import StackedRegression
 
 __all__ = [
@@ -31,6 +31,6 @@ __all__ = [
     "SampleMerger",
     "Sgd",
     "StackedRegression",
+    "configurable_fields",
     "optimizer_from_mapping",
-    "settings_of",
 ]

@@ -18,7 +18,7 @@ from trilith.ps.optimizers.spec import (
     Optimizer,
     Range,
     learning_rate_key,
-    pack_values,
+    pad_hyperparameters,
 )
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ class Adam(Optimizer):
     is_elementwise: ClassVar[bool] = True
 
     def hyperparameters(self) -> F32:
-        return pack_values(
+        return pad_hyperparameters(
             self.learning_rate,
             self.beta1,
             self.beta2,

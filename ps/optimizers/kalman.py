@@ -12,7 +12,7 @@ from trilith.base.errors import SpecError
 from trilith.base.section import key, section
 from trilith.ps.kernels import optimize
 from trilith.ps.kernels.kalman import KALMAN_REDUNDANCY, KALMAN_WEIGHT
-from trilith.ps.optimizers.spec import FRACTION, PENALTY, RATE, Optimizer, pack_values
+from trilith.ps.optimizers.spec import FRACTION, PENALTY, RATE, Optimizer, pad_hyperparameters
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -98,7 +98,7 @@ class Kalman(Optimizer):
     def hyperparameters(self) -> F32:
         """Return the hyperparameters in the order of the KALMAN_* indexes in ps.kernels.kalman."""
         pairs = max(self.fields * (self.fields - 1) / 2, 1.0)
-        return pack_values(
+        return pad_hyperparameters(
             self.variance / self.fields,
             self.interaction / pairs,
             self.forgetting / self.fields,

@@ -18,7 +18,7 @@ from trilith.ps.optimizers.kernels.quantiles import (
     merge_samples,
     write_samples,
 )
-from trilith.ps.optimizers.spec import SampleMerger, pack_values
+from trilith.ps.optimizers.spec import SampleMerger, pad_hyperparameters
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
@@ -54,7 +54,7 @@ class QuantileSketch(SampleMerger):
         return width * (SKETCH_WIDTH // ROW_WIDTH)
 
     def hyperparameters(self) -> F32:
-        return pack_values(self.horizon)
+        return pad_hyperparameters(self.horizon)
 
     def sample_row_count(self, shape: tuple[int, ...]) -> int:
         return shape[0]

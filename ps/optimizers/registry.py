@@ -9,7 +9,7 @@ from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad
 from trilith.ps.optimizers.descent import Momentum, Sgd
 from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.kalman import Kalman
-from trilith.ps.optimizers.spec import settings_of
+from trilith.ps.optimizers.spec import configurable_fields
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -42,7 +42,7 @@ def optimizer_from_mapping(settings: Mapping[str, object]) -> Optimizer:
             f"unknown optimizer kind {kind!r}; set it to one of {', '.join(OPTIMIZERS)}"
         )
     optimizer = OPTIMIZERS[kind]
-    known = settings_of(optimizer)
+    known = configurable_fields(optimizer)
     values: dict[str, Any] = {}
     for key, value in settings.items():
         if key == "kind":

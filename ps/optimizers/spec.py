@@ -62,7 +62,7 @@ class Optimizer:
 
     def __post_init__(self) -> None:
         optimizer: type = type(self)
-        for name, (least, most, advice) in _ranges(optimizer):
+        for name, (least, most, advice) in _setting_ranges(optimizer):
             if not least <= (value := getattr(self, name)) <= most:
                 raise SpecError(f"{self.name}: {name} is {value!r}; set it {advice}")
 
@@ -72,7 +72,7 @@ class Optimizer:
 
     def hyperparameters(self) -> F32:
         """Return the kernel's hyperparameters as a new float32[HYPER_WIDTH]: by default, the fields in order."""
-        return pack_values(*(getattr(self, field.name) for field in fields(self)))  # type: ignore[arg-type]
+        return pad_hyperparameters(*(getattr(self, field.name) for field in fields(self)))  # type: ignore[arg-type]
 
     def evidence(self, state: F32) -> F32 | None:
         """Estimate the Fisher information of each row's first weight, or return None if that is unsupported.
@@ -113,7 +113,7 @@ class SampleMerger(Optimizer, ABC):
     kind: ClassVar[int] = RUNNING_MEAN
 
     def hyperparameters(self) -> F32:
-        return pack_values()
+        return pad_hyperparameters()
 
     @abstractmethod
     def sample_row_count(self, shape: tuple[int, ...]) -> int:
@@ -133,20 +133,20 @@ class SampleMerger(Optimizer, ABC):
         """Merge samples that have passed check() into a variable's weights and optimizer state, in place."""
 
 
-def pack_values(*values: float) -> F32:
+def pad_hyperparameters(*values: float) -> F32:
     """Pad the values with zeros to a float32[HYPER_WIDTH] array."""
     hyper = np.zeros(HYPER_WIDTH, dtype=np.float32)
     hyper[: len(values)] = values
     return hyper
 
 
-def settings_of(optimizer: Any) -> dict[str, Field[Any]]:
+def configurable_fields(optimizer: Any) -> dict[str, Field[Any]]:
     """Return the fields of an optimizer, or of its class, that a job file can set."""
     return {field.name: field for field in fields(optimizer) if field.metadata}
 
 
 @cache
-def _ranges(optimizer: type) -> list[tuple[str, Range]]:
+def _setting_ranges(optimizer: type) -> list[tuple[str, Range]]:
     """Return the valid range of each setting. This is cached, because trilith.torch builds optimizers at every step."""
-    keys = {name: field.metadata for name, field in settings_of(optimizer).items()}
+    keys = {name: field.metadata for name, field in configurable_fields(optimizer).items()}
     return [(name, about["within"]) for name, about in keys.items() if "within" in about]

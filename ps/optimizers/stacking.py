@@ -129,7 +129,7 @@ class StackedRegression(SampleMerger):
                     fit.replace_weak_stumps(buffer)
 
 
-def examples_until_step(state: F32) -> int:
+def examples_until_update(state: F32) -> int:
     """Return a number of further examples before which a regression with this state does not change."""
     step = min(_examples_per_step(state, is_eager=True), _STEPS[0])
     return step - int(state[_FILLED]) % step
@@ -151,7 +151,7 @@ def pack_examples(values: F32, columns: I64, logits: F32, labels: F32, weights: 
     return samples
 
 
-def add_terms(values: F32, columns: I64, terms: F32, logits: F32) -> None:
+def add_terms_to_logits(values: F32, columns: I64, terms: F32, logits: F32) -> None:
     """Add each term's weight times its centered value to `logits` (float32[n]). NaN adds nothing.
 
     values: float32[n, any]. columns: int64[k], the column of each input. terms: float32[2 + k + stumps, 4].
@@ -188,7 +188,9 @@ class _RegressionFit:
         """Linearize the examples' loss at the current weights, and add it to the sums."""
         samples = buffer[:, begin:end]
         x, corrections = self._centered_terms(buffer, begin, end)
-        errors, curvatures, noise = _derivatives(samples, samples[_LOGIT] + corrections, self._link)
+        errors, curvatures, noise = _loss_derivatives(
+            samples, samples[_LOGIT] + corrections, self._link
+        )
         if self._link != "logit" and self._state[_MASS]:
             # A step counts less if most of its errors are large, as after a change of scale. A rare large label
             # must not have this effect, or the mean would be too low.
@@ -253,7 +255,7 @@ class _RegressionFit:
         noise = np.float32(self._noise_variance)
         use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP * noise)
         weakest = np.argsort(use, kind="stable")[:_ADDED]
-        errors, curvatures, _ = _derivatives(samples, logits, self._link)
+        errors, curvatures, _ = _loss_derivatives(samples, logits, self._link)
         stumps = _boost_stumps(samples, errors / noise, curvatures / noise)
         for at, (row, threshold, mean) in zip(weakest, stumps, strict=False):
             self._stumps[at] = 0, mean, INPUTS + row, threshold
@@ -262,7 +264,7 @@ class _RegressionFit:
         self.solve()
 
 
-def _derivatives(samples: F32, logits: F32, link: Link) -> tuple[F32, F32, float]:
+def _loss_derivatives(samples: F32, logits: F32, link: Link) -> tuple[F32, F32, float]:
     """Return each example's weighted error (label minus prediction) and curvature, and the errors' dispersion.
 
     The weights are scaled to sum to the effective sample size, so that their unit does not weaken the prior.
@@ -325,4 +327,6 @@ def warm_up_stacking() -> None:
     spec = StackedRegression(1, (0,), 1)
     weights, state = np.zeros(spec.shape, np.float32), np.zeros(spec.state_width(0), np.float32)
     spec.merge(weights, state, np.ones((2 + INPUTS, BUFFERED), np.float32))
-    add_terms(np.ones((1, 1), np.float32), np.zeros(1, np.int64), weights, np.ones(1, np.float32))
+    add_terms_to_logits(
+        np.ones((1, 1), np.float32), np.zeros(1, np.int64), weights, np.ones(1, np.float32)
+    )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import ShapeError
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.kernels.layout import RowLayout
@@ -70,7 +70,7 @@ class WorkingCopy:
             raise ShapeError(
                 f"table {self.spec.name!r}: the shard and the worker run different jobs"
             )
-        words = for_kernel(pulled).reshape(-1)
+        words = as_kernel_input(pulled).reshape(-1)
         arrays = empty.arrays._replace(words=words, meta=words.view(np.uint32))
         copy_rows(arrays, self._pulled_layout, empty.policies, as_fids(fids), rows.reshape(-1))
         return rows
@@ -131,9 +131,9 @@ class WorkingCopy:
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
         """Apply the layers' gradients, which have the order of the copied rows."""
         del now_s
-        fids, grads = as_fids(gradients.fids), for_kernel(gradients.grads).reshape(-1)
+        fids, grads = as_fids(gradients.fids), as_kernel_input(gradients.grads).reshape(-1)
         given = self._rows.reshape(-1), self._layout, self._empty.policies
-        step_rows(*given, fids, grads, for_kernel(gradients.counts))
+        step_rows(*given, fids, grads, as_kernel_input(gradients.counts))
 
 
 def _mean_curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str, F32]) -> float:

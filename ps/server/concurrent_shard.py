@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
-from trilith.ps.block.pieces import first_piece, last_piece, rows_piece
+from trilith.ps.block.pieces import make_closing_block, make_opening_block, make_rows_block
 from trilith.ps.messages import WITH_STATE
 from trilith.ps.server.alignment import SharedAligner
 from trilith.ps.server.fair_lock import TwoStageLock
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard.example_push import OutputStages
-from trilith.ps.shard.headers import check_weights
+from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.status import ShardStatus
 
 if TYPE_CHECKING:
@@ -229,7 +229,7 @@ class ConcurrentShard:
         with self._lock:
             # After a promotion, the shard's own cursor is one that no reader can have yet.
             shard, generation, at = self._shard, self.generation, self.uncommitted.newest_cursor
-            first = first_piece(self.spec.model, self.number, names := _row_counts(shard))
+            first = make_opening_block(self.spec.model, self.number, names := _row_counts(shard))
         yield first
         rows = ({name: piece} for name in names for piece in shard.table(name).export_pieces())
         while True:
@@ -244,12 +244,12 @@ class ConcurrentShard:
                     at, tables = self.uncommitted.newest_cursor, next(rows, None)
                     if tables is None:
                         head = shard.snapshot_header(clock.now_us())
-            yield from (rows_piece(first, block.tables) for block in missed)
+            yield from (make_rows_block(first, block.tables) for block in missed)
             if tables is None:
                 break
-            yield check_weights(self.spec, rows_piece(first, tables))
+            yield check_weights_finite(self.spec, make_rows_block(first, tables))
         head = replace(head, epoch=at.epoch, generation=at.generation)
-        yield check_weights(self.spec, last_piece(head))
+        yield check_weights_finite(self.spec, make_closing_block(head))
 
     def read(
         self, after: Cursor, wait_s: float, unless: Callable[[], bool] | None = None
@@ -321,7 +321,7 @@ class ConcurrentShard:
             self._finish_seal()
         # Allocate for a typical next version now, so that the allocation does not delay that version.
         self.prepare_seal()
-        self.merge_unsaved()
+        self.merge_unsaved_blocks()
         return self.uncommitted.newest_cursor
 
     def apply_leader_block(self, block: Block, still: Callable[[], bool]) -> bool:
@@ -385,7 +385,7 @@ class ConcurrentShard:
                 # After an error below, this copy neither publishes nor can be elected.
                 self._is_leading, self._has_led = False, True
                 shard.fence({_ROLLBACK: generation})
-                shard.rewind(earlier)
+                shard.rewind_non_row_state(earlier)
                 write()
                 self._requested_epoch = epoch
                 epoch = max(epoch, shard.cursor.epoch)
@@ -412,7 +412,7 @@ class ConcurrentShard:
                 )
                 self._requested_epoch, self._aligner = epoch, SharedAligner()
 
-    def read_locked(self, at: Callable[[Shard], T]) -> T:
+    def call_under_lock(self, at: Callable[[Shard], T]) -> T:
         """Call a read-only function on the shard under the lock, and return its result."""
         with self._lock:
             return at(self._shard)
@@ -426,7 +426,7 @@ class ConcurrentShard:
                 return self._shard.count_expired(now_s)
             return self._shard.expire(now_s, _ALL_ROWS)
 
-    def merge_unsaved(self) -> None:
+    def merge_unsaved_blocks(self) -> None:
         """Merge the updates that await a checkpoint, if they exceed their size or count limit."""
         if self.uncommitted.needs_merge():
             self.uncommitted.merge()
@@ -443,7 +443,7 @@ class ConcurrentShard:
                 )  # 2
             if self._unpublished_block is not None:
                 # A diverged version stays here, and so blocks all later ones.
-                check_weights(self.spec, self._unpublished_block)
+                check_weights_finite(self.spec, self._unpublished_block)
                 with self._lock.first:
                     self._publish_block(self._unpublished_block, self._cut_rows)
                     self._unpublished_block = None

@@ -187,7 +187,7 @@ class ShardPort(Protocol):
         ...
 
 
-def time_left_s(port: ShardPort, work: Work, deadline_s: float) -> float:
+def time_until_stall_s(port: ShardPort, work: Work, deadline_s: float) -> float:
     """Return the time until a server's work has made no progress for `deadline_s`. It may be negative."""
     try:
         return deadline_s - port.hello().idle_s.get(work, deadline_s)

@@ -126,7 +126,7 @@ class Replication:
         else:
             if saved is not None:
                 held.uncommitted.drop_through(saved)
-        held.merge_unsaved()
+        held.merge_unsaved_blocks()
 
     def _rebuild_standby(self, feed: BlockSource) -> None:
         """Rebuild the standby from the checkpoint store, falling back to a snapshot from the leader."""
@@ -146,7 +146,7 @@ class Replication:
         self._attempts += 1
         self._started_mid_epoch = held is None
         if held is None:
-            held = self._bootstrap.from_base(feed.base())
+            held = self._bootstrap.from_leader_snapshot(feed.base())
         trim_heap()  # release the memory used for loading
         if self._replaces or self._started_mid_epoch:
             self._pending_shard = held

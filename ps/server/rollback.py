@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import TableFullError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.kernels.layout import FREE_EPOCH
@@ -44,7 +44,7 @@ class Comparison:
 
     def __init__(self, held: ConcurrentShard, restore: Callable[[RowFilter], Shard]) -> None:
         self._live_shard, self._restore = held, restore
-        self._live_tables = held.read_locked(
+        self._live_tables = held.call_under_lock(
             lambda shard: {t.name: shard.table(t.name) for t in held.spec.tables}
         )
         restore(self._start_comparison)
@@ -59,7 +59,7 @@ class Comparison:
 
     def _mark_differences(self, name: str, rows: TableDelta) -> None:
         """Compare saved rows. They come oldest first, so the last mark of each row is the right one."""
-        numbers, differs = self._live_shard.read_locked(
+        numbers, differs = self._live_shard.call_under_lock(
             lambda shard: compare_table(shard.table(name), rows)
         )
         marks, n = self._marks[name], rows.fids.size
@@ -94,7 +94,7 @@ class Comparison:
 
     def _changed_rows(self, name: str, rows: TableDelta) -> TableDelta:
         marks, wanted = self._marks[name], self._absent[name].contains(rows.fids)
-        numbers = self._live_shard.read_locked(
+        numbers = self._live_shard.call_under_lock(
             lambda shard: compare_table(shard.table(name), rows)
         )[0][: wanted.size]
         is_live = (numbers >= 0) & (numbers < marks.size)
@@ -117,11 +117,13 @@ class Comparison:
 
 def compare_table(table: Table, rows: TableDelta) -> tuple[I64, Bool]:
     """Return the row numbers of `rows.fids` and then `rows.removed`, and whether each found row differs."""
-    table.check_change(rows)
+    table.check_delta_shape(rows)
     fids = np.concatenate([rows.fids, rows.removed])
     result = np.empty(fids.size, np.int64), np.zeros(rows.fids.size, np.bool_)
     columns = rows.last_seen_s, rows.weights, rows.state
-    seen_s, weights, state = (for_kernel(column).reshape(-1).view(np.uint32) for column in columns)
+    seen_s, weights, state = (
+        as_kernel_input(column).reshape(-1).view(np.uint32) for column in columns
+    )
     live = table.rows
     compare_rows(live.reading, live.layout, fids, seen_s, weights, state, *scratch(), *result)
     return result

@@ -103,7 +103,7 @@ class ShardAccess:
 
     def export(self) -> Block:
         """Export a full snapshot of the shard. Pulls and pushes wait while it is copied."""
-        return self._get_shard("a base snapshot").read_locked(
+        return self._get_shard("a base snapshot").call_under_lock(
             lambda shard: shard.export(self._clock.now_us())
         )
 

@@ -182,10 +182,10 @@ class ShardServer(ShardAccess):
         self._accept_term(term)
         with self._command_lock:
             self._accept_term(term)  # 1
-            self._require_held_shard("lead")
+            self._require_loaded_shard("lead")
             with self._lock:
                 self._stop_following()  # 2
-            self._require_held_shard("lead").lead(generation, epoch)  # 3
+            self._require_loaded_shard("lead").lead(generation, epoch)  # 3
         return self.hello()
 
     def step_down(self, term: int) -> ShardServerStatus:
@@ -241,7 +241,7 @@ class ShardServer(ShardAccess):
         self._accept_term(term)
         with self._command_lock:
             self._accept_term(term)
-            held = self._require_held_shard("roll back")
+            held = self._require_loaded_shard("roll back")
             if self._last_rollback is not None and self._last_rollback[0] == generation:
                 return self._last_rollback[1]
             if not manifest.shards:
@@ -273,7 +273,7 @@ class ShardServer(ShardAccess):
         return found.summary(self._limits.rollback_bytes)
 
     def tables(self) -> list[TableStatus]:
-        return self._get_shard("its tables").read_locked(inspection.table_statuses)
+        return self._get_shard("its tables").call_under_lock(inspection.table_statuses)
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
         """Look up a feature ID, or return [] if another shard owns it. See ps.shard.inspection for errors."""
@@ -281,13 +281,13 @@ class ShardServer(ShardAccess):
         bucket = int(fid_buckets(np.array([fid], dtype=np.uint64))[0])
         if int(even_shard_map(held.shards)[bucket]) != held.number:
             return []
-        return held.read_locked(lambda shard: inspection.inspect_fid(shard, fid, table))
+        return held.call_under_lock(lambda shard: inspection.inspect_fid(shard, fid, table))
 
     def inspect_slot(
         self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
         held = self._get_shard("inspecting a slot")
-        return held.read_locked(
+        return held.call_under_lock(
             lambda shard: inspection.inspect_slot(shard, slot, table, rows, order)
         )
 
@@ -376,7 +376,7 @@ class ShardServer(ShardAccess):
     def _progress_hook(self, work: Work) -> Callable[[], None]:
         return lambda: self._last_work_s.update({work: self._clock.monotonic_s()})
 
-    def _require_held_shard(self, to: str) -> ConcurrentShard:
+    def _require_loaded_shard(self, to: str) -> ConcurrentShard:
         if self._held_shard is None:
             raise SpecError(
                 f"{self._instance} cannot {to} because it holds no shard; restore one first"

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoCheckpointError, NoStoreError
-from trilith.ps.block.pieces import announced_rows
+from trilith.ps.block.pieces import expected_row_counts
 from trilith.ps.server.shard_restore import newest_manifest, restore_shard, shard_cursor
 from trilith.ps.shard.shard import Shard
 
@@ -46,11 +46,11 @@ class StandbyBootstrap:
         shard = restore_shard(self.store, manifest, self.spec, self.shards)
         return self.hold(shard, self.shards)
 
-    def from_base(self, pieces: Iterable[Block]) -> ConcurrentShard:
+    def from_leader_snapshot(self, pieces: Iterable[Block]) -> ConcurrentShard:
         """Build the standby shard from the pieces of a full snapshot of the leader."""
         shard = Shard(self.spec)
         for piece in pieces:
-            shard.reserve(announced_rows(piece) if piece.base else {})
+            shard.reserve_rows(expected_row_counts(piece) if piece.base else {})
             for name, rows in piece.tables.items():
                 shard.load(name, rows)
         shard.finish_restore(replace(piece, base=True))

@@ -69,7 +69,7 @@ def _synthetic_push(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
             state[table.name] = StateUpdate(own, zeros)
         else:
             rows[table.name] = RowGradients(own, zeros, np.ones(own.size, np.uint32))
-        if table.stored_rule == "kalman":
+        if table.update_rule_id == "kalman":
             whole = np.ones((own.size, table.width + table.state_width), np.float32)
             trained = replace(rows[table.name], grads=whole, projections=zeros[:, 0])
             rows[table.name + WITH_STATE] = trained

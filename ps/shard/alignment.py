@@ -238,7 +238,7 @@ class Aligner:
         is_overdue = self._blocked_s is not None and now_s - self._blocked_s > timeout_s
         for reader in readers:
             is_silent = is_overdue and reader.state != "idle" and now_s - reader.since_s > timeout_s
-            if is_silent or (is_urgent and _holds_back(reader, first)):
+            if is_silent or (is_urgent and _is_behind_in_event_time(reader, first)):
                 reader.is_skipped, reader.must_read = True, False
                 self.version += 1
         if self._is_any_worker_reading():
@@ -262,10 +262,14 @@ class Aligner:
         if rules.batch_size is not None:
             end = min(
                 end,
-                _tick_after(reports, _in_flight_budget(rules.batch_size, records, len(reports))),
+                _estimate_window_end_tick(
+                    reports, _in_flight_budget(rules.batch_size, records, len(reports))
+                ),
             )
         if rules.drift_ticks is None:
-            end = min(end, max(begin + _LONGEST_TICKS, _tick_after(reports, _FIRST_WINDOW)))
+            end = min(
+                end, max(begin + _LONGEST_TICKS, _estimate_window_end_tick(reports, _FIRST_WINDOW))
+            )
         end = max(end, begin + (rules.drift_ticks or 0))
         has_barrier = rules.drift_ticks is None and end > begin
         self._begin, self._window = begin, Window(end, has_barrier=has_barrier)
@@ -299,14 +303,14 @@ def _in_flight_budget(batch_size: int, records: int, workers: int) -> float:
     return min(usual, max(_FIRST_WINDOW, records * _FIRST_SHARE))
 
 
-def _holds_back(reader: _WorkerState, waiting: _WorkerState | None) -> bool:
+def _is_behind_in_event_time(reader: _WorkerState, waiting: _WorkerState | None) -> bool:
     """Return whether the worker `reader` is behind the worker `waiting` in event time."""
     if waiting is None or waiting.tick is None or reader.state == "idle":
         return False
     return reader.tick is None or reader.tick < waiting.tick
 
 
-def _tick_after(reports: list[Report], examples: float) -> int:
+def _estimate_window_end_tick(reports: list[Report], examples: float) -> int:
     """Estimate the event time, in ticks, up to which the workers together have this many examples."""
     ticks = np.concatenate([report.ticks for report in reports])
     more = np.concatenate(

@@ -47,7 +47,7 @@ def even_shard_map(shards: int) -> U16:
     return (np.arange(BUCKETS) * shards // BUCKETS).astype(np.uint16)
 
 
-def dense_owner(key: str, shard_map: U16) -> int:
+def dense_owner_shard(key: str, shard_map: U16) -> int:
     """Return the shard that holds a dense variable, or a slice of one."""
     found = parse_slice_key(key)
     return int(shard_map[dense_name_bucket(key)]) if found is None else found.shard
@@ -62,7 +62,7 @@ def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
     dense: list[list[DenseSpec]] = [[] for _ in range(shards)]
     for variable in whole.dense:
         for piece in _slice_dense_spec(variable, shards):
-            dense[dense_owner(piece.key, shard_map)].append(piece)
+            dense[dense_owner_shard(piece.key, shard_map)].append(piece)
     return tuple(replace(whole, dense=tuple(own), shard=number) for number, own in enumerate(dense))
 
 

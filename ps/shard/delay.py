@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.ps.messages import RowGradients
 from trilith.ps.state.kernels.delay import compensate, write_dot_products
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 def row_dot_products(grads: F32, rows: F32) -> F32:
     """Return the dot product of each gradient and its row: float32[n] from two float32[n, width]."""
-    found, flat = np.empty(len(grads), np.float32), for_kernel(rows).reshape(grads.size)
-    write_dot_products(for_kernel(grads).ravel(), flat, grads.shape[1], found)
+    found, flat = np.empty(len(grads), np.float32), as_kernel_input(rows).reshape(grads.size)
+    write_dot_products(as_kernel_input(grads).ravel(), flat, grads.shape[1], found)
     return found
 
 
-def compensate_stale(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
+def correct_stale_gradients(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
     """Correct stale gradients for the change in their embeddings since the worker read them.
 
     rows: The current embeddings, which this function overwrites. Call Table.check() on the gradients first.
@@ -35,8 +35,12 @@ def compensate_stale(gradients: RowGradients, rows: F32, fields: int) -> RowGrad
     """
     if (pulled := gradients.projections) is None:
         return gradients
-    grads, counts, flat = for_kernel(gradients.grads), for_kernel(gradients.counts), rows.ravel()
-    compensate(grads.ravel(), flat, rows.shape[1], counts, for_kernel(pulled), fields)
+    grads, counts, flat = (
+        as_kernel_input(gradients.grads),
+        as_kernel_input(gradients.counts),
+        rows.ravel(),
+    )
+    compensate(grads.ravel(), flat, rows.shape[1], counts, as_kernel_input(pulled), fields)
     return RowGradients(gradients.fids, flat.reshape(grads.shape), counts)
 
 

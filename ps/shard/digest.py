@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
-from trilith.ps.state.legacy import QUANTILES, unordered_width
+from trilith.ps.state.legacy import QUANTILES, width_without_sort_keys
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta
@@ -46,7 +46,9 @@ def shard_digest(base: Block) -> str:
 def _digest_rows(digest: xxhash.xxh3_128, name: str, rows: TableDelta) -> None:
     order = np.argsort(rows.fids)
     digest.update(name.encode())
-    weights, orders = np.hsplit(rows.weights, [unordered_width(name, rows.weights.shape[1])])
+    weights, orders = np.hsplit(
+        rows.weights, [width_without_sort_keys(name, rows.weights.shape[1])]
+    )
     for array in (rows.fids, rows.last_seen_s, weights, rows.state):
         digest.update(array[order].tobytes())
     # A migration adds only zeros (ps.store.migration), and keeps the digest.

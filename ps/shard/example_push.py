@@ -161,7 +161,7 @@ class ShardSteps:
         """Train on the example, and return its prediction before that. Raises TableFullError."""
         progress = self._progress
         self._budget.before_push()
-        prediction = self._stepper.train_one(progress.now_s(event_ts_us), progress.salt())
+        prediction = self._stepper.train_one(progress.now_s(event_ts_us), progress.random_seed())
         self._budget.after_push()
         if statistics:
             self._dense.apply(statistics)

@@ -54,7 +54,7 @@ def collect_filter_deltas(
     return {name: change for name, change in found.items() if change is not None}
 
 
-def check_origin(spec: ShardSpec, block: Block) -> None:
+def check_block_ownership(spec: ShardSpec, block: Block) -> None:
     """Raise ForeignBlockError if a model update belongs to another shard or model."""
     if (block.model, block.shard) != (spec.model, spec.shard):
         raise ForeignBlockError(
@@ -111,7 +111,7 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
         table.set_clock(now_s)
 
 
-def check_weights(spec: ShardSpec, block: Block) -> Block:
+def check_weights_finite(spec: ShardSpec, block: Block) -> Block:
     """Return a shard's block. Raises NonFiniteWeightsError if a trained weight is NaN or infinite."""
     trained = {table.name for table in spec.tables if not table.is_state_table}
     found = [(name, delta.weights) for name, delta in block.tables.items() if name in trained]

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.base.errors import SpecError, UnknownTableError
 from trilith.base.units import format_duration
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
-from trilith.ps.block.row_order import first_rows_in_order, order_key
+from trilith.ps.block.row_order import row_sort_key, top_row_indexes
 from trilith.ps.features import prefix_feature_names
 from trilith.ps.kernels.layout import row_layout
 from trilith.ps.shard.buckets import fid_buckets
@@ -166,9 +166,7 @@ def _inspect_table_slot(
     stored = shard.table(spec.name).export()
     here = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
     seen_s = stored.last_seen_s[here]
-    first = (
-        stored.fids[first_rows_in_order(stored, here, order, rows)].tolist() if here.size else []
-    )
+    first = stored.fids[top_row_indexes(stored, here, order, rows)].tolist() if here.size else []
     examples = [_inspect_row(shard, spec, fid) for fid in first]
     return InspectedSlot(
         table=spec.name,
@@ -182,7 +180,7 @@ def _inspect_table_slot(
         rows=here.size,
         oldest_seen_s=int(seen_s.min()) if here.size else None,
         newest_seen_s=int(seen_s.max()) if here.size else None,
-        examples=sorted(examples, key=lambda row: order_key(row, order))[:rows],
+        examples=sorted(examples, key=lambda row: row_sort_key(row, order))[:rows],
     )
 
 

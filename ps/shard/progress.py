@@ -49,7 +49,7 @@ class Progress:
         """Return the latest event time seen, including `event_ts_us`, as seconds that fit in 32 bits."""
         return min(max(self.event_ts_us, event_ts_us) // _MICROSECONDS, _LAST_SECOND)
 
-    def salt(self) -> int:
+    def random_seed(self) -> int:
         """Return a random seed derived from the stream offsets, so that a replay makes the same draws."""
         return xxhash.xxh3_64_intdigest(b"%d" % self.records)
 
@@ -62,7 +62,7 @@ class Progress:
             owner = self.owners.get(span.partition, generation)
             if generation < owner:
                 raise StaleGenerationError(span.partition, owner, generation)
-        is_next = [*map(self._is_next_span, spans)]
+        is_next = [*map(self._is_next_offset_range, spans)]
         if True in is_next and False in is_next:
             repeated = spans[is_next.index(False)]
             raise PositionGapError(
@@ -73,7 +73,7 @@ class Progress:
             )
         return True not in is_next
 
-    def _is_next_span(self, span: Span) -> bool:
+    def _is_next_offset_range(self, span: Span) -> bool:
         """Return True if a batch's offsets come next, or False if already applied. Raises on a gap."""
         reached = self.positions.get(span.partition)
         if reached is None or span.begin == reached < span.end:

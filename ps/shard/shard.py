@@ -18,14 +18,14 @@ from trilith.ps.gradients import check_gradient
 from trilith.ps.messages import WITH_STATE, PulledWeights, PushReceipt, ShardStats
 from trilith.ps.optimizers.kalman import LINEAR
 from trilith.ps.shard.alignment import TrainedProgress
-from trilith.ps.shard.delay import compensate_stale
+from trilith.ps.shard.delay import correct_stale_gradients
 from trilith.ps.shard.digest import shard_digest
 from trilith.ps.shard.example_push import ShardSteps, check_optimizer, train_on_examples
 from trilith.ps.shard.handle import CompletedCall
 from trilith.ps.shard.headers import (
     apply_header,
-    check_origin,
-    check_weights,
+    check_block_ownership,
+    check_weights_finite,
     collect_filter_deltas,
     is_next_block,
     new_header,
@@ -130,16 +130,18 @@ class Shard:
             self.table(name).check(gradients, now_s=now_s, with_state=key != name)
             check_gradient(f"table {name!r}", gradients.grads)
             trained[name] = gradients.fids
-        self._check_state(push, trained)
+        self._check_state_updates(push, trained)
         if push.dense:
             self._dense.check(push.dense)
 
         self.budget.before_push()
-        salt = self._progress.salt()
+        salt = self._progress.random_seed()
         created = rejected = fids = 0
         for key, given in sorted(push.rows.items()):
             name = key.removesuffix(WITH_STATE)
-            gradients = self._compensate(name, given, push.origin) if key == name else given
+            gradients = (
+                self._correct_stale_gradients(name, given, push.origin) if key == name else given
+            )
             made, turned_away = self._tables[name].push(gradients, now_s=now_s, salt=salt)
             created += made
             rejected += turned_away
@@ -175,10 +177,12 @@ class Shard:
             return None
         now_s = self.now_s(examples.event_ts_us)
         table.check_capacity(examples.fids, now_s=now_s)
-        self._check_state(examples, {examples.table: examples.fids})
+        self._check_state_updates(examples, {examples.table: examples.fids})
         if examples.vectors is not None and examples.origin is not None:
             table.check(examples.vectors, now_s=now_s)
-            vectors = self._compensate(examples.table, examples.vectors, examples.origin)
+            vectors = self._correct_stale_gradients(
+                examples.table, examples.vectors, examples.origin
+            )
             examples = replace(examples, vectors=vectors)
         self.budget.before_push()
         probabilities = train_on_examples(
@@ -186,7 +190,7 @@ class Shard:
             self._dense,
             examples,
             now_s=now_s,
-            salt=self._progress.salt(),
+            salt=self._progress.random_seed(),
             version=self._progress.pushes_applied,
         )
         self.finish_push(examples, examples.fids.size)
@@ -204,31 +208,33 @@ class Shard:
         """Return whether a batch comes next and fits into `table`. Raises as push() does for offsets and state."""
         if self._progress.is_applied(push.spans, push.generation):
             return False
-        self._check_state(push, {})
+        self._check_state_updates(push, {})
         new_rows += push.state[table].fids.size if table in push.state else 0
         rows = self.table(table).rows
         return len(rows) + new_rows <= rows.capacity_rows and self.budget.used_fraction < 1
 
-    def _check_state(self, push: Push | ExamplePush, trained: Mapping[str, U64]) -> None:
+    def _check_state_updates(self, push: Push | ExamplePush, trained: Mapping[str, U64]) -> None:
         """Raise unless the state updates are valid, and their IDs fit together with each table's trained IDs."""
         for name, update in push.state.items():
             check_update((table := self.table(name)).spec, update)
             fids = np.append(update.fids, trained[name]) if name in trained else update.fids
             table.check_capacity(fids, now_s=self.now_s(push.event_ts_us))
 
-    def begin_steps(self, example: ExamplePush) -> ShardSteps:
+    def begin_per_example_steps(self, example: ExamplePush) -> ShardSteps:
         """Begin a run of single examples, which costs far less than a push for each. Needs the Kalman optimizer."""
         return ShardSteps(
             self.table(example.table), self._dense, self._progress, self.budget, example
         )
 
-    def _compensate(
+    def _correct_stale_gradients(
         self, table: str, gradients: RowGradients, origin: Origin | None
     ) -> RowGradients:
         """Correct the gradients for staleness if other pushes were applied since their weights were pulled."""
         if origin is None or gradients.projections is None or not self._pushes_since_pull(origin):
             return gradients
-        return compensate_stale(gradients, self._tables[table].pull(gradients.fids), origin.fields)
+        return correct_stale_gradients(
+            gradients, self._tables[table].pull(gradients.fids), origin.fields
+        )
 
     def _pushes_since_pull(self, origin: Origin | None) -> int:
         """Return how many pushes were applied since a pull."""
@@ -257,7 +263,7 @@ class Shard:
         self.budget.after_push()
         self._state.remove_orphans()
 
-    def clear_removals(self) -> None:
+    def clear_removed_fids(self) -> None:
         """Clear the lists of removed IDs. Use this only if the shard publishes no model updates."""
         self._state.remove_orphans()
         for table in self._tables.values():
@@ -346,7 +352,7 @@ class Shard:
         Expired rows that are not yet freed are included, because a rollback can revive them.
         Raises NonFiniteWeightsError.
         """
-        return check_weights(self.spec, self._export_block(sealed_us, with_overdue=True))
+        return check_weights_finite(self.spec, self._export_block(sealed_us, with_overdue=True))
 
     def _export_block(self, sealed_us: int, *, with_overdue: bool) -> Block:
         tables = sorted(self._tables.items())
@@ -379,12 +385,12 @@ class Shard:
         """Return a model update that has the shard's current version and offsets, but no parameters."""
         return new_header(self.spec, self._progress, self._tables, sealed_us=0, base=False)
 
-    def reserve(self, rows: Mapping[str, int]) -> None:
+    def reserve_rows(self, rows: Mapping[str, int]) -> None:
         """Size each table's index for the given number of rows, before they are loaded."""
         for name, n in rows.items():
             self.table(name).reserve_rows(n)
 
-    def commit_memory(self, rows: Mapping[str, int]) -> None:
+    def preallocate_memory(self, rows: Mapping[str, int]) -> None:
         """Allocate physical memory in advance for the given number of rows per table.
 
         Another thread may load the rows at the same time.
@@ -406,7 +412,7 @@ class Shard:
         State that `head` omits is kept. Raises ForeignBlockError, UnknownTableError or ShapeError, and then
         leaves the shard unchanged.
         """
-        check_origin(self.spec, head)
+        check_block_ownership(self.spec, head)
         self._check_block_fits(head)
         apply_header(head, self._progress, self._tables, self._dense)
 
@@ -416,11 +422,11 @@ class Shard:
         A full snapshot initializes an empty shard. Raises ForeignBlockError, BlockGapError, SpecError,
         UnknownTableError or ShapeError, and then leaves the shard unchanged.
         """
-        check_origin(self.spec, block)
+        check_block_ownership(self.spec, block)
         if not is_next_block(block, self._progress, self._tables):
             return False
         for name, change in block.tables.items():
-            self.table(name).check_change(change)
+            self.table(name).check_delta_shape(change)
         self._check_block_fits(block)
         for name, change in block.tables.items():
             self._tables[name].load(change, fresh=block.base)
@@ -455,7 +461,7 @@ class Shard:
             )
         self._progress.promote(generation, at.epoch if epoch is None else epoch, follows or at)
 
-    def rewind(self, earlier: Shard) -> None:
+    def rewind_non_row_state(self, earlier: Shard) -> None:
         """Copy all trained state except the rows from `earlier`, and include it in the next model update.
 
         The model version and the owners of partitions are not trained state, so they do not go back.
@@ -465,9 +471,9 @@ class Shard:
         self.finish_restore(
             replace(head, epoch=self.cursor.epoch, generation=self.cursor.generation)
         )
-        self._dense.mark_all()
+        self._dense.mark_all_changed()
         for name, table in self._tables.items():
-            table.admission.rewind(earlier.table(name).admission)
+            table.admission.rewind_to(earlier.table(name).admission)
 
     def stats(self) -> ShardStats:
         progress = self._progress

@@ -54,7 +54,7 @@ class FrozenWeights:
     """A read-only snapshot of a whole model's weights, with the same pull interface as the shards."""
 
     def __init__(self, shards: Sequence[ShardWeights], empty: Mapping[str, Table]) -> None:
-        """Combine the shards' weights. `empty` comes from empty_tables() and supplies values for unknown IDs."""
+        """Combine the shards' weights. `empty` comes from create_empty_tables() and supplies values for unknown IDs."""
         self._tables = {
             name: _IndexedRows(table, [shard.tables[name] for shard in shards])
             for name, table in empty.items()
@@ -69,7 +69,7 @@ class FrozenWeights:
         return PulledWeights(rows, self._dense)
 
 
-def empty_tables(spec: ShardSpec) -> dict[str, Table]:
+def create_empty_tables(spec: ShardSpec) -> dict[str, Table]:
     """Create empty versions of a shard's weight tables. They reserve address space, so reuse them."""
     return {
         table.name: Table(table, seed=spec.seed, with_state=False)

@@ -16,7 +16,7 @@ from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
 from trilith.ps.merge_rules import MergeRule, as_uint32
 from trilith.ps.state.event_order import ORDER_WORDS, TICK_S
-from trilith.ps.state.legacy import counter_settings
+from trilith.ps.state.legacy import parse_counter_settings
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U32
@@ -63,7 +63,9 @@ class WindowedCounters(MergeRule):
     def from_stored(cls, stored: str) -> WindowedCounters | None:
         """Parse counter settings saved in a checkpoint. Return None if they are for another update rule."""
         is_current = stored.startswith(cls.name)
-        found = json.loads(stored[len(cls.name) :]) if is_current else counter_settings(stored)
+        found = (
+            json.loads(stored[len(cls.name) :]) if is_current else parse_counter_settings(stored)
+        )
         if found is None:
             return None
         return cls(found["outcomes"], tuple(found["windows_s"]), tuple(found["numbers"]))
@@ -142,7 +144,7 @@ class CounterValues:
         return "; ".join(parts)
 
 
-def encode_parts(numbers: F64) -> U32:
+def encode_count_and_sum(numbers: F64) -> U32:
     """Encode numbers as a count of 1 and a fixed-point sum, uint32[..., PARTS]. NaN becomes zeros.
 
     Magnitudes must not exceed LARGEST_NUMBER. Values are rounded to multiples of 2^-40.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 TICK_S, SEQUENCE_BITS, RANK_BITS, ORDER_WORDS, ENTRY = 2, 22, 17, 2, 3
 
 
-def sort_keys(event_ts_us: I64, ranks: I64 | None) -> I64:
+def event_sort_keys(event_ts_us: I64, ranks: I64 | None) -> I64:
     """Return each event's sort key within its time bucket, given optional partition `ranks`."""
     orders = event_ts_us % (1_000_000 * TICK_S) << RANK_BITS + SEQUENCE_BITS
     if ranks is None:

@@ -20,7 +20,7 @@ _ORDER_PER_ENTRY = ("@histories", "@attributes")
 _ORDER_PER_ROW = ("@statistics", "@vectors")
 
 
-def counter_settings(stored: str) -> dict[str, Any] | None:
+def parse_counter_settings(stored: str) -> dict[str, Any] | None:
     """Parse statistics settings from an older release's text format. Return None for any other string."""
     if (found := _COUNTERS.match(stored)) is None:
         return None
@@ -28,13 +28,13 @@ def counter_settings(stored: str) -> dict[str, Any] | None:
     return {"outcomes": int(found[1]), "windows_s": windows_s, "numbers": numbers}
 
 
-def ordered_width(table: str, width: int) -> int:
+def width_with_sort_keys(table: str, width: int) -> int:
     """Return the width that an older release's state table rows have once event sort keys are added."""
     orders = width // ENTRY if table in _ORDER_PER_ENTRY else int(table in _ORDER_PER_ROW)
     return width + ORDER_WORDS * orders
 
 
-def unordered_width(table: str, width: int) -> int:
+def width_without_sort_keys(table: str, width: int) -> int:
     """Return a state table's row width without its event sort keys, as older releases stored it."""
     if table in _ORDER_PER_ENTRY:
         return width // (ENTRY + ORDER_WORDS) * ENTRY

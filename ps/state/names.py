@@ -42,9 +42,11 @@ def name_table_specs(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
     ttl_s: For each slot, how long a string is kept after its ID was last seen. None keeps it as long as the
         embedding.
     """
-    from trilith.ps.state.tables import state_spec
+    from trilith.ps.state.tables import state_table_spec
 
-    first, *others = (state_spec(*entry, AttachToEmbedding(), ttl_s) for entry in _WIDTHS.items())
+    first, *others = (
+        state_table_spec(*entry, AttachToEmbedding(), ttl_s) for entry in _WIDTHS.items()
+    )
     return [first, *(replace(t, on_full="evict") for t in others)]
 
 
@@ -73,7 +75,7 @@ def encode_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U
 def untruncated_name_mask(fids: U64, read: ReadRows) -> Bool:
     """Return a mask of the feature IDs whose original string is stored without truncation."""
     whole = np.zeros(len(fids), np.bool_)
-    for table, places, raw in _iter_name_parts(fids, read):
+    for table, places, raw in _iter_name_chunks(fids, read):
         if table == _FIRST:
             whole = (raw[:, 0] != 0) & (raw[:, -1] == 0)
         else:
@@ -92,7 +94,7 @@ def decode_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
     A missing string is empty, and a truncated string ends in an ellipsis.
     """
     texts = [b""] * len(fids)
-    for _, places, raw in _iter_name_parts(fids, read):
+    for _, places, raw in _iter_name_chunks(fids, read):
         for at, part in zip(
             places.tolist(), raw.view(f"S{raw.shape[1]}")[:, 0].tolist(), strict=True
         ):
@@ -121,7 +123,7 @@ def read_checkpoint_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[s
     return [name or None for name in decode_names(fids, read_rows)[0]]
 
 
-def _iter_name_parts(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]]:
+def _iter_name_chunks(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]]:
     """Yield each table of stored ID strings, the indexes of the strings that reach it, and their bytes."""
     places = np.arange(len(fids))
     for table in _WIDTHS:

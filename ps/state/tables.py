@@ -24,7 +24,7 @@ _SLOT_BITS = np.uint64(48)
 _TTL_STEPS = 1_000
 
 
-def state_spec(
+def state_table_spec(
     name: str, width: int, rule: MergeRule, ttl_s: Mapping[int, int | None]
 ) -> TableSpec:
     """Return the spec of a state table. `ttl_s` has the TTL of each slot, or None for no expiry."""
@@ -40,7 +40,7 @@ def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
     table.advance_clock(now_s)
     rows, fids = table.rows, as_fids(fids[table.rows.filter_writable(fids)])
     if table.spec.on_full == "error":
-        rows.make_room(fids)
+        rows.free_capacity_for(fids)
     removed = rows.reserve_removals(rows.max_removals(fids.size))
     given = fids, rows.clock_s, rows.epoch, rows.capacity_rows, removed
     ensure_and_touch_rows(rows.arrays, rows.layout, rows.policies, *given, *scratch())
@@ -48,19 +48,19 @@ def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
 
 def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     """Apply a checked update to a table with the rule LabelCounts."""
-    from trilith.base.arrays import for_kernel
+    from trilith.base.arrays import as_kernel_input
     from trilith.ps.state.kernels.label_counts import add_counts
     from trilith.ps.table.arrays import as_fids, scratch
 
     rows, limit = table.rows, cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
     taken = rows.filter_writable(fids)
-    given = as_fids(fids[taken]), for_kernel(updates[taken]).reshape(-1), limit, rows.clock_s
+    given = as_fids(fids[taken]), as_kernel_input(updates[taken]).reshape(-1), limit, rows.clock_s
     removed = rows.reserve_removals(3 * fids.size)
     add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *given, removed, *scratch())
 
 
-def _write_attached_rows(table: Table, fids: U64, rows: F32, now_s: int) -> None:
+def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> None:
     """Write the rows that are new or whose TTL would end later. See AttachToEmbedding."""
     width, due = table.spec.width, ~table.contains(fids)
     seen_s = np.full(len(fids), now_s, np.uint32)
@@ -110,7 +110,7 @@ class StateTables:
             assert isinstance(rule, MergeRule)  # noqa: S101  # check_update() has passed
             if name in self._attached:
                 due = self._has_embedding(fids)
-                _write_attached_rows(table, fids[due], rows[due], now_s)
+                _write_new_or_renewed(table, fids[due], rows[due], now_s)
             elif isinstance(rule, LabelCounts):
                 add_label_counts(table, fids, rows, now_s)
             elif (fids := fids[taken := table.rows.filter_writable(fids)]).size:
@@ -127,7 +127,7 @@ class StateTables:
     def remove_orphans(self) -> None:
         """Remove the per-ID state, such as ID names, of embeddings that were removed since the last call."""
         for name, slots in self._embeddings.items():
-            if slots and (gone := self._tables[name].rows.new_removals()).size:
+            if slots and (gone := self._tables[name].rows.take_new_removals()).size:
                 gone = np.sort(gone[~self._has_embedding(gone)])  # np.unique() would hold the GIL
                 for table in self._attached.values():
                     table.remove(gone)

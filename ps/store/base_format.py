@@ -134,7 +134,7 @@ def section_ends(rows: F64, row_bytes: int, first_bucket: int, end_bucket: int) 
     ]
 
 
-def current_prelude() -> bytes:
+def current_file_prefix() -> bytes:
     """Return the bytes with which every base snapshot file of this format version begins."""
     return _prelude_for_version(VERSION)
 
@@ -146,7 +146,7 @@ def _prelude_for_version(version: int) -> bytes:
 
 def check_prelude(name: str, found: bytes) -> None:
     """Check a snapshot file's first bytes. Raises CorruptFileError, or ForeignFileError for another version."""
-    if found == current_prelude():
+    if found == current_file_prefix():
         return
     if len(found) == PRELUDE_BYTES:
         magic, version, _, _ = _PRELUDE.unpack(found)
@@ -223,7 +223,7 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
 
 def _read_tables(footer: FieldReader) -> Iterator[tuple[str, BaseTable]]:
     offset = PRELUDE_BYTES
-    for name, table in footer.read_named("footer table", 4):
+    for name, table in footer.read_named_entries("footer table", 4):
         width, state_width = table.read_int(most=_MAX_WIDTH), table.read_int(most=_MAX_WIDTH)
         sections = []
         first = 0
@@ -245,7 +245,7 @@ def _read_tables(footer: FieldReader) -> Iterator[tuple[str, BaseTable]]:
 
 
 def _footer_checksum(packed: bytes) -> bytes:
-    digest = xxhash.xxh3_128(current_prelude())
+    digest = xxhash.xxh3_128(current_file_prefix())
     digest.update(packed)
     digest.update(_LENGTH.pack(len(packed)))
     return digest.digest()

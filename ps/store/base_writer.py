@@ -10,7 +10,7 @@ import numpy as np
 import xxhash
 
 from trilith.base.errors import ShapeError
-from trilith.ps.block.codec import encoded_parts
+from trilith.ps.block.codec import iter_encoded_chunks
 from trilith.ps.block.header import block_header
 from trilith.ps.store import base_format
 from trilith.ps.store.base_format import BaseFileSection, BaseTable, Footer
@@ -44,7 +44,7 @@ class BaseWriter:
 
     def __enter__(self) -> Self:
         try:
-            self._write_bytes(base_format.current_prelude())
+            self._write_bytes(base_format.current_file_prefix())
         except BaseException as error:
             if not self._stack.__exit__(type(error), error, error.__traceback__):
                 raise
@@ -114,7 +114,7 @@ class BaseWriter:
             )
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes
-        for part in encoded_parts(block_header(header)):
+        for part in iter_encoded_chunks(block_header(header)):
             self._write_bytes(part, checksum)
         size = self.written_bytes - begin
         self._write_bytes(bytes(base_format.padded_size(size) - size), checksum)

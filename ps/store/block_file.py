@@ -15,13 +15,13 @@ from trilith.base.errors import (
 from trilith.ps.block.codec import (
     PIECE_BYTES,
     VERSION,
-    checksums,
+    compute_and_read_checksum,
     decode_block,
     decode_in_pieces,
-    encoded_parts,
+    iter_encoded_chunks,
 )
 from trilith.ps.store.base_reader import FileRanges
-from trilith.ps.store.names import block_name, end_version
+from trilith.ps.store.names import block_end_version, block_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -85,7 +85,7 @@ def _translate_block_errors(name: str, read: Read, size: int) -> Iterator[None]:
         raise CorruptFileError(name, str(error)) from error
     except ForeignBlockError as error:
         # The checksum distinguishes another version from a damaged version number.
-        if len({*checksums(read, size)}) > 1:
+        if len({*compute_and_read_checksum(read, size)}) > 1:
             raise CorruptFileError(
                 name, "the file is corrupt: it does not match its checksum"
             ) from error
@@ -95,7 +95,7 @@ def _translate_block_errors(name: str, read: Read, size: int) -> Iterator[None]:
 
 def _validate_block(block: Block, shard: int, at: Cursor, model: str | None) -> Block:
     name = block_name(shard, at)
-    if (block.shard, block.cursor, block.base) != (shard, end_version(at), False):
+    if (block.shard, block.cursor, block.base) != (shard, block_end_version(at), False):
         raise CorruptFileError(
             name,
             "the file does not match its name: it holds "
@@ -120,7 +120,7 @@ def write_block(
 
     def iter_counted_parts() -> Iterator[bytes | memoryview]:
         nonlocal written
-        for part in encoded_parts(block):
+        for part in iter_encoded_chunks(block):
             written += len(part)
             for at in range(0, len(part), PIECE_BYTES):
                 yield part[at : at + PIECE_BYTES]

@@ -141,13 +141,13 @@ class CheckpointCatalog:
             return self.read(at)
         raise self._no_checkpoint_error(epoch)
 
-    def read_named(self, which: str) -> Manifest:
+    def read_by_name_or_epoch(self, which: str) -> Manifest:
         """Read the checkpoint for a snapshot name or epoch, substituting for missing files where possible.
 
         Raises NoCheckpointError, CorruptFileError or ForeignFileError.
         """
         manifest = self.read(self.find(which))
-        return self.manifest_without(manifest, ()) or manifest
+        return self.manifest_avoiding_damage(manifest, ()) or manifest
 
     def find(self, which: str) -> Cursor:
         """Return the newest checkpoint with this snapshot name or number. Raises NoCheckpointError."""
@@ -172,9 +172,11 @@ class CheckpointCatalog:
         generations = [at.generation for at in seen] + fencing_tokens(self.location)
         return Cursor(max((at.epoch for at in seen), default=0), max(generations, default=0))
 
-    def manifest_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
+    def manifest_avoiding_damage(
+        self, manifest: Manifest, damaged: Collection[str]
+    ) -> Manifest | None:
         """Return a manifest for the same checkpoint that avoids the damaged files, or None if impossible."""
-        return self.take_inventory().manifest_without(manifest, damaged)
+        return self.take_inventory().manifest_avoiding_damage(manifest, damaged)
 
     def newest_intact(
         self, damaged: Collection[str] = (), *, at_most: Cursor | None = None
@@ -373,7 +375,7 @@ def summarize_checkpoints(inventory: Inventory) -> list[CheckpointInfo]:
     for manifest in inventory.oldest_first():
         size = missing = 0
         for chain in manifest.shards:
-            reach[chain.shard] = _measure_chain(inventory, reach.get(chain.shard), chain)
+            reach[chain.shard] = _measure_shard_files(inventory, reach.get(chain.shard), chain)
             size += reach[chain.shard][1]
             missing += reach[chain.shard][2]
         checkpoints.append(
@@ -394,7 +396,7 @@ def summarize_checkpoints(inventory: Inventory) -> list[CheckpointInfo]:
     return checkpoints
 
 
-def _measure_chain(
+def _measure_shard_files(
     inventory: Inventory, previous: tuple[ShardChain, int, int] | None, chain: ShardChain
 ) -> tuple[ShardChain, int, int]:
     """Return a shard's list of checkpoint files, the total size of those that exist, and the number missing."""
@@ -426,7 +428,9 @@ def find_manifest(location: Location, version: str | None) -> Manifest:
     """
     check_is_store(location)
     catalog = CheckpointCatalog(location)
-    manifest = catalog.newest_intact() if version is None else catalog.read_named(version)
+    manifest = (
+        catalog.newest_intact() if version is None else catalog.read_by_name_or_epoch(version)
+    )
     if manifest is None:
         raise NoCheckpointError(
             f"store {location.url} has no complete checkpoint; run ps-admin verify to list the "
@@ -440,6 +444,6 @@ def check_is_store(location: Location) -> None:
     with suppress(CorruptFileError):
         if read_identity(location) is None and not location.list(MANIFESTS):
             raise SpecError(
-                f"{location.url} is not a store: {location.empty_reason()}. Give --target the "
+                f"{location.url} is not a store: {location.explain_why_empty()}. Give --target the "
                 "store of a job, or HOST:PORT of a running job"
             )

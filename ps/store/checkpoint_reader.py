@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, ShapeError
 from trilith.ps.block.block import TableDelta
-from trilith.ps.block.header import fold_onto_base, merge_dense_deltas
+from trilith.ps.block.header import merge_dense_deltas, merge_into_base_header
 from trilith.ps.dense.slices import join_deltas
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import read_in_pieces
-from trilith.ps.store.names import block_name, end_version
+from trilith.ps.store.names import block_end_version, block_name
 from trilith.ps.store.rows import BUCKETS, BucketRange, bucket_ranges, merge_newest, rows_in_buckets
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class ChainReader:
             yield replace(head, dense=changed), pieces
 
     def _validate_block(self, block: Block, number: int) -> Block:
-        cursor = end_version(self.chain.blocks[number - 1]) if number else self.chain.base
+        cursor = block_end_version(self.chain.blocks[number - 1]) if number else self.chain.base
         name = block_name(self.chain.shard, self.chain.blocks[number])
         self._check_model(name, block.cursor, block.model)
         if block.previous_cursor != cursor and (
@@ -98,7 +98,7 @@ class ChainReader:
         """Read all of the shard's files and return their merged header, or None if there are no files."""
         header = None if self.base is None else self.base.header
         for block, _ in self.iter_pieces():
-            header = fold_onto_base(header, block)
+            header = merge_into_base_header(header, block)
         return header
 
 
@@ -155,7 +155,9 @@ class CheckpointReader:
                     parts.setdefault(name, []).append(_copy_rows(rows))
             for block, pieces in chain.iter_pieces():
                 # Fold the header now, to avoid reading the blocks again.
-                header = fold_onto_base(header, block) if shard not in self._headers else None
+                header = (
+                    merge_into_base_header(header, block) if shard not in self._headers else None
+                )
                 for name, rows in pieces:
                     if tables is None or name in tables:
                         parts.setdefault(name, []).append(
@@ -165,7 +167,7 @@ class CheckpointReader:
         return {name: _concat_rows(name, parts[name]) for name in sorted(parts)}
 
 
-def bucket_windows(size_bytes: int, memory_bytes: int) -> Iterator[BucketRange]:
+def split_bucket_ranges(size_bytes: int, memory_bytes: int) -> Iterator[BucketRange]:
     """Split the ID hash buckets into ranges that each hold about `memory_bytes` of the `size_bytes` total."""
     count = min(BUCKETS, max(1, -(-size_bytes // max(1, memory_bytes))))
     yield from bucket_ranges(count)

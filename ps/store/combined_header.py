@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.metrics import summed
-from trilith.ps.admission import AdmissionFilter, AdmitAfter, enlarge_export
+from trilith.base.metrics import sum_records
+from trilith.ps.admission import AdmissionFilter, AdmitAfter, enlarge_filter_export
 from trilith.ps.block.block import Block
 from trilith.ps.kernels.sketch import KEYS_PER_LINE, NARROW_CEILING
 from trilith.ps.status import TableCounter
@@ -75,7 +75,7 @@ def _merge_shard_filters(filters: Sequence[FilterDelta]) -> FilterDelta:
         return filters[0]
     lines = max(counts.total_lines for counts in filters)
     first, *others = (
-        counts if counts.total_lines == lines else enlarge_export(counts, lines)
+        counts if counts.total_lines == lines else enlarge_filter_export(counts, lines)
         for counts in filters
     )
     # Any filter of the same size and cell width will do: counts do not depend on the threshold.
@@ -94,5 +94,5 @@ def _sum_counters(counters: Sequence[Mapping[str, TableCounter]]) -> dict[str, T
     total: dict[str, TableCounter] = {}
     for of_shard in counters:
         for name, counter in of_shard.items():
-            total[name] = summed(TableCounter, (total.get(name, TableCounter()), counter))
+            total[name] = sum_records(TableCounter, (total.get(name, TableCounter()), counter))
     return total

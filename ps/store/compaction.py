@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, SpecError
-from trilith.ps.block.codec import encoded_parts
+from trilith.ps.block.codec import iter_encoded_chunks
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.checkpoint_reader import ChainReader
-from trilith.ps.store.names import block_name, end_version, merged_cursor
-from trilith.ps.store.rebase import RebaseSource, rebase
+from trilith.ps.store.names import block_end_version, block_name, merged_block_cursor
+from trilith.ps.store.rebase import RebaseSource, write_merged_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -48,7 +48,7 @@ def compact(
         if on_progress is not None:
             on_progress(written, max(written, about_bytes))
 
-    return rebase(
+    return write_merged_snapshot(
         location,
         [RebaseSource(source)],
         chain.shard,
@@ -59,7 +59,9 @@ def compact(
     )
 
 
-def runs_to_merge(chain: ShardChain, sizes: Sequence[int], most_bytes: int) -> list[list[Cursor]]:
+def group_blocks_to_merge(
+    chain: ShardChain, sizes: Sequence[int], most_bytes: int
+) -> list[list[Cursor]]:
     """Split a chain's blocks, of these sizes, into runs of one leader and at most `most_bytes`.
 
     A merged block joins a run only if it grows by half, so a byte is rewritten a logarithmic number of
@@ -68,8 +70,10 @@ def runs_to_merge(chain: ShardChain, sizes: Sequence[int], most_bytes: int) -> l
     runs: list[list[Cursor]] = []
     total = 0
     for at, size in zip(reversed(chain.blocks), reversed(sizes), strict=True):
-        fits = total + size <= most_bytes and (at == end_version(at) or size <= 2 * total)
-        if not (len(runs) > 1 and fits and end_version(at).generation == runs[-1][0].generation):
+        fits = total + size <= most_bytes and (at == block_end_version(at) or size <= 2 * total)
+        if not (
+            len(runs) > 1 and fits and block_end_version(at).generation == runs[-1][0].generation
+        ):
             runs.append([])
             total = 0
         runs[-1].append(at)
@@ -83,13 +87,13 @@ def merge_runs(
     """Write each run of blocks as one file, and return the chain's new blocks. Raises as read_block() does."""
     blocks: list[Cursor] = []
     for run in runs:
-        at, is_merged = merged_cursor(run[-1]), len(run) > 1
+        at, is_merged = merged_block_cursor(run[-1]), len(run) > 1
         if is_merged:
             block = merge_blocks([read_block(location, shard, cursor) for cursor in run])
             try:  # an earlier writer may have used the name, possibly for another run
                 is_merged = read_block(location, shard, at).previous_cursor == block.previous_cursor
             except FileMissingError:
-                location.write(block_name(shard, at), encoded_parts(block))
+                location.write(block_name(shard, at), iter_encoded_chunks(block))
         blocks += [at] if is_merged else run
     return tuple(blocks)
 

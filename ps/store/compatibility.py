@@ -46,7 +46,7 @@ def find_incompatibilities(
     without_changed = {*reset, *changed}
     dropped = expand_reset_names(stored, without_changed)
     for name, table in sorted(stored.tables.items()):
-        if name in reset or filter_name_tables([name]):  # see dropped_name_slots()
+        if name in reset or filter_name_tables([name]):  # see dropped_raw_id_slots()
             continue
         if name not in job.tables:
             found.append(f"table {name} is in the store, not in the job")
@@ -95,7 +95,7 @@ def dropped_regressions(stored: ModelDescription, parts: Mapping[str, object]) -
     return {name for name in own if stored.dense[name].parts != parts.get(name)}
 
 
-def dropped_name_slots(
+def dropped_raw_id_slots(
     stored: ModelDescription, reset: Collection[str], kept: Collection[int]
 ) -> frozenset[str]:
     """Return the slots (TABLE.SLOT) whose stored original ID strings a job discards when it resumes.

@@ -40,7 +40,7 @@ class PartNames:
         self._reset = frozenset(reset)
         self._numbers = frozenset(feature.name for feature in job or () if feature.slot is None)
 
-    def is_number(self, part: str) -> bool:
+    def is_numeric_input(self, part: str) -> bool:
         """Return whether a part of a dense variable belongs to a numeric input rather than an embedding."""
         return part.rpartition("\t")[2] in self._numbers
 
@@ -93,7 +93,11 @@ class DenseFit:
         if not stored.state.size:  # migrated quantiles keep their empty sketches
             begun.weights[into] = stored.weights[out_of]
             return begun
-        for new, old in zip(_per_weight(begun, spec), _per_weight(stored, spec), strict=True):
+        for new, old in zip(
+            _weights_and_state_views(begun, spec),
+            _weights_and_state_views(stored, spec),
+            strict=True,
+        ):
             new[into] = old[out_of]
         by_element = _states_per_weight(spec)
         # The remaining state, such as the step count, belongs to the whole variable.
@@ -113,10 +117,12 @@ class DenseFit:
         )
         for axis, parts in enumerate(spec.parts):
             for name, begin, extent in _with_start_offsets(parts or ()):
-                if self._names.is_number(name):
+                if self._names.is_numeric_input(name):
                     here = (slice(None),) * axis + (slice(begin, begin + extent),)
                     for new, zero in zip(
-                        _per_weight(begun, spec), _per_weight(at_zero, spec), strict=True
+                        _weights_and_state_views(begun, spec),
+                        _weights_and_state_views(at_zero, spec),
+                        strict=True,
                     ):
                         new[here] = zero[here]
         return begun
@@ -184,7 +190,7 @@ def _states_per_weight(spec: DenseSpec) -> int:
     return spec.optimizer.state_width(3) - spec.optimizer.state_width(2)
 
 
-def _per_weight(variable: DenseDelta, spec: DenseSpec) -> list[F32]:
+def _weights_and_state_views(variable: DenseDelta, spec: DenseSpec) -> list[F32]:
     """Return the weights and each per-weight optimizer state, as views with the same shape."""
     # Imported lazily, because loading its kernels is too slow for offline commands.
     from trilith.ps.optimizers import QuantileSketch

@@ -122,7 +122,7 @@ def _describe_table(table: TableSpec) -> TableDescription:
     return TableDescription(
         width=table.width,
         state_width=table.state_width,
-        optimizer=table.stored_rule,
+        optimizer=table.update_rule_id,
         initializer=_describe_initializer(table.initializer),
         slots={policy.slot: _describe_slot(policy) for policy in table.slots},
     )

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
-from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
-from trilith.ps.store.retired import load_retired
+from trilith.ps.store.checkpoint_reader import CheckpointReader, split_bucket_ranges
+from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.rows import empty_delta
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def diff_checkpoints(
     state = {*before.description.state_tables, *after.description.state_tables}
     # Rows are held three times: as read, merged and sorted.
     memory_needed = 3 * sum(reader.size_bytes() for reader in readers)
-    for window in bucket_windows(memory_needed, memory_bytes):
+    for window in split_bucket_ranges(memory_needed, memory_bytes):
         old, new = (reader.read_rows(*window) for reader in readers)
         for name in {**old, **new}:
             so_far = tables.get(
@@ -108,8 +108,8 @@ def diff_checkpoints(
             _dense_diff(name, old_dense.get(name), new_dense.get(name))
             for name in sorted({**old_dense, **new_dense})
         ),
-        positions=_moved_positions(
-            *(load_retired(location, manifest.positions) for manifest in (before, after))
+        positions=_changed_offsets(
+            *(load_retired_offsets(location, manifest.positions) for manifest in (before, after))
         ),
     )
 
@@ -176,7 +176,7 @@ def _dense_diff(name: str, old: DenseDelta | None, new: DenseDelta | None) -> De
     return DenseDiff(name, "same" if is_same else "changed", largest)
 
 
-def _moved_positions(
+def _changed_offsets(
     before: Positions, after: Positions
 ) -> dict[str, tuple[int | None, int | None]]:
     pairs = {name: (before.get(name), after.get(name)) for name in sorted({**before, **after})}

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import UnknownTableError
-from trilith.ps.block.row_order import first_rows_in_order, order_key
+from trilith.ps.block.row_order import row_sort_key, top_row_indexes
 from trilith.ps.features import prefix_feature_names
 from trilith.ps.state.counters import WindowedCounters, decode_counters
 from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
 from trilith.ps.status import InspectedRow, InspectedSlot
-from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
+from trilith.ps.store.checkpoint_reader import CheckpointReader, split_bucket_ranges
 from trilith.ps.store.description import parse_slot_ttl
 from trilith.ps.store.rows import mix64, row_buckets
 
@@ -78,7 +78,7 @@ def inspect_fid(
     reader = CheckpointReader(location, manifest)
     bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
     names = _matching_tables(manifest, fid >> _SLOT_BITS, table)
-    rows = reader.read_rows(bucket, bucket + 1, (*names, *inspectable_state(manifest)))
+    rows = reader.read_rows(bucket, bucket + 1, (*names, *inspectable_state_tables(manifest)))
     found = []
     for name in names:
         places = np.flatnonzero(rows[name].fids == fid).tolist() if name in rows else []
@@ -106,10 +106,11 @@ def inspect_slot(
     counts = dict.fromkeys(names, 0)
     seen: dict[str, list[int]] = {name: [] for name in names}
     first: dict[str, list[InspectedRow]] = {name: [] for name in names}
-    for window in bucket_windows(3 * reader.size_bytes(), memory_bytes):
-        window_rows = reader.read_rows(*window, (*names, *inspectable_state(manifest)))
+    for window in split_bucket_ranges(3 * reader.size_bytes(), memory_bytes):
+        window_rows = reader.read_rows(*window, (*names, *inspectable_state_tables(manifest)))
         state = {
-            name: window_rows.pop(name) for name in {*inspectable_state(manifest)} & {*window_rows}
+            name: window_rows.pop(name)
+            for name in {*inspectable_state_tables(manifest)} & {*window_rows}
         }
         for name, stored in window_rows.items():
             places = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
@@ -121,10 +122,10 @@ def inspect_slot(
             seen[name] += [int(last_seen_s.min()), int(last_seen_s.max())]
             found = [
                 _inspect_row(reader, manifest, name, int(stored.fids[at]), stored, int(at))
-                for at in first_rows_in_order(stored, alive, order, rows).tolist()
+                for at in top_row_indexes(stored, alive, order, rows).tolist()
             ]
             first[name] += _add_names_and_counters(manifest, found, state)
-            first[name].sort(key=lambda row: order_key(row, order))
+            first[name].sort(key=lambda row: row_sort_key(row, order))
             del first[name][rows:]
     return [
         InspectedSlot(
@@ -151,7 +152,7 @@ def count_expired(
     """Count each table's expired rows by reading the whole checkpoint. Raises as CheckpointReader does."""
     reader = CheckpointReader(location, manifest)
     found = dict.fromkeys(embedding_tables(manifest), 0)
-    for window in bucket_windows(3 * reader.size_bytes(), memory_bytes):
+    for window in split_bucket_ranges(3 * reader.size_bytes(), memory_bytes):
         for name, stored in reader.read_rows(*window, tuple(found)).items():
             slots = stored.fids >> np.uint64(_SLOT_BITS)
             for slot in np.unique(slots).tolist():
@@ -175,7 +176,7 @@ def counter_tables(manifest: Manifest) -> dict[str, WindowedCounters]:
     }
 
 
-def inspectable_state(manifest: Manifest) -> list[str]:
+def inspectable_state_tables(manifest: Manifest) -> list[str]:
     """Return the state tables that inspection and export show: original ID strings and counters."""
     return [*filter_name_tables(manifest.description.tables), *counter_tables(manifest)]
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.store.names import base_name, block_name, end_version, merged_cursor, retired_files
+from trilith.ps.store.names import (
+    base_name,
+    block_end_version,
+    block_name,
+    merged_block_cursor,
+    retired_offset_files,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -59,7 +65,9 @@ class Inventory:
             ]
         return found
 
-    def manifest_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
+    def manifest_avoiding_damage(
+        self, manifest: Manifest, damaged: Collection[str]
+    ) -> Manifest | None:
         """Return a manifest for the same checkpoint that uses only intact files, or None if impossible.
 
         A base snapshot can replace all earlier files. A damaged base snapshot or merged block can be
@@ -76,7 +84,7 @@ class Inventory:
         for at in newest_first(self.manifests):
             if at_most is not None and age_sort_key(at) > age_sort_key(at_most):
                 continue
-            whole = self.manifest_without(self.manifests[at], damaged)
+            whole = self.manifest_avoiding_damage(self.manifests[at], damaged)
             if whole is not None:
                 return whole
         return None
@@ -100,8 +108,12 @@ class Inventory:
         blocks: list[Cursor] = []
         at: Cursor | None = chain.cursor
         while at is not None and not has_intact_base(at):
-            if blocks and merged_cursor(at) in before and has_intact_block(merged_cursor(at)):
-                at = merged_cursor(at)
+            if (
+                blocks
+                and merged_block_cursor(at) in before
+                and has_intact_block(merged_block_cursor(at))
+            ):
+                at = merged_block_cursor(at)
             if not has_intact_block(at) or at not in before:
                 return None
             blocks.append(at)
@@ -117,7 +129,7 @@ class Inventory:
         for other in (manifest, *self.manifests.values()):
             if len(other.shards) == len(manifest.shards):
                 chain = other.shards[shard]
-                versions = (chain.base, *map(end_version, chain.blocks))
+                versions = (chain.base, *map(block_end_version, chain.blocks))
                 found.update(zip(chain.blocks, versions, strict=False))
         return found
 
@@ -134,7 +146,7 @@ def newest_first(cursors: Iterable[Cursor]) -> list[Cursor]:
 
 def manifest_file_names(manifest: Manifest) -> list[str]:
     """Return the names of all files that a manifest references."""
-    names = retired_files(manifest.positions)
+    names = retired_offset_files(manifest.positions)
     for chain in manifest.shards:
         if chain.base is not None:
             names.append(base_name(chain.shard, chain.base))

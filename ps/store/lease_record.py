@@ -71,7 +71,7 @@ class LeaseHolder:
         """Whether another process takes over if this one dies, as on a cluster."""
         return self.nonce.endswith(_REPLACED)
 
-    def is_on_this_kernel(self) -> bool:
+    def is_same_machine_and_boot(self) -> bool:
         """Return whether the holder ran on this machine since the last boot, possibly in another container."""
         return bool(self.boot) and self.boot == boot_and_namespace_ids()[0]
 
@@ -114,7 +114,7 @@ class LeaseRecord:
         if self.released:
             return False
         is_running = self.holder.is_running()
-        if self.locked and self.holder.is_on_this_kernel():
+        if self.locked and self.holder.is_same_machine_and_boot():
             if lock == "free" or is_running is False:
                 return False
             if lock == "held" or is_running:

@@ -117,7 +117,7 @@ class Location(ABC):
     def is_within(self, other: Location) -> bool:
         """Return whether this location is inside `other` or inside any other store."""
 
-    def empty_reason(self) -> str:
+    def explain_why_empty(self) -> str:
         """Return the likely reason that this location has no store files, for an error message."""
         return "nothing was ever written there"
 

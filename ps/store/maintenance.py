@@ -18,10 +18,10 @@ from trilith.base.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.base.priority import run_below_training
+from trilith.base.priority import deprioritize_below_training
 from trilith.ps.store.age import CheckpointAges
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.compaction import compact, merge_runs, runs_to_merge
+from trilith.ps.store.compaction import compact, group_blocks_to_merge, merge_runs
 from trilith.ps.store.names import base_name, block_name, manifest_name, parse_cursor
 from trilith.ps.store.retention import prune
 from trilith.ps.store.settings import CompactSection, KeepSection
@@ -214,7 +214,7 @@ class Maintenance:
         finally:
             self._lock.release()
 
-    def protect(self, needed: Callable[[], Iterable[Cursor | None]]) -> None:
+    def protect_from_pruning(self, needed: Callable[[], Iterable[Cursor | None]]) -> None:
         """Keep the checkpoints that `needed` returns at each pruning. It must not block."""
         with self._pins_lock:
             self._pins.append(needed)
@@ -256,7 +256,7 @@ class Maintenance:
             return self._deleting
 
     @contextmanager
-    def compaction_canceled(self) -> Iterator[None]:
+    def suspend_compaction(self) -> Iterator[None]:
         """Cancel a running compaction, and start none within the context. Only one thread may use this."""
         self._is_abandoned = True
         try:
@@ -290,7 +290,7 @@ class Maintenance:
     def _is_compaction_due(self) -> bool:
         blocks = max(len(chain.blocks) for chain in self._writer.chains)
         return blocks >= self._policy.compact_after.blocks or (
-            self._has_changed_much() and not self._has_mostly_new_rows()
+            self._has_enough_update_bytes() and not self._has_mostly_new_rows()
         )
 
     def _has_mostly_new_rows(self) -> bool:
@@ -300,7 +300,7 @@ class Maintenance:
         most_bytes = (1 + self._policy.compact_after.share) * self._last_manifest.rows_bytes
         return self._base_bytes + self._bytes_since_base < most_bytes
 
-    def _has_changed_much(self) -> bool:
+    def _has_enough_update_bytes(self) -> bool:
         share_bytes = self._policy.compact_after.share * self._base_bytes
         return self._bytes_since_base >= max(self._policy.compact_least_bytes, share_bytes)
 
@@ -308,7 +308,7 @@ class Maintenance:
         return self._checkpoints_since_prune >= self._policy.prune_checkpoints
 
     def _maintenance_loop(self) -> None:
-        run_below_training()
+        deprioritize_below_training()
         self._try_operation("counting", self._refresh_usage)
         while not self._stop.is_set():
             if not self._errors:
@@ -402,11 +402,13 @@ class Maintenance:
         policy, after = self._policy, self._policy.compact_after
         sized = [(chain, sizes) for chain, _, sizes in self._measure_store() if chain.blocks]  # 1
         plans = [
-            (chain, runs_to_merge(chain, sizes, after.memory_bytes // _MERGE_COPIES))
+            (chain, group_blocks_to_merge(chain, sizes, after.memory_bytes // _MERGE_COPIES))
             for chain, sizes in sized
         ]
         total_bytes = self._base_bytes + self._bytes_since_base
-        may_merge &= total_bytes >= policy.compact_least_bytes and not self._has_changed_much()
+        may_merge &= (
+            total_bytes >= policy.compact_least_bytes and not self._has_enough_update_bytes()
+        )
         run = run_tasks_serially if total_bytes < policy.in_place_bytes else self._run_tasks
         self.compacting = True
         try:

@@ -45,7 +45,7 @@ class ShardChain:
     """The files that restore one shard: a full snapshot, then incremental updates (`blocks`) in order.
 
     base: The snapshot's version, or None to start empty. positions: The restored shard's stream offsets.
-    Any block but the last may be a merged block (ps.store.names.merged_cursor).
+    Any block but the last may be a merged block (ps.store.names.merged_block_cursor).
     """
 
     shard: int
@@ -88,14 +88,16 @@ class Manifest:
     worker: bytes = b""
 
     @property
-    def holds_all_shards(self) -> bool:
+    def includes_all_shards(self) -> bool:
         """Whether the checkpoint includes at least one file, even an empty one, from every shard."""
         return bool(self.shards) and all(chain.cursor.epoch for chain in self.shards)
 
     @property
-    def holds_model(self) -> bool:
+    def has_trained_model(self) -> bool:
         """Whether the checkpoint holds a trained model, rather than predating the first example."""
-        return self.holds_all_shards and (any(self.positions.values()) or any(self.rows.values()))
+        return self.includes_all_shards and (
+            any(self.positions.values()) or any(self.rows.values())
+        )
 
     @property
     def rows_bytes(self) -> int:
@@ -150,7 +152,7 @@ def manifest_to_fields(manifest: Manifest) -> list[object]:
             [
                 chain.shard,
                 None if chain.base is None else list(chain.base),
-                _encode_runs(chain.blocks),
+                _run_length_encode(chain.blocks),
                 sorted(chain.positions.items()),
             ]
             for chain in manifest.shards
@@ -184,7 +186,7 @@ def manifest_from_fields(payload: object, name: str) -> Manifest:
         aligned=fields.read_bool(),
         skips={
             partition: _read_ranges(entry)
-            for partition, entry in fields.read_named("skipped range", 2)
+            for partition, entry in fields.read_named_entries("skipped range", 2)
         },
         worker=fields.read_bytes(),
     )
@@ -230,7 +232,7 @@ def _read_dense(variable: FieldReader, *, has_parts: bool) -> DenseDescription:
         shape=_read_shape(variable.read_nested("shape")),
         state_size=variable.read_int(),
         optimizer=variable.read_str(),
-        parts=_read_parts(variable.read_nested("parts")) if has_parts else (),
+        parts=_read_axis_segments(variable.read_nested("parts")) if has_parts else (),
         sliced=variable.length > length and variable.read_bool(),
     )
 
@@ -248,18 +250,18 @@ def _read_description(fields: FieldReader) -> ModelDescription:
                 initializer=table.read_str(),
                 slots={slot.read_int(): slot.read_str() for slot in table.read_entries("slot", 2)},
             )
-            for name, table in fields.read_named("table", 6)
+            for name, table in fields.read_named_entries("table", 6)
         },
         dense={
             name: _read_dense(variable, has_parts=is_named)
-            for name, variable in fields.read_named("dense variable", None)
+            for name, variable in fields.read_named_entries("dense variable", None)
         },
         features=_read_features(fields.read_optional_nested("features")) if is_named else None,
         recipe=fields.read_str() if fields.length > _FIELDS_BEFORE_RECIPE else None,
     )
 
 
-def _read_parts(axes: FieldReader) -> tuple[Parts | None, ...]:
+def _read_axis_segments(axes: FieldReader) -> tuple[Parts | None, ...]:
     found: list[Parts | None] = []
     for _ in range(axes.length):
         parts = axes.read_optional_nested("parts of an axis")
@@ -306,7 +308,7 @@ def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
                 f"lists shard {shard} where shard {len(chains)} was expected"
             )
         base = entry.read_optional_cursor()
-        blocks = _read_runs(entry)
+        blocks = _read_run_length_cursors(entry)
         epochs = list(map(itemgetter(0), (base or Cursor(-1, 0), *blocks)))
         if not all(map(lt, epochs, epochs[1:])):
             raise fields.corruption_error(
@@ -318,7 +320,7 @@ def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
     return tuple(chains)
 
 
-def _encode_runs(cursors: tuple[Cursor, ...]) -> list[list[int]]:
+def _run_length_encode(cursors: tuple[Cursor, ...]) -> list[list[int]]:
     """Run-length encode consecutive model versions as [first version, fencing token, count] lists."""
     runs: list[list[int]] = []
     for epoch, generation in cursors:
@@ -329,7 +331,7 @@ def _encode_runs(cursors: tuple[Cursor, ...]) -> list[list[int]]:
     return runs
 
 
-def _read_runs(fields: FieldReader) -> tuple[Cursor, ...]:
+def _read_run_length_cursors(fields: FieldReader) -> tuple[Cursor, ...]:
     cursors: list[Cursor] = []
     for run in fields.read_entries("run of blocks", 3):
         epoch, generation, count = run.read_int(), run.read_signed(), run.read_int(1, _MOST_BLOCKS)

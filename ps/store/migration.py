@@ -14,7 +14,7 @@ import numpy as np
 
 from trilith.ps.merge_rules import LATEST
 from trilith.ps.state.counters import WindowedCounters
-from trilith.ps.state.legacy import QUANTILES, ordered_width
+from trilith.ps.state.legacy import QUANTILES, width_with_sort_keys
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
@@ -25,7 +25,10 @@ def migrate_table(name: str, table: TableDescription) -> TableDescription:
     """Return the description that a stored table has after its migration, if it needs one."""
     if (counters := WindowedCounters.from_stored(table.optimizer)) is not None:
         return replace(table, width=counters.width, optimizer=counters.stored_as)
-    if table.optimizer == "sgd" and (width := ordered_width(name, table.width)) > table.width:
+    if (
+        table.optimizer == "sgd"
+        and (width := width_with_sort_keys(name, table.width)) > table.width
+    ):
         return replace(table, width=width, optimizer=LATEST)
     return table
 

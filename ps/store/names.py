@@ -50,12 +50,12 @@ _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/(.+)\.snapshot")
 _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
-def merged_cursor(at: Cursor) -> Cursor:
+def merged_block_cursor(at: Cursor) -> Cursor:
     """Return the ID of the merged block that ends at a version. A negated token distinguishes it in a chain."""
     return Cursor(at.epoch, -abs(at.generation))
 
 
-def end_version(at: Cursor) -> Cursor:
+def block_end_version(at: Cursor) -> Cursor:
     """Return the version at which a block of a chain ends, whether or not the block is merged."""
     return Cursor(at.epoch, abs(at.generation))
 
@@ -82,7 +82,7 @@ def retired_offsets_name(fencing_token: int) -> str:
     return f"{RETIRED}/g{fencing_token:012d}.offsets"
 
 
-def retired_files(positions: dict[str, int]) -> list[str]:
+def retired_offset_files(positions: dict[str, int]) -> list[str]:
     """Return the file of retired offsets that a checkpoint's offsets refer to, as a list of at most one."""
     return list(filter(_RETIRED.fullmatch, positions))
 
@@ -97,7 +97,7 @@ def snapshot_file_name(name: str) -> str:
     return f"{SNAPSHOTS}/{name}.snapshot"
 
 
-def held_snapshot(job: str, at: Cursor) -> str:
+def serving_snapshot_name(job: str, at: Cursor) -> str:
     """Return the name of the snapshot by which a job keeps a checkpoint for its replicas, in any store."""
     return f"{HELD_BY}{job[:64].replace('.tmp-', '-tmp-')}_{at.epoch}"
 

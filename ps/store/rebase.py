@@ -16,8 +16,8 @@ import numpy as np
 
 from trilith.base.errors import ShapeError
 from trilith.ps.block.codec import PIECE_BYTES
-from trilith.ps.block.header import fold_onto_base
-from trilith.ps.block.merge import ChangeSet, entry_bytes, new_index
+from trilith.ps.block.header import merge_into_base_header
+from trilith.ps.block.merge import ChangeSet, allocate_hash_index, changed_row_bytes
 from trilith.ps.kernels import merge
 from trilith.ps.store.base_format import section_ends
 from trilith.ps.store.base_writer import BaseWriter
@@ -53,7 +53,7 @@ class Overlay:
         self._order, self._starts = changes.group_by_bucket()
         self._new = empty_delta(changes.width, changes.state_width)
         self._matched = np.empty((2, 1), dtype=np.int64)
-        self._index = new_index(_SLOTS_PER_ENTRY)
+        self._index = allocate_hash_index(_SLOTS_PER_ENTRY)
 
     def count_changed(self, buckets: BucketRange) -> int:
         """Return the number of changed feature IDs in a bucket range."""
@@ -71,8 +71,8 @@ class Overlay:
         c = self._changes
         if n > self._matched.shape[1]:
             self._matched = np.empty((2, n), dtype=np.int64)
-            self._index = new_index(_SLOTS_PER_ENTRY * n)
-        index = new_index(_SLOTS_PER_ENTRY * n, self._index)
+            self._index = allocate_hash_index(_SLOTS_PER_ENTRY * n)
+        index = allocate_hash_index(_SLOTS_PER_ENTRY * n, self._index)
         entries = (
             c.fids,
             c.kinds,
@@ -130,7 +130,7 @@ class _Piece:
         return BucketRange(self.first_bucket, self.end_bucket)
 
 
-def rebase(
+def write_merged_snapshot(
     location: Location,
     sources: Sequence[RebaseSource],
     shard: int,
@@ -154,7 +154,9 @@ def rebase(
     pieces = list(_plan_sections(sources, shapes))
     with BaseWriter(location, shard, at) as writer:
         written = ""
-        for window in [pieces] if at_once else _memory_groups(pieces, shapes, memory_bytes):
+        for window in (
+            [pieces] if at_once else _group_by_memory_budget(pieces, shapes, memory_bytes)
+        ):
             if not at_once:
                 _load_changed_rows(sources, shapes, window, reset_filter)
             for (table, number), group in groupby(window, lambda p: (p.table, p.source)):
@@ -189,7 +191,7 @@ def _scan_blocks(
                     reset_filter.converted_widths(name, table.width, table.state_width),
                 )
         for block, pieces in source.chain.iter_pieces():
-            source.header = fold_onto_base(source.header, block)
+            source.header = merge_into_base_header(source.header, block)
             for name, rows in reset_filter.filter_pieces(pieces):
                 shape = (rows.weights.shape[1], rows.state.shape[1])
                 _record_shape(shapes, name, shape)
@@ -239,14 +241,14 @@ def _plan_sections(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[
                     yield _Piece(table, number, old_first, is_whole, begin, piece_end, fids)
 
 
-def _memory_groups(
+def _group_by_memory_budget(
     pieces: list[_Piece], shapes: Shapes, memory_bytes: int
 ) -> Iterator[list[_Piece]]:
     """Split the snapshot's sections into consecutive groups whose changed rows fit in memory_bytes."""
     window: list[_Piece] = []
     used = 0
     for piece in pieces:
-        needed = piece.changed * entry_bytes(*shapes[piece.table])
+        needed = piece.changed * changed_row_bytes(*shapes[piece.table])
         if window and used + needed > memory_bytes:
             yield window
             window, used = [], 0

@@ -191,7 +191,7 @@ class RemoteLocation(Location):
             for _ in deleters.map(delete_file, paths):
                 pass
 
-    def empty_reason(self) -> str:
+    def explain_why_empty(self) -> str:
         remote = self._remote
         if remote.in_memory:
             return "this process's in-memory store is empty, and another process's cannot be read"

@@ -15,7 +15,7 @@ import numpy as np
 from trilith.ps.dense.slices import join_deltas, split_deltas, variable_name
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.store.compatibility import (
-    dropped_name_slots,
+    dropped_raw_id_slots,
     dropped_regressions,
     expand_reset_names,
 )
@@ -153,7 +153,7 @@ def build_reset_filter(
         if filter_name_tables([table.name])
         for policy in table.slots
     }
-    dropped |= dropped_name_slots(stored, dropped, kept)
+    dropped |= dropped_raw_id_slots(stored, dropped, kept)
     if not kept:
         dropped |= {*filter_name_tables(stored.tables)}
     dropped |= dropped_regressions(stored, {d.name: d.parts for spec in specs for d in spec.dense})

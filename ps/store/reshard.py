@@ -6,11 +6,11 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import SpecError
-from trilith.ps.shard.buckets import dense_owner, even_shard_map
+from trilith.ps.shard.buckets import dense_owner_shard, even_shard_map
 from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.combined_header import combine_shard_headers
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.rebase import RebaseSource, rebase
+from trilith.ps.store.rebase import RebaseSource, write_merged_snapshot
 from trilith.ps.store.reset_filter import NO_RESET
 from trilith.ps.store.rows import BucketRange, bucket_ranges
 from trilith.ps.store.tasks import StoreTask, run_tasks_serially
@@ -66,7 +66,7 @@ def reshard_bases(
     writes = []
     for shard, positions in enumerate(places):
         shared = _inherited_buckets(shard, shards, len(headers))
-        header = _new_header(headers, shared, shard, shards, at, positions)
+        header = _resharded_header(headers, shared, shard, shards, at, positions)
         parts = [(manifest.shards[number], buckets) for number, buckets in shared.items()]
         write = partial(_write_new_base, parts, header, models, memory_bytes, reset_filter, source)
         writes.append(StoreTask("writing", shard, write))
@@ -115,7 +115,7 @@ def _inherited_buckets(shard: int, shards: int, old_shards: int) -> dict[int, Bu
     }
 
 
-def _new_header(
+def _resharded_header(
     headers: Sequence[Block],
     sources: Iterable[int],
     shard: int,
@@ -129,7 +129,7 @@ def _new_header(
         shard,
         at,
         positions,
-        owns_dense=lambda name: dense_owner(name, shard_map) == shard,
+        owns_dense=lambda name: dense_owner_shard(name, shard_map) == shard,
         filters_of=[headers[number] for number in sources],
     )
 
@@ -145,7 +145,7 @@ def _write_new_base(
     on_written: OnWritten,
 ) -> int:
     """Write a new shard's base snapshot from the old shards' checkpoint files, and return its size."""
-    return rebase(
+    return write_merged_snapshot(
         location,
         [
             RebaseSource(ChainReader(source or location, old, models), *buckets)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
-from trilith.ps.block.header import fold_onto_base
+from trilith.ps.block.header import merge_into_base_header
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.combined_header import combine_shard_headers
@@ -128,9 +128,9 @@ def _restore_from_chain(
     if base is not None:
         wanted = [name for name in base.tables if name not in reset_filter]
         rows = {name: base.tables[name].row_count for name in wanted}
-        shard.reserve(rows)
+        shard.reserve_rows(rows)
         with ThreadPoolExecutor(1, thread_name_prefix="commit-memory") as thread:
-            committed = thread.submit(shard.commit_memory, rows)
+            committed = thread.submit(shard.preallocate_memory, rows)
             for loaded in base.sections(tables=wanted):
                 shard.load(
                     loaded.table, reset_filter.convert(loaded.table, loaded.rows), fresh=True
@@ -152,10 +152,10 @@ class _FilteredShard(Shard):
         super().__init__(spec)
         self._select = row_filter()
 
-    def reserve(self, rows: Mapping[str, int]) -> None:
+    def reserve_rows(self, rows: Mapping[str, int]) -> None:
         """Do nothing, because the number of rows is unknown."""
 
-    commit_memory = reserve
+    preallocate_memory = reserve_rows
 
     def load(self, table: str, rows: TableDelta, *, fresh: bool = False) -> None:
         if (selected := self._select(table, rows)) is not None:
@@ -220,7 +220,7 @@ class _Resharding:
                 for name, table in {} if chain.base is None else chain.base.tables.items():
                     if name not in self._reset_filter:
                         rows[name] = rows.get(name, 0.0) + table.rows_between(*own)
-            shard.reserve({name: int(n) for name, n in rows.items()})
+            shard.reserve_rows({name: int(n) for name, n in rows.items()})
 
     def _load_old_shard(self, chain: ChainReader, old: BucketRange) -> Block | None:
         """Copy the rows of one saved shard into the new shards, and return the saved shard's metadata."""
@@ -241,7 +241,7 @@ class _Resharding:
                 self._progress.add(loaded.section.size_bytes)
         heirs = [(shard, own) for shard, own in self._shards if own.overlaps(old)]
         for head, pieces in chain.iter_pieces(self._progress.add):
-            header = fold_onto_base(header, head)
+            header = merge_into_base_header(header, head)
             for name, rows in self._reset_filter.filter_pieces(pieces if heirs else ()):
                 for shard, own in heirs:
                     shard.load(name, rows_in_buckets(rows, *own))

@@ -197,7 +197,7 @@ class Restorer:
                 )
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)
-                source = self._catalog.manifest_without(manifest, damaged)
+                source = self._catalog.manifest_avoiding_damage(manifest, damaged)
                 if source is None:
                     raise
                 self._notify(f"{error}; restoring without it")
@@ -207,7 +207,7 @@ class Restorer:
         """Return the checkpoint to try next, avoiding the files that are known to be corrupt."""
         if epoch is not None:
             manifest = self._catalog.read_epoch(epoch)
-            found = self._catalog.manifest_without(manifest, damaged)
+            found = self._catalog.manifest_avoiding_damage(manifest, damaged)
         else:
             found = self._catalog.newest_intact(damaged)
         if found is None:

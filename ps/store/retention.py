@@ -17,11 +17,11 @@ from trilith.ps.store.names import (
     MANIFESTS,
     RETIRED,
     base_name,
+    block_end_version,
     block_name,
-    end_version,
     lease_name,
     manifest_name,
-    retired_files,
+    retired_offset_files,
 )
 from trilith.ps.store.settings import KeepSection
 from trilith.ps.store.size_limit import fit_to_size_limit, reachable_files
@@ -92,7 +92,7 @@ def plan_pruning(
     too_old = _certainly_expired(order, limits.age_s, now_us, ages)
     kept, reachable = _select_retained(inventory, limits, too_old, pinned)
     if limits.copies is not None:
-        history_of = partial(_thin_history, history_s=limits.history_s)
+        history_of = partial(_thin_out_checkpoints, history_s=limits.history_s)
         kept = fit_to_size_limit(inventory, kept, pinned, limits.copies, history_of)
         reachable = reachable_files(inventory, kept)
     gone = [at for at in inventory.manifests if at not in kept and at in inventory.manifest_files]
@@ -172,17 +172,17 @@ def prune(
     step("prune.3")
     location.delete(left.files)  # 4
     step("prune.4")
-    location.delete([*planned.leftovers, *_unused_retired_files(location, inventory)])  # 5
+    location.delete([*planned.leftovers, *_unused_offset_files(location, inventory)])  # 5
     step("prune.5")
     return replace(planned, files=left.files, bytes=left.bytes)
 
 
-def _unused_retired_files(location: Location, inventory: Inventory) -> list[str]:
+def _unused_offset_files(location: Location, inventory: Inventory) -> list[str]:
     """Return the files of retired offsets that no checkpoint needs. A newer one may be about to be used."""
     used = {
         name
         for manifest in inventory.manifests.values()
-        for name in retired_files(manifest.positions)
+        for name in retired_offset_files(manifest.positions)
     }
     names = {info.name for info in location.list(RETIRED)} if used else set()
     return sorted(name for name in names - used if name < max(used))
@@ -244,7 +244,7 @@ def _select_retained(
     order = newest_first(inventory.manifests)
     for at in sorted({*order[:1], *pinned}, key=age_sort_key, reverse=True):
         keep(at)
-    history = _thin_history([inventory.manifests[at] for at in order], limits.history_s)
+    history = _thin_out_checkpoints([inventory.manifests[at] for at in order], limits.history_s)
     for rank, at in enumerate(order):
         if at in kept:
             continue
@@ -262,7 +262,7 @@ def _select_retained(
     return kept, reachable
 
 
-def _thin_history(order: Sequence[Manifest], history_s: float | None) -> set[Cursor]:
+def _thin_out_checkpoints(order: Sequence[Manifest], history_s: float | None) -> set[Cursor]:
     """Thin out checkpoints, given newest first, so that no gap is longer than the age of its newer end.
 
     Ages are sums of gaps. Downtime or a clock jump counts as one longest gap, so it cannot expire the history.
@@ -297,7 +297,7 @@ def _unreachable_files(
         for (shard, at), size in sorted(inventory.blocks.items())
         if (shard, at) not in reachable.blocks
         and not is_in_next_checkpoint(at)
-        and end_version(at) not in chains.get(shard, ())
+        and block_end_version(at) not in chains.get(shard, ())
     ]
     files += [
         (base_name(shard, at), size)

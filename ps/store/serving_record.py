@@ -103,11 +103,11 @@ def check_serving_record(location: Location) -> ServingRecord:
             )
             for entry in fields.read_entries("model", 6)
         ),
-        held=None if fields.length == 4 else _read_held_models(fields.read_nested("hold", 5)),
+        held=None if fields.length == 4 else _read_pause_state(fields.read_nested("hold", 5)),
     )
 
 
-def _read_held_models(fields: FieldReader) -> HeldModels:
+def _read_pause_state(fields: FieldReader) -> HeldModels:
     return HeldModels(
         since_us=fields.read_time_us(),
         is_paused=fields.read_bool(),

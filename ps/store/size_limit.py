@@ -58,7 +58,7 @@ def fit_to_size_limit(
     )
     if reachable_files(inventory, kept).bytes <= most_bytes:
         return kept
-    history = newest_first(history_of(_drop_costlier_neighbors(order)) - fixed)
+    history = newest_first(history_of(_drop_longer_chains(order)) - fixed)
     while (files := reachable_files(inventory, [*fixed, *history])).bytes > most_bytes and history:
         ages_us = [order[0].created_us - inventory.manifests[at].created_us for at in history]
         del history[_most_redundant_index(ages_us)]
@@ -75,7 +75,7 @@ def _base_ids(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:
     return tuple((chain.shard, chain.base) for chain in manifest.shards if chain.base is not None)
 
 
-def _drop_costlier_neighbors(order: Sequence[Manifest]) -> list[Manifest]:
+def _drop_longer_chains(order: Sequence[Manifest]) -> list[Manifest]:
     """Omit each checkpoint for which one of a similar age has the same base snapshots and fewer blocks."""
     first = {_base_ids(manifest): manifest for manifest in order}
     now_us = order[0].created_us

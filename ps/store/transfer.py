@@ -53,7 +53,7 @@ class TransferDifferences:
     changed: tuple[str, ...] = ()
 
     @property
-    def reset_parts(self) -> frozenset[str]:
+    def reset_model_parts(self) -> frozenset[str]:
         """The names of the model parts that a warm start does not copy at all."""
         return frozenset(self.left_out) | self.afresh.keys()
 
@@ -157,7 +157,7 @@ def _changed_slots(
     )
 
 
-def _has_same_pair_counts(stored: ModelDescription, job: ModelDescription) -> bool:
+def _can_keep_stacked_model(stored: ModelDescription, job: ModelDescription) -> bool:
     """Return whether the job keeps the stacked regression, which would predict nonsense without its pair counts."""
     before, now = stored.tables.get(PAIRS), job.tables.get(PAIRS)
     if before is None or now is None or before.width != now.width:
@@ -181,7 +181,7 @@ class TransferFilter(ResetFilter):
         state = manifest.description.state_tables
         self._excluded_tables = state.difference(filter_name_tables(state))
         job = describe_model(specs)
-        if not reset and _has_same_pair_counts(manifest.description, job):
+        if not reset and _can_keep_stacked_model(manifest.description, job):
             self._excluded_tables -= {PAIRS}
         renewed = transfer_differences(manifest.description, job, reset).new_state
         self._optimizers: dict[str, Optimizer] = {}

@@ -20,15 +20,15 @@ from trilith.ps.store.names import (
     RETIRED,
     SERVING,
     base_name,
+    block_end_version,
     block_name,
-    end_version,
     is_store_file,
     parse_cursor,
     parse_fencing_token,
     parse_shard_number,
-    retired_files,
+    retired_offset_files,
 )
-from trilith.ps.store.retired import load_retired
+from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.serving_record import check_serving_record
 
 if TYPE_CHECKING:
@@ -117,8 +117,10 @@ def verify_store(
     for manifest in manifests:
         for name in inventory.missing_files(manifest):
             verification.problems.setdefault(name, "is missing")
-    for name in {name for manifest in manifests for name in retired_files(manifest.positions)}:
-        verification.check_retired(name)
+    for name in {
+        name for manifest in manifests for name in retired_offset_files(manifest.positions)
+    }:
+        verification.verify_retired_file(name)
     needed = {name for manifest in manifests for name in manifest_file_names(manifest)}
     return StoreVerification(
         url=location.url,
@@ -127,7 +129,7 @@ def verify_store(
         problems=tuple(
             FileProblem(name, verification.problems[name]) for name in sorted(verification.problems)
         ),
-        checkpoints=tuple(verification.state_of(manifest) for manifest in manifests),
+        checkpoints=tuple(verification.checkpoint_state(manifest) for manifest in manifests),
         orphans=tuple(sorted(files.keys() - needed)),
         strangers=tuple(_unrecognized_files(location)) if only is None else (),
     )
@@ -172,12 +174,12 @@ class _Verification:
             if self.on_progress is not None:
                 self.on_progress(done, total)
 
-    def check_retired(self, name: str) -> None:
+    def verify_retired_file(self, name: str) -> None:
         if name not in {info.name for info in self.location.list(RETIRED)}:
             self.problems[name] = "is missing"
-        self._run_check(name, partial(load_retired, self.location, {name: 0}))
+        self._run_check(name, partial(load_retired_offsets, self.location, {name: 0}))
 
-    def state_of(self, manifest: Manifest) -> CheckpointState:
+    def checkpoint_state(self, manifest: Manifest) -> CheckpointState:
         """Return one checkpoint's result, given the problems found."""
         faults = [
             FileProblem(name, self.problems[name])
@@ -185,10 +187,12 @@ class _Verification:
             if name in self.problems
         ]
         # A block that does not follow its predecessor is intact, but useless in this chain.
-        faults += [problem for chain in manifest.shards for problem in self._order_problems(chain)]
+        faults += [
+            problem for chain in manifest.shards for problem in self._block_order_problems(chain)
+        ]
         damaged = {*self.problems, *(problem.name for problem in faults)}
-        whole = not faults or self.inventory.manifest_without(manifest, damaged) is not None
-        whole &= damaged.isdisjoint(retired_files(manifest.positions))
+        whole = not faults or self.inventory.manifest_avoiding_damage(manifest, damaged) is not None
+        whole &= damaged.isdisjoint(retired_offset_files(manifest.positions))
         return CheckpointState(manifest.at, whole, tuple(faults))
 
     def _read_data_file(self, name: str) -> None:
@@ -222,10 +226,10 @@ class _Verification:
             return  # pruned since the listing; reported if a checkpoint needs it
         self.files += 1
 
-    def _order_problems(self, chain: ShardChain) -> list[FileProblem]:
+    def _block_order_problems(self, chain: ShardChain) -> list[FileProblem]:
         found = []
         for before, at in zip(
-            (chain.base, *map(end_version, chain.blocks)), chain.blocks, strict=False
+            (chain.base, *map(block_end_version, chain.blocks)), chain.blocks, strict=False
         ):
             follows = self.follows.get((chain.shard, at))
             if follows is None or follows == before or (before is None and follows.epoch == 0):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.block.header import fold_onto_base
-from trilith.ps.block.pieces import first_piece, last_piece, rows_piece
+from trilith.ps.block.header import merge_into_base_header
+from trilith.ps.block.pieces import make_closing_block, make_opening_block, make_rows_block
 from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.rows import ALL_BUCKETS, BucketRange
 
@@ -26,15 +26,15 @@ def read_shard_pieces(
     """
     reader = ChainReader(location, chain, {manifest.at.generation: manifest.model})
     share = {name: rows // len(manifest.shards) for name, rows in manifest.rows.items()}
-    yield (first := first_piece(manifest.model, chain.shard, share))
+    yield (first := make_opening_block(manifest.model, chain.shard, share))
     head = None
     if reader.base is not None:
         head = reader.base.header
         yield from (
-            rows_piece(first, {name: rows}) for name, rows in reader.base.read_rows(*buckets)
+            make_rows_block(first, {name: rows}) for name, rows in reader.base.read_rows(*buckets)
         )
     for block, pieces in reader.iter_pieces():
-        head = fold_onto_base(head, block)
-        yield from (rows_piece(first, {name: rows}) for name, rows in pieces)
+        head = merge_into_base_header(head, block)
+        yield from (make_rows_block(first, {name: rows}) for name, rows in pieces)
     assert head is not None  # noqa: S101  # a chain that leads somewhere has a file
-    yield last_piece(head)
+    yield make_closing_block(head)

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import ShapeError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.kernels import index, lookup
 from trilith.ps.kernels.layout import CUT_WIDTH, ReadArrays, RowLayout, TableArrays
-from trilith.ps.table.memory import reserve
+from trilith.ps.table.memory import reserve_memory
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64
@@ -25,9 +25,9 @@ UINT64, UINT32, FLOAT32 = np.dtype(np.uint64), np.dtype(np.uint32), np.dtype(np.
 
 def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
     """Reserve the rows (`stride` words each), index, counters and change bitmaps of an empty table."""
-    rows_memory = reserve(capacity_rows * stride * _WORD_BYTES)
+    rows_memory = reserve_memory(capacity_rows * stride * _WORD_BYTES)
     index_bytes, stash_at = index.index_bytes(capacity_rows)
-    index_memory = reserve(index_bytes)
+    index_memory = reserve_memory(index_bytes)
     counters: I64 = np.zeros(index.COUNTERS, dtype=np.int64)
     counters[index.N_LINES] = index.FIRST_LINES
     counters[index.LOW_MASK] = index.FIRST_LINES - 1
@@ -40,8 +40,10 @@ def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
         tags=index_memory.view(np.uint16),
         rows=index_memory.view(np.uint32),
         counters=counters,
-        touched=reserve(capacity_rows // 8 + 8, huge_pages=False).view(np.uint64),
-        cut=reserve((capacity_rows // 64 + 1) * 8 * CUT_WIDTH, huge_pages=False).view(np.uint64),
+        touched=reserve_memory(capacity_rows // 8 + 8, huge_pages=False).view(np.uint64),
+        cut=reserve_memory((capacity_rows // 64 + 1) * 8 * CUT_WIDTH, huge_pages=False).view(
+            np.uint64
+        ),
         out_fids=np.empty(0, dtype=np.uint64),
         out_seen_s=np.empty(0, dtype=np.uint32),
         out_weights=np.empty(0, dtype=np.float32),
@@ -49,7 +51,7 @@ def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
     )
 
 
-def to_read_arrays(arrays: TableArrays) -> ReadArrays:
+def arrays_for_readers(arrays: TableArrays) -> ReadArrays:
     """Return the subset of a table's arrays that readers need."""
     return ReadArrays(
         words=arrays.words,
@@ -61,7 +63,7 @@ def to_read_arrays(arrays: TableArrays) -> ReadArrays:
     )
 
 
-def output_bytes(rows: int, layout: RowLayout) -> tuple[int, int, int, int]:
+def output_buffer_bytes(rows: int, layout: RowLayout) -> tuple[int, int, int, int]:
     """Return the sizes of the output buffers for `rows` rows: IDs, weights, state and last-seen times."""
     return 8 * rows, 4 * rows * layout.width, 4 * rows * layout.state_width, 4 * rows
 
@@ -70,7 +72,7 @@ def with_output_buffers(
     arrays: TableArrays, rows: int, layout: RowLayout, memory: RecycledMemory | None = None
 ) -> TableArrays:
     """Return the table's arrays with new output buffers for copying out `rows` rows."""
-    sizes = output_bytes(rows, layout)
+    sizes = output_buffer_bytes(rows, layout)
     if memory is None:
         fids, weights, state, seen_s = (np.empty(size, dtype=np.uint8) for size in sizes)
     else:
@@ -107,4 +109,4 @@ def as_fids(fids: U64) -> U64:
     """Return feature IDs as a contiguous array for kernels to read. Raises ShapeError unless uint64[n]."""
     if fids.dtype != UINT64 or fids.ndim != 1:
         raise ShapeError(f"fids must be uint64[n], not {fids.dtype}{list(fids.shape)}")
-    return for_kernel(fids)
+    return as_kernel_input(fids)

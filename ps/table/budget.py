@@ -47,7 +47,7 @@ class MemoryBudget:
         for rows in self._evictable_rows:
             if rows.unranked:
                 rows.stamp_loaded_rows()
-            rows.next_epoch()
+            rows.advance_change_stamp()
         if self.limit_bytes and not self._max_rows and self.used_fraction >= 1:
             for table, size in self._row_bytes.items():
                 # Names come and go with their embeddings.

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import TableFullError
 from trilith.ps.kernels import delta, index
 from trilith.ps.table.arrays import as_fids, scratch
@@ -50,9 +50,9 @@ def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
         rows.arrays,
         rows.layout,
         as_fids(change.fids),
-        for_kernel(change.last_seen_s),
-        for_kernel(change.weights).reshape(-1),
-        for_kernel(state).reshape(-1),
+        as_kernel_input(change.last_seen_s),
+        as_kernel_input(change.weights).reshape(-1),
+        as_kernel_input(state).reshape(-1),
         scratch()[0],
     )
     rows.unranked = rows.used_rows
@@ -66,15 +66,15 @@ def upsert(
         state = state.reshape(fids.size, 0)
     check_rows(rows.spec.name, rows.layout, fids, weights, state, last_seen_s)
     fids = as_fids(fids)
-    rows.make_room(fids)
+    rows.free_capacity_for(fids)
     mixed, found = scratch()
     delta.upsert_rows(
         rows.arrays,
         rows.layout,
         fids,
-        for_kernel(last_seen_s),
-        for_kernel(weights).reshape(-1),
-        for_kernel(state).reshape(-1),
+        as_kernel_input(last_seen_s),
+        as_kernel_input(weights).reshape(-1),
+        as_kernel_input(state).reshape(-1),
         rows.epoch,
         mark,
         mixed,

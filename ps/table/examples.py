@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.ps.kernels import logistic, lookup
 from trilith.ps.kernels.example_rows import RECENT, row_scratch_length
 from trilith.ps.kernels.examples import COLUMNS, learn_examples
 from trilith.ps.kernels.lanes import LANES
 from trilith.ps.table.arrays import as_fids
-from trilith.ps.table.slate_steps import slate_steps
+from trilith.ps.table.slate_steps import plan_slate_steps
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
@@ -65,13 +65,13 @@ def train_kalman(
 
     placed: The rows to train instead of those in `rows`, which then supplies only the settings.
     """
-    arguments, scored = kalman_arguments(rows, examples, variable, beside, now_s, salt, placed)
+    arguments, scored = kalman_kernel_args(rows, examples, variable, beside, now_s, salt, placed)
     learn_examples(*arguments)
     probabilities: F32 = arguments[-1]
     return probabilities[scored]
 
 
-def kalman_arguments(
+def kalman_kernel_args(
     rows: TableRows,
     examples: ExamplePush,
     variable: Lent,
@@ -85,7 +85,7 @@ def kalman_arguments(
     fids = as_fids(examples.fids)
     fields, dim = examples.fields, rows.layout.width - 1
     longest = _max_example_length(examples)
-    order = slate_steps(examples.slates, examples.offsets)
+    order = plan_slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
     if placed is None:
         table = rows.arrays, rows.layout
@@ -96,17 +96,17 @@ def kalman_arguments(
         removed, lookups = _NO_FIDS, (_NO_FIDS, _NO_FIDS, _NO_OFFSETS, placed.places)
     arguments = [
         *table,
-        rows.training_policies(),
+        rows.admission_policies(),
         fids,
-        for_kernel(examples.offsets),
+        as_kernel_input(examples.offsets),
         order.steps,
         order.ends,
-        _NO_OFFSETS if examples.field_offsets is None else for_kernel(examples.field_offsets),
+        _NO_OFFSETS if examples.field_offsets is None else as_kernel_input(examples.field_offsets),
         _values_or_empty(examples.values),
         fields,
-        for_kernel(examples.inputs).reshape(-1),
+        as_kernel_input(examples.inputs).reshape(-1),
         examples.loss,
-        for_kernel(examples.labels),
+        as_kernel_input(examples.labels),
         _values_or_empty(examples.importance),
         _values_or_empty(examples.logits),
         words,
@@ -147,20 +147,20 @@ def train_single_weight_rows(
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
     longest = _max_example_length(examples)
-    order = slate_steps(examples.slates, examples.offsets)
+    order = plan_slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
     logistic.learn_logistic(
         rows.arrays,
         rows.layout,
-        rows.training_policies(),
+        rows.admission_policies(),
         fids,
-        for_kernel(examples.offsets),
+        as_kernel_input(examples.offsets),
         order.steps,
         order.ends,
         _values_or_empty(examples.values),
-        for_kernel(examples.inputs).reshape(-1),
+        as_kernel_input(examples.inputs).reshape(-1),
         examples.loss,
-        for_kernel(examples.labels),
+        as_kernel_input(examples.labels),
         _values_or_empty(examples.importance),
         _values_or_empty(examples.logits),
         words,
@@ -193,4 +193,4 @@ def _max_example_length(examples: ExamplePush) -> int:
 
 
 def _values_or_empty(values: F32 | None) -> F32:
-    return _NO_VALUES if values is None else for_kernel(values)
+    return _NO_VALUES if values is None else as_kernel_input(values)

@@ -44,12 +44,12 @@ def row_bytes(spec: TableSpec) -> int:
     return 4 * row_layout(spec.width, spec.state_width).stride + _INDEX_BYTES
 
 
-def rows_budget(process_bytes: int, copies: float = 1.0) -> int:
+def row_memory_budget(process_bytes: int, copies: float = 1.0) -> int:
     """Return how much of a process's memory its rows may take, if it holds up to `copies` of them."""
     return math.ceil(max(process_bytes - _PROCESS_BYTES, process_bytes / 4) / max(_PEAK, copies))
 
 
-def reserved_rows(spec: TableSpec, each_bytes: int | None = None) -> int:
+def rows_to_reserve(spec: TableSpec, each_bytes: int | None = None) -> int:
     """Return the rows to reserve addresses for: by default, enough to fill the machine's memory.
 
     each_bytes: The size of a row, by default in a shard. The result shrinks if addresses become scarce.
@@ -76,7 +76,7 @@ def address_space_per_table() -> int | None:
     return limit // _TABLES
 
 
-def reserve(size_bytes: int, *, huge_pages: bool = True) -> U8:
+def reserve_memory(size_bytes: int, *, huge_pages: bool = True) -> U8:
     """Reserve a zeroed uint8 array, rounded up to whole huge pages, that is committed on first touch.
 
     The mapping is freed with the array. Raises SpecError if the address space is unavailable.

@@ -32,12 +32,12 @@ def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> Slo
     return SlotPolicies(
         slot_policy,
         np.array([NEVER_S if ttl_s is None else ttl_s for ttl_s, _ in known], dtype=np.int64),
-        int(spec.expires),
+        int(spec.has_ttl),
         np.concatenate(hypers),
         0 if spec.is_state_table else spec.optimizer.kind,
         spec.initializer.code,
         spec.initializer.leading_zeros,
         np.float32(spec.initializer.scale),
         np.uint64(seed & 0xFFFF_FFFF_FFFF_FFFF),
-        *admission.arrays,
+        *admission.kernel_arrays,
     )

@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.table.memory import address_space_per_table, populate_pages, release_pages, reserve
+from trilith.ps.table.memory import (
+    address_space_per_table,
+    populate_pages,
+    release_pages,
+    reserve_memory,
+)
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U8
@@ -74,4 +79,4 @@ class RecycledMemory:
                 break
             if size_bytes <= piece.size:
                 return piece
-        return reserve(size_bytes * (_ADDRESSES if address_space_per_table() is None else 1))
+        return reserve_memory(size_bytes * (_ADDRESSES if address_space_per_table() is None else 1))

@@ -10,8 +10,8 @@ import numpy as np
 from trilith.base.errors import TableFullError
 from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.kernels import admit, delta, expire, index, layout, sketch
-from trilith.ps.table.arrays import as_fids, reserve_arrays, to_read_arrays
-from trilith.ps.table.memory import populate_pages, reserved_rows
+from trilith.ps.table.arrays import arrays_for_readers, as_fids, reserve_arrays
+from trilith.ps.table.memory import populate_pages, rows_to_reserve
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -58,7 +58,7 @@ class TableRows:
     """The row storage and hash index behind a Table.
 
     arrays: The table's memory. The tuple is replaced at every model version, so do not cache it.
-    reading: A stable view of the arrays for lookups. epoch: The stamp of changed rows (next_epoch()).
+    reading: A stable view of the arrays for lookups. epoch: The stamp of changed rows (advance_change_stamp()).
     removed: The feature IDs removed since the last model version, followed by spare capacity.
     recent: The cache of row numbers for per-example training (ps.kernels.example_rows), once that has begun.
     is_closed: Whether training refuses new IDs (ps.table.budget).
@@ -85,12 +85,12 @@ class TableRows:
         self.spec = spec
         self.policies = policies
         self.with_state = with_state
-        self.capacity_rows = reserved_rows(spec)
+        self.capacity_rows = rows_to_reserve(spec)
         self.layout = layout.row_layout(
-            spec.width, spec.state_width if with_state else 0, expires=spec.expires
+            spec.width, spec.state_width if with_state else 0, expires=spec.has_ttl
         )
         self.arrays = reserve_arrays(self.layout.stride, self.capacity_rows)
-        self.reading = to_read_arrays(self.arrays)
+        self.reading = arrays_for_readers(self.arrays)
         self.removed: U64 = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
         self.epoch = np.uint32(1)
         self.recent: U64 | None = None
@@ -148,7 +148,7 @@ class TableRows:
     def set_clock(self, now_s: int) -> None:
         self.arrays.counters[index.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)
 
-    def next_epoch(self) -> None:
+    def advance_change_stamp(self) -> None:
         """Stamp later changes with a higher number, at each model version and before a push that may evict.
 
         The stamps order rows with equal event times. Extra calls between pushes do not change that order.
@@ -224,7 +224,7 @@ class TableRows:
             raise TableFullError(self.spec.name, self.capacity_rows)
         return max(excess, 0)
 
-    def make_room(self, fids: U64) -> None:
+    def free_capacity_for(self, fids: U64) -> None:
         """Free expired rows if the feature IDs would not fit otherwise. Raises TableFullError."""
         if self.excess_rows(fids, self.clock_s) > 0:
             self.expire(self.used_rows)
@@ -240,7 +240,7 @@ class TableRows:
             self.arrays.counters[index.REMOVED] = 0
         return before - len(self)
 
-    def training_policies(self) -> SlotPolicies:
+    def admission_policies(self) -> SlotPolicies:
         """Return the policies for kernels that admit new IDs."""
         if not self.is_closed:
             return self.policies
@@ -286,7 +286,7 @@ class TableRows:
         """Return a copy of the feature IDs removed since the last model version."""
         return self.removed[: int(self.arrays.counters[index.REMOVED])].copy()
 
-    def new_removals(self) -> U64:
+    def take_new_removals(self) -> U64:
         """Return the part of removed_fids() that no earlier call has returned."""
         begin, self._reported = self._reported, self.arrays.counters.item(index.REMOVED)
         return self.removed[begin : self._reported].copy()

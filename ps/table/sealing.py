@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.base.errors import SealInProgressError
 from trilith.ps.kernels import cut, delta, index
-from trilith.ps.table.arrays import output_as_delta, output_bytes, with_output_buffers
+from trilith.ps.table.arrays import output_as_delta, output_buffer_bytes, with_output_buffers
 from trilith.ps.table.recycling import RecycledMemory
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class Sealing:
         )
         self._removed = rows.drain_removals()
         cut.freeze_changed_rows(rows.arrays)
-        rows.next_epoch()
+        rows.advance_change_stamp()
 
     @property
     def pending_rows(self) -> int:
@@ -78,7 +78,9 @@ class Sealing:
         return sealed
 
     def prepare(self) -> None:
-        self._memory.preallocate(sum(output_bytes(self._count_changed_rows(), self._rows.layout)))
+        self._memory.preallocate(
+            sum(output_buffer_bytes(self._count_changed_rows(), self._rows.layout))
+        )
 
     def _count_changed_rows(self) -> int:
         return int(
@@ -90,7 +92,7 @@ class Sealing:
         rows = self._rows
         rows.drain_removals()
         rows.arrays.touched[: _bitmap_words(rows.used_rows)] = 0
-        rows.next_epoch()
+        rows.advance_change_stamp()
 
 
 def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:

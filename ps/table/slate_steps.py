@@ -26,7 +26,7 @@ class SlateSteps(NamedTuple):
     longest: int
 
 
-def slate_steps(slates: I64 | None, offsets: I64) -> SlateSteps:
+def plan_slate_steps(slates: I64 | None, offsets: I64) -> SlateSteps:
     """Return steps that train in stream order, and predict a whole slate before training on any of it.
 
     slates: int64[n] slate IDs, or None for no slates. offsets: int64[n + 1], the start of each example's

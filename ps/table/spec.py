@@ -110,7 +110,7 @@ class TableSpec:
         return self.rule
 
     @property
-    def stored_rule(self) -> str:
+    def update_rule_id(self) -> str:
         """The string that identifies the optimizer or merge rule in a checkpoint store."""
         return self.rule.stored_as if isinstance(self.rule, MergeRule) else self.rule.name
 
@@ -120,6 +120,6 @@ class TableSpec:
         return 0 if self.is_state_table else self.optimizer.state_width(self.width)
 
     @property
-    def expires(self) -> bool:
+    def has_ttl(self) -> bool:
         """Whether any slot has a time to live."""
         return any(policy.ttl_s is not None for policy in self.slots)

@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.base.jit.direct import compiled_for
 from trilith.ps.kernels.examples import learn_examples
-from trilith.ps.table.examples import kalman_arguments
+from trilith.ps.table.examples import kalman_kernel_args
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -40,7 +40,7 @@ class ExampleStepper:
         table.check_examples(example)
         self._table, self._fids = table, example.fids
         rows = table.rows
-        self._train_args: list[Any] = kalman_arguments(rows, example, variable, beside, 0, 0)[0]
+        self._train_args: list[Any] = kalman_kernel_args(rows, example, variable, beside, 0, 0)[0]
         self._kernel = compiled_for(learn_examples, self._train_args)
         self._prediction = self._train_args[_AT["probabilities"]]
         self._found_rows = self._train_args[_AT["rows"]][: example.fids.size]
@@ -66,10 +66,10 @@ class ExampleStepper:
             self._now_s, arguments[_AT["now_s"]] = now_s, table.clock_s
         table.grow_filter()
         if rows.spec.on_full == "error":
-            rows.make_room(self._fids)
+            rows.free_capacity_for(self._fids)
         if self._removals:
             arguments[_AT["removed"]] = rows.reserve_removals(self._removals)
-        arguments[_AT["salt"]], arguments[_AT["policies"]] = salt, rows.training_policies()
+        arguments[_AT["salt"]], arguments[_AT["policies"]] = salt, rows.admission_policies()
         arguments[_AT["epoch"]] = rows.epoch
         self._kernel(*arguments)
         return float(self._prediction[0])

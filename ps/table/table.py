@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.admission import AdmissionFilter
@@ -55,7 +55,7 @@ _push_found, _push_missing = (
 def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32]:
     """Return the gradients and their counts with the types for which the kernels are resolved."""
     grads, counts = np.asarray(gradients.grads, FLOAT32), np.asarray(gradients.counts, UINT32)
-    return for_kernel(grads).ravel(), for_kernel(counts)
+    return as_kernel_input(grads).ravel(), as_kernel_input(counts)
 
 
 def _can_use_fast_path(spec: TableSpec, hyper: F32) -> bool:
@@ -191,17 +191,17 @@ class Table:
         counters = rows.arrays.counters
         is_tight = counters.item(index.LIVE) + fids.size > rows.capacity_rows
         if is_tight and self.spec.on_full == "error":
-            rows.make_room(fids)
+            rows.free_capacity_for(fids)
         admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
         grads, counts = _flatten_gradients(gradients)
-        policies = rows.training_policies()
+        policies = rows.admission_policies()
         retentions = gradients.projections if grads.size > fids.size * self.spec.width else None
         if retentions is not None and not (rows.is_closed or retentions.any()):
             policies = self._zero_policies  # no initial weights are retained
         given = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
         capacity = rows.capacity_rows, rows.reserve_removals(rows.max_removals(fids.size))
         if retentions is not None:
-            _merge_rows(*given, rows.epoch, for_kernel(retentions), *capacity, *self._scratch)
+            _merge_rows(*given, rows.epoch, as_kernel_input(retentions), *capacity, *self._scratch)
         elif (missing := self._update_existing_rows(fids, grads, counts, now_s)).size:
             _push_missing(*given, rows.epoch, missing, missing.size, *capacity)
         return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected
@@ -240,7 +240,7 @@ class Table:
         """
         now_s = self._advance_clock(now_s)
         if self.spec.on_full == "error":
-            self._rows.make_room(as_fids(examples.fids))
+            self._rows.free_capacity_for(as_fids(examples.fids))
         if self.spec.optimizer.kind == KALMAN:
             return train_kalman(self._rows, examples, variable, beside, now_s=now_s, salt=salt)
         side_by_side = self._can_step_side_by_side and examples.distinct and examples.values is None
@@ -364,7 +364,7 @@ class Table:
         """
         bulk.apply_delta(self._rows, change)
 
-    def check_change(self, change: TableDelta) -> None:
+    def check_delta_shape(self, change: TableDelta) -> None:
         """Raise ShapeError if a delta does not match this table's row shape."""
         bulk.check_delta(self._rows, change)
 

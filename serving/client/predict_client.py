@@ -8,14 +8,14 @@ from trilith.base.rpc.tokens import ClientToken
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
-from trilith.serving.exploration.messages import request_slate
+from trilith.serving.exploration.messages import set_slate_options
 from trilith.serving.prediction import decode_explanation, decode_prediction
 from trilith.serving.recommend.messages import (
+    build_recommend_request,
     decode_recommendation,
-    recommend_request,
-    similar_to_strings,
+    encode_similar_to,
 )
-from trilith.serving.requests import compact_request, named_request, packed_request
+from trilith.serving.requests import compact_request, packed_request, row_wise_request
 
 if TYPE_CHECKING:
     import random
@@ -101,9 +101,9 @@ class PredictClient(ServiceClient):
         """
         request = compact_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
-        request_slate(request, places, explore)
+        set_slate_options(request, places, explore)
         request.will_report = will_report
-        response = self._ask("Predict", request, model, event_ts_us, request_id, timeout_s)
+        response = self._call_method("Predict", request, model, event_ts_us, request_id, timeout_s)
         return decode_prediction(response)
 
     def predict_packed(
@@ -123,9 +123,9 @@ class PredictClient(ServiceClient):
         """Score candidates like predict(), but in columnar form: `candidates` maps each feature to n values."""
         request = packed_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
-        request_slate(request, places, explore)
+        set_slate_options(request, places, explore)
         request.will_report = will_report
-        response = self._ask("Predict", request, model, event_ts_us, request_id, timeout_s)
+        response = self._call_method("Predict", request, model, event_ts_us, request_id, timeout_s)
         return decode_prediction(response)
 
     def recommend(
@@ -161,7 +161,7 @@ class PredictClient(ServiceClient):
             page: The `next_page` of the previous response. The items of all earlier pages are left out.
             explore: The policy that chooses the k items from the shortlist. `slate` then has their propensities.
         """
-        request = recommend_request(
+        request = build_recommend_request(
             context,
             k,
             where,
@@ -174,7 +174,9 @@ class PredictClient(ServiceClient):
         )
         request.include_had, request.ignore_unknown_features = include_had, ignore_unknown_features
         request.will_report = will_report
-        response = self._ask("Recommend", request, model, event_ts_us, request_id, timeout_s)
+        response = self._call_method(
+            "Recommend", request, model, event_ts_us, request_id, timeout_s
+        )
         return decode_recommendation(response)
 
     def similar(
@@ -198,13 +200,15 @@ class PredictClient(ServiceClient):
         Args:
             context: The features to log with the impressions. They do not change the items or their order.
         """
-        request = recommend_request(context, k, where, exclude, max_per=max_per, page=page)
-        request.similar_to.extend(similar_to_strings(items))
+        request = build_recommend_request(context, k, where, exclude, max_per=max_per, page=page)
+        request.similar_to.extend(encode_similar_to(items))
         request.will_report = will_report
-        response = self._ask("Recommend", request, model, event_ts_us, request_id, timeout_s)
+        response = self._call_method(
+            "Recommend", request, model, event_ts_us, request_id, timeout_s
+        )
         return decode_recommendation(response)
 
-    def _ask(
+    def _call_method(
         self,
         method: str,
         request: pb.PredictRequest | pb.RecommendRequest,
@@ -241,7 +245,7 @@ class PredictClient(ServiceClient):
             beside: The other candidates of the slate, if the model's statistics compare them.
             label: The label to explain in a multi-task model. The default is the first.
         """
-        request = named_request(context, [candidate, *beside])
+        request = row_wise_request(context, [candidate, *beside])
         request.label = label
         if event_ts_us is not None:
             request.event_ts_us = event_ts_us

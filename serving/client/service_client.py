@@ -71,7 +71,7 @@ class RetryBudget:
         """Credit the budget for a successful request."""
         self._retries_left = min(self._retries_left + self.SHARE, self.MOST)
 
-    def spend(self) -> bool:
+    def try_spend(self) -> bool:
         """Spend one retry, or return False if the budget is exhausted."""
         if self._retries_left < 1.0:
             return False
@@ -163,7 +163,7 @@ class ServiceClient(CloseOnExit):
             servers = self._servers.round_robin()
             for server in servers:
                 try:
-                    response = self._request_from(server, servers, method, request, deadline_s)
+                    response = self._call_server(server, servers, method, request, deadline_s)
                 except FAILOVER_ERRORS as error:
                     failure = error
                     is_any_busy |= isinstance(error, BusyError)
@@ -184,10 +184,14 @@ class ServiceClient(CloseOnExit):
             wait_s = self._rng.uniform(0.0, self._retry.max_delay_s(rounds))
             is_last = rounds >= self._retry.rounds and not is_outdated
             is_last |= wait_s >= self._remaining_s(deadline_s)
-            if is_last or (is_any_busy and not self._budget.spend()) or self._closed.wait(wait_s):
+            if (
+                is_last
+                or (is_any_busy and not self._budget.try_spend())
+                or self._closed.wait(wait_s)
+            ):
                 raise failure
 
-    def _request_from(
+    def _call_server(
         self,
         server: Upstream,
         others: Iterator[Upstream],

@@ -16,7 +16,7 @@ from trilith.serving.exploration.policies import (
 )
 
 
-def encode_explore(explore: Explore) -> pb.Explore:
+def encode_exploration(explore: Explore) -> pb.Explore:
     """Convert exploration settings to a request message. Raises BadRequestError for another type."""
     if not isinstance(getattr(explore, "policy", None), Policy):
         raise BadRequestError(f"explore is {explore!r}; pass Explore() or Explore(POLICY)")
@@ -34,7 +34,9 @@ def encode_explore(explore: Explore) -> pb.Explore:
     return message
 
 
-def request_slate(request: pb.PredictRequest, places: int | None, explore: Explore | None) -> None:
+def set_slate_options(
+    request: pb.PredictRequest, places: int | None, explore: Explore | None
+) -> None:
     """Set a request's `places` and `explore`, unless they are None. Raises BadRequestError."""
     if places is not None:
         if not hasattr(places, "__index__") or not 1 <= places < 1 << 32:
@@ -43,10 +45,10 @@ def request_slate(request: pb.PredictRequest, places: int | None, explore: Explo
             )
         request.places = int(places)
     if explore is not None:
-        request.explore.CopyFrom(encode_explore(explore))
+        request.explore.CopyFrom(encode_exploration(explore))
 
 
-def decode_explore(
+def decode_exploration(
     message: pb.Explore | None, places: int = 0, default: Policy = BEST_FIRST
 ) -> Explore:
     """Parse a request's exploration settings. Raises BadRequestError if they are invalid.

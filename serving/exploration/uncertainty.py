@@ -31,7 +31,7 @@ class Uncertainty(NamedTuple):
     own: F64
 
 
-def core_estimator(model: Model) -> Callable[[], tuple[F64, F64]] | None:
+def core_uncertainty_fn(model: Model) -> Callable[[], tuple[F64, F64]] | None:
     """Return the estimate_uncertainty() method of a model's core, if it has one.
 
     The method returns the fields of Uncertainty for the model's last forward pass.
@@ -91,7 +91,7 @@ def estimate_uncertainty(
         if offsets is not None:
             variance = _pooled_variance(variance, offsets, is_mean=field.pooling == "mean")
         whole += variance
-        if not _is_shared(places, offsets, n):
+        if not _has_identical_rows(places, offsets, n):
             own += variance
     return Uncertainty(np.sqrt(whole), np.sqrt(own))
 
@@ -103,7 +103,7 @@ def _step_size_gains(dense: Mapping[str, F32], fields: int) -> F32:
 
 
 def _prior_variance(made: StoreFactory, fields: int) -> float:
-    assert isinstance(made, TableStores)  # noqa: S101  # make_factories() returns only this type
+    assert isinstance(made, TableStores)  # noqa: S101  # make_store_factories() returns only this type
     return made.table.spec.optimizer.prior_variance(fields)
 
 
@@ -116,7 +116,7 @@ def _pooled_variance(variances: F64, offsets: I64, *, is_mean: bool) -> F64:
     return found
 
 
-def _is_shared(places: I64, offsets: I64 | None, n: int) -> bool:
+def _has_identical_rows(places: I64, offsets: I64 | None, n: int) -> bool:
     """Return whether all examples have the same rows for a field."""
     if offsets is None:
         return places[1:].tobytes() == places[:-1].tobytes()

@@ -35,7 +35,7 @@ from trilith.serving.multiprocess.process_messages import (
     Withdraw,
 )
 from trilith.serving.multiprocess.shared_model import AttachedRows
-from trilith.serving.multiprocess.shared_port import is_served
+from trilith.serving.multiprocess.shared_port import is_port_serving
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.serving.replica.replica import Replica
@@ -187,7 +187,7 @@ class ServingChild:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no parent is left to stop this process
         clock, config = SystemClock(), self._spec.config
         until_s = clock.monotonic_s() + (self._spec.orphaned_s or 0.0)
-        while clock.monotonic_s() < until_s and not is_served(
+        while clock.monotonic_s() < until_s and not is_port_serving(
             config.host, config.port, not_by=self._parent
         ):
             self._server.wait(_POLL_S)
@@ -239,7 +239,9 @@ class SoleChild(ServingChild):
             polled, models = self._last_poll_number, self._models
             metrics = list(self._server.metrics.registry.collect())
             self._channel.send(
-                ProcessState(polled, metrics, models.report(), models.is_loading_live, has_changed)
+                ProcessState(
+                    polled, metrics, models.report(), models.is_loading_external_model, has_changed
+                )
             )
 
     def _serve_after_parent_exit(self) -> None:

@@ -79,7 +79,7 @@ class ForkedProcess:
             self._has_ended = os.waitpid(self.pid, options)[0] != 0
 
 
-def fork_early() -> bool:
+def try_early_fork_server() -> bool:
     """Create a fork server for later use by a ForkClient. Return False if other threads make forking unsafe.
 
     Call this first in a command that will serve from child processes. If it returns False, the ForkClient
@@ -97,10 +97,10 @@ def fork_early() -> bool:
     return True
 
 
-def start_server_early() -> None:
-    """Create a fork server like fork_early(), or else as a new interpreter that loads in the background."""
+def start_fork_server_early() -> None:
+    """Create a fork server like try_early_fork_server(), or else as a new interpreter that loads in the background."""
     with suppress(OSError):  # the ForkClient tries again, and reports the error
-        if not fork_early():
+        if not try_early_fork_server():
             _ready.append(ForkServer(*start_fork_server(MODULE)))
 
 

@@ -38,7 +38,7 @@ from trilith.serving.multiprocess.process_messages import (
 )
 from trilith.serving.multiprocess.shared_model import describe_shared_shards
 from trilith.serving.multiprocess.shared_port import SharedPort
-from trilith.serving.replica.row_store import shared_stores
+from trilith.serving.replica.row_store import shared_store_factories
 from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class MultiprocessServer:
         orphaned_s: float | None = ORPHANED_S,
     ) -> None:
         """Create the server. See PredictServer for `impressions`, and ServingProcessSpec for `orphaned_s`."""
-        if not shared_stores(predictor.replica.store_factories):
+        if not shared_store_factories(predictor.replica.store_factories):
             raise ValueError(
                 "serving from several processes requires the replica's rows to be in shared memory"
             )
@@ -255,7 +255,7 @@ class MultiprocessServer:
             make_model=predictor.make_model,
             name=predictor.name,
             model=replica.model,
-            tables=shared_stores(replica.store_factories),
+            tables=shared_store_factories(replica.store_factories),
             config=replace(
                 self.config,
                 port=port,

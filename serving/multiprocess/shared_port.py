@@ -83,7 +83,7 @@ class SharedPort(BoundPort):
         self._name.listen(_BACKLOG)
 
 
-def is_served(host: str, port: int, *, not_by: int = 0) -> bool:
+def is_port_serving(host: str, port: int, *, not_by: int = 0) -> bool:
     """Return whether a replica has announced that it is serving a port.
 
     not_by: The ID of a process to ignore, because a dying process can briefly still appear to be serving.

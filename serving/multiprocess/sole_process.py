@@ -123,7 +123,7 @@ class SoleProcessServer(MultiprocessServer):
     # The interface of ModelSet.
 
     @property
-    def is_loading_live(self) -> bool:
+    def is_loading_external_model(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
         state, wanted = self._state, self._desired_models
         return state.awaits_live or (wanted is not None and wanted.version != state.models.version)
@@ -185,7 +185,7 @@ class SoleProcessServer(MultiprocessServer):
         return [
             process
             for process in super()._stale_processes()
-            if process.reported or not self.is_loading_live
+            if process.reported or not self.is_loading_external_model
         ]
 
     def _on_message(self, instance: ProcessSlot, process: ServingProcess, message: object) -> None:

@@ -221,7 +221,7 @@ class _FeatureExtractor:
         names = {feature.name for feature in varying}
         self._others = [f for f in spec.in_dependency_order if f.reads != "id" and f.name in names]
         self._dense = [
-            (spec.layout.spans[feature.name].start, feature)
+            (spec.layout.dense_slices[feature.name].start, feature)
             for feature in varying
             if isinstance(feature, DenseFeature)
         ]
@@ -266,7 +266,7 @@ class _FeatureExtractor:
             return found
         return self._add_other_features(found, request, event_ts_us)
 
-    def _copy_numbers(self, request: WireRequest, out: F32) -> bool:
+    def _copy_numeric_features(self, request: WireRequest, out: F32) -> bool:
         """Copy all untransformed numbers at once. Return False if one is missing, very large or no number."""
         inputs, columns = self._raw
         varies = request.origins[columns] == wire.CANDIDATES
@@ -288,7 +288,7 @@ class _FeatureExtractor:
         once, per_candidate = (
             _CellRows(request, self._index_of, own, rows, event_ts_us) for rows in (1, size)
         )
-        are_copied = self._raw.size and self._copy_numbers(request, found.numbers)
+        are_copied = self._raw.size and self._copy_numeric_features(request, found.numbers)
         for at, number in self._transformed if are_copied else self._dense:
             rows = once if own.isdisjoint(number.columns) else per_candidate
             found.numbers[:, at] = number.extract(rows)
@@ -305,7 +305,9 @@ class _FeatureExtractor:
             is_shared = own.isdisjoint(feature.columns)
             if members and any(len(column.fids) > 1 for column in members.values()):
                 is_shared = False
-                members = {name: _broadcast(column, size) for name, column in members.items()}
+                members = {
+                    name: _broadcast_column(column, size) for name, column in members.items()
+                }
             done[feature.name] = feature.extract(once if is_shared else per_candidate, members)
         if once.is_odd or per_candidate.is_odd or once.rejections or per_candidate.rejections:
             return None
@@ -332,7 +334,7 @@ def _constant_inputs(
             nothing, np.zeros(1, np.int64)
         )
         if isinstance(feature, DenseFeature):
-            numbers[spec.layout.spans[feature.name]] = feature.extract(rows).reshape(-1)
+            numbers[spec.layout.dense_slices[feature.name]] = feature.extract(rows).reshape(-1)
         elif isinstance(feature, FidFeature) and not feature.has_many:
             ids[feature.name] = feature.extract(rows, {})
     return ids, numbers
@@ -350,7 +352,7 @@ def _cells_to_numbers(kinds: U8, words: I64) -> F64:
     return np.where(kinds == wire.NUMBER, words.view(np.float64), integers)
 
 
-def _broadcast(column: FidColumn, size: int) -> FidColumn:
+def _broadcast_column(column: FidColumn, size: int) -> FidColumn:
     return FidColumn(np.repeat(column.fids, size)) if len(column.fids) == 1 else column
 
 

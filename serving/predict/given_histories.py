@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.serving.predict.query import Query
 
 
-def user_histories(spec: FeatureSpec) -> list[History]:
+def user_history_features(spec: FeatureSpec) -> list[History]:
     """Return the histories of the recommended item that belong to the user. The first one's `by` is the user."""
     item = spec.recommended
     of_item = {item, *(feature.name for feature in spec.features if feature.attribute_of == item)}
@@ -32,10 +32,12 @@ def user_histories(spec: FeatureSpec) -> list[History]:
     return [feature for feature in histories if feature.of == item and feature.by not in of_item]
 
 
-def guest_fids(spec: FeatureSpec, guest: str) -> U64:
+def guest_user_fids(spec: FeatureSpec, guest: str) -> U64:
     """Return a guest's feature ID as a user (uint64[1]). The features must include a user's history."""
     [user] = (
-        feature for feature in spec.fid_features if feature.name == user_histories(spec)[0].by
+        feature
+        for feature in spec.fid_features
+        if feature.name == user_history_features(spec)[0].by
     )
     return _hash_to_fids(spec, slot_prefix(user.name, user.slot), pa.array([guest]))
 
@@ -44,7 +46,7 @@ def query_history_items(spec: FeatureSpec, history: History, query: Query) -> U6
     """Return the feature IDs of the items that a query brings for a history, latest first."""
     fids = [np.empty(0, np.uint64)]
     prefix = slot_prefix(history.name, history.slot)
-    if query.session and history in user_histories(spec):
+    if query.session and history in user_history_features(spec):
         fids.append(_hash_to_fids(spec, prefix, pa.array(query.session[::-1], pa.string())))
     if history.name in query.histories:
         fids.append(_hash_to_fids(spec, prefix, as_lists(query.histories[history.name]).values))
@@ -57,8 +59,8 @@ def add_query_histories(spec: FeatureSpec, batch: Batch, query: Query, pull: Pul
     columns = dict(batch.columns)
     for histories in (enricher for enricher in spec.enrichers if isinstance(enricher, Histories)):
         for feature in histories.features:
-            if query.guest and any(feature.by == own.by for own in user_histories(spec)[:1]):
-                guest = guest_fids(spec, query.guest)
+            if query.guest and any(feature.by == own.by for own in user_history_features(spec)[:1]):
+                guest = guest_user_fids(spec, query.guest)
                 merged = histories.merged_history(
                     feature, np.append(columns[feature.by].fids[:1], guest), pull
                 )

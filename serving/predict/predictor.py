@@ -40,7 +40,7 @@ from trilith.serving.exploration.policies import (
 from trilith.serving.exploration.uncertainty import (
     Uncertainty,
     candidates_uncertainty,
-    core_estimator,
+    core_uncertainty_fn,
     estimate_uncertainty,
 )
 from trilith.serving.predict.given_histories import add_query_histories
@@ -105,7 +105,7 @@ class Predictor:
         self._is_flat = len(spec.tables) == 1 and not any(
             feature.is_stateful for feature in spec.input_features
         )
-        self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
+        self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
         keys = {name for enricher in spec.enrichers for name in enricher.key_features}
         self._key_fields = {f.name: at for at, f in enumerate(spec.layout.fields) if f.name in keys}
         self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
@@ -114,7 +114,7 @@ class Predictor:
     def has_own_uncertainty(self) -> bool:
         """Whether the model estimates its own uncertainty, as a bandit does."""
         with self._borrow_pipeline() as (model, _):
-            return core_estimator(model) is not None
+            return core_uncertainty_fn(model) is not None
 
     @cached_property
     def default_policy(self) -> Policy:
@@ -183,7 +183,7 @@ class Predictor:
         """Extract and fill in the features of a query. Raises BadRequestError or FeatureValueError."""
         event_ts_us = np.full(query.size, query.event_ts_us, dtype=np.int64)
         try:
-            candidates, context = self.spec.with_computed(query.candidates, query.context)
+            candidates, context = self.spec.with_computed_columns(query.candidates, query.context)
             extracted = self.spec.extract(
                 candidates, event_ts_us, context, max_ids=query.max_ids, requested=True
             )
@@ -248,7 +248,7 @@ class Predictor:
         with self._borrow_pipeline() as (model, lookups):
             return model.forward(self.inputs(batch, lookups)[0])
 
-    def predict_features(
+    def predict_from_features(
         self, features: RequestFeatures, wanted: SlateRequest | None = None
     ) -> Prediction:
         """Score the candidates of a request parsed by the fast path. See predict()."""
@@ -330,7 +330,7 @@ class Predictor:
     def _compute_uncertainty(
         self, model: Pipeline, inputs: Inputs | Candidates, weights: ModelWeights
     ) -> Uncertainty | None:
-        if (estimate := core_estimator(model)) is not None:
+        if (estimate := core_uncertainty_fn(model)) is not None:
             # The copies outlive the model's scratch memory.
             found = Uncertainty(*map(np.array, estimate()))
             if not math.isfinite(found.own.sum()):

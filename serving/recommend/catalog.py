@@ -102,7 +102,8 @@ class ItemCatalog:
             bits = (places[new] + 1).astype(np.uint32)
             self._positions.upsert(fids[new], bits.view(np.float32)[:, None], np.zeros_like(bits))
         attributes = {
-            name: self._fit_width(name, values) for name, values in found.attributes.items()
+            name: self._fit_attribute_width(name, values)
+            for name, values in found.attributes.items()
         }
         items = self.items
         items.fids[places] = fids
@@ -120,11 +121,11 @@ class ItemCatalog:
         self._positions.remove(fids)
         self._free += places.tolist()
 
-    def warm_up_model_changes(self) -> None:
+    def warm_up_change_scan(self) -> None:
         """Compile the change-detection kernel by running it on a small table."""
         RowChanges(self._positions, 0).take_changed_fids()
 
-    def _fit_width(self, name: str, values: F64) -> F64:
+    def _fit_attribute_width(self, name: str, values: F64) -> F64:
         """Return an attribute's values in the catalog's shape, which grows to the longest list so far."""
         if values.ndim == 1:
             return values

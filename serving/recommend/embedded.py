@@ -15,7 +15,7 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import FidColumn
 from trilith.model.features.history import History
 from trilith.model.fids import slot_prefix
-from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes, arrival_count
+from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes, item_arrival_count
 from trilith.model.recommender.retrieval_logs import UserItemLog
 from trilith.model.stages.platt import log_odds
 from trilith.ps.state.names import decode_names
@@ -23,11 +23,11 @@ from trilith.serving.errors import BadRequestError
 from trilith.serving.exploration.policies import BEST_FIRST
 from trilith.serving.predict.given_histories import (
     add_query_histories,
-    guest_fids,
+    guest_user_fids,
     query_history_items,
-    user_histories,
+    user_history_features,
 )
-from trilith.serving.recommend.factors import Factoriser, attributes_in
+from trilith.serving.recommend.factors import Factoriser, extract_item_attributes
 from trilith.serving.recommend.filters import filter_mask, filter_values
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
@@ -37,7 +37,7 @@ from trilith.serving.recommend.similarity import (
     POPULAR,
     item_embeddings,
     nearest_items,
-    personal_reasons,
+    personalized_reasons,
     similarity_reasons,
     sum_unit_vectors,
 )
@@ -109,7 +109,7 @@ class EmbeddingRetriever(Retriever):
             return self._iter_shortlists(
                 search, context, *self._similarity_search(given), np.append(excluded, given)
             )
-        if request.guest and not user_histories(self._spec):
+        if request.guest and not user_history_features(self._spec):
             raise BadRequestError(
                 f"this model stores no history that guest could refer to; add a feature of kind history "
                 f"with of: {self._item.name} to its job file, or omit guest"
@@ -123,7 +123,7 @@ class EmbeddingRetriever(Retriever):
             user_vector = self._factoriser.user_vector(batch)
 
         def explain_items(shown: U64) -> list[str]:
-            return personal_reasons(
+            return personalized_reasons(
                 self.keeper.catalog, shown, user_vector, history, self._item_names
             )
 
@@ -145,8 +145,8 @@ class EmbeddingRetriever(Retriever):
             stored = replace(context, session=(), guest="", histories={})
             batches.append(self._predictor.build_batch(stored))
         if context.guest:
-            user = user_histories(spec)[0].by
-            columns = {**batch.columns, user: FidColumn(guest_fids(spec, context.guest))}
+            user = user_history_features(spec)[0].by
+            columns = {**batch.columns, user: FidColumn(guest_user_fids(spec, context.guest))}
             alone = replace(batch, columns=columns)
             guest = replace(stored, guest=context.guest)
             batches.append(add_query_histories(spec, alone, guest, self._predictor.pull))
@@ -195,12 +195,12 @@ class EmbeddingRetriever(Retriever):
         exposure, new = self._exposure if is_ranked else None, excluded[:0]
         if exposure is not None:
             pull = self._predictor.pull
-            count = arrival_count(pull({OUTCOMES: exposure.total_keys[1:]})[OUTCOMES])
+            count = item_arrival_count(pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES])
             arrivals = exposure.sample_new_items(search.seed, count, pull)
             new = arrivals[arrivals >= 0].astype(np.uint64) | self._prefix
         while True:
             kept, filters = search.kept, search.filters + search.unwanted
-            fids, names = self._top_named_items(find, filters, wanted, excluded)
+            fids, names = self._top_items_with_names(find, filters, wanted, excluded)
             searched = len(fids)
             if len(more := np.setdiff1d(np.append(kept, new), np.append(fids, excluded))):
                 added, whole = decode_names(more, partial(read_rows, self._predictor.weights))
@@ -224,7 +224,7 @@ class EmbeddingRetriever(Retriever):
                 return
             excluded = np.append(excluded, failed)
 
-    def _top_named_items(
+    def _top_items_with_names(
         self, find: Finder, filters: Sequence[AttributeFilter], wanted: int, excluded: U64
     ) -> tuple[U64, list[str]]:
         """Return the IDs and names of the top items of a search that the replica still has."""
@@ -271,7 +271,7 @@ class _Shortlist(Shortlist):
         self._batch = predictor.build_batch(query)
 
     def attributes(self) -> Mapping[str, F64]:
-        return attributes_in(self._predictor, self._batch)
+        return extract_item_attributes(self._predictor, self._batch)
 
     def rank(
         self,
@@ -295,7 +295,7 @@ class _Shortlist(Shortlist):
             return
         found, logits, spread = self._predictor.predict_with_uncertainty(self._batch)
         if shares is not None:
-            found = self._restore_popularity(found, self._batch)
+            found = self._undo_sampling_bias(found, self._batch)
             logits = log_odds(found.probabilities)
         self.are_logits = not (found.heads or found.of_numbers)
         self.scores = logits if self.are_logits else found.probabilities
@@ -310,12 +310,12 @@ class _Shortlist(Shortlist):
         """Demote the items that the user has ignored, leave out clicked ones, and find those on trial."""
         pull, rules = self._predictor.pull, exposure.rules
         self.outcomes = Outcomes.from_rows(
-            pull({OUTCOMES: np.append(self.fids, exposure.total_keys[0])})[OUTCOMES]
+            pull({OUTCOMES: np.append(self.fids, exposure.global_counter_keys[0])})[OUTCOMES]
         )
-        self.on_trial = exposure.trial_mask(self.outcomes)
+        self.on_trial = exposure.exploration_mask(self.outcomes)
         if rules.user is None:
             return
-        ignored, is_clicked = exposure.user_exposure(
+        ignored, is_clicked = exposure.user_views_and_clicks(
             self._batch.columns[rules.user].fids[:1], self.fids, pull
         )
         fall: F32 = np.float32(rules.demotion) * ignored
@@ -349,14 +349,14 @@ class _Shortlist(Shortlist):
         )
 
     def _predict_items(self, batch: Batch) -> Prediction:
-        return self._restore_popularity(self._predictor.predict_batch(batch), batch)
+        return self._undo_sampling_bias(self._predictor.predict_batch(batch), batch)
 
     def _order_by_score(self, found: Prediction, rows: I64) -> I64:
         return (
             rows[np.argsort(-found.probabilities[rows], kind="stable")] if self._is_ranked else rows
         )
 
-    def _restore_popularity(self, found: Prediction, batch: Batch) -> Prediction:
+    def _undo_sampling_bias(self, found: Prediction, batch: Batch) -> Prediction:
         """Add back the popularity that training on drawn negatives has removed."""
         if (shares := self._shares) is None:
             return found

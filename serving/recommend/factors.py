@@ -17,7 +17,7 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Batch, FidColumn, Lookup
 from trilith.model.features import Cross, FidFeature
 from trilith.model.features.attributes import Attributes
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import MISSING_IDENTITY, missing_fid, slot_prefix
 from trilith.model.models.derived import projection_variable_name
@@ -52,7 +52,7 @@ def filterable_features(spec: FeatureSpec) -> dict[str, Feature]:
     return {feature.name: feature for feature in own if not feature.is_vector}
 
 
-def remainder_key(feature: str) -> str:
+def rounding_error_key(feature: str) -> str:
     """Return the attribute key that stores a numeric feature's rounding error, for exact integer filters."""
     return f"{feature}\0remainder"
 
@@ -61,11 +61,11 @@ def attribute_names(spec: FeatureSpec) -> list[str]:
     """Return the names of the attribute arrays that the item catalog stores for filtering."""
     return [
         *filterable_features(spec),
-        *(remainder_key(feature.name) for feature in spec.filterable_numerics),
+        *(rounding_error_key(feature.name) for feature in spec.filterable_numerics),
     ]
 
 
-def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
+def extract_item_attributes(predictor: Predictor, batch: Batch) -> dict[str, F64]:
     """Return each item's filterable attributes as float64[n]: 48-bit IDs, or numbers (NaN if unknown).
 
     A multi-valued attribute is float64[n, any], padded with NO_VALUE. An empty list holds the missing ID.
@@ -79,13 +79,16 @@ def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
     for enricher in spec.enrichers:
         if isinstance(enricher, Attributes):
             for feature in enricher.filtered:
-                numbers = enricher.exact_values(feature, batch, predictor.pull)
-                found |= {feature.name: numbers.real, remainder_key(feature.name): numbers.imag}
+                numbers = enricher.stored_exact_values(feature, batch, predictor.pull)
+                found |= {
+                    feature.name: numbers.real,
+                    rounding_error_key(feature.name): numbers.imag,
+                }
     return found
 
 
 def _id_attribute_values(column: FidColumn) -> F64:
-    values = identities(column.fids).astype(np.float64)
+    values = fids_to_values(column.fids).astype(np.float64)
     if column.offsets is None:
         return values
     lengths = column.lengths
@@ -95,7 +98,7 @@ def _id_attribute_values(column: FidColumn) -> F64:
     return found
 
 
-def item_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
+def build_item_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
     """Return one example per item, without context but with the item's attributes and statistics.
 
     dense: One example's numeric inputs, with NaN for the attributes.
@@ -149,7 +152,7 @@ class Factoriser:
     def item_factors(self, fids: U64) -> ItemFactors:
         """Return the retrieval factors and attributes of the given items. Raises NotReadyError."""
         dense = np.where(self._own_inputs, np.float32(np.nan), self._unknown_inputs)
-        batch = item_batch(self._predictor, fids, dense)
+        batch = build_item_batch(self._predictor, fids, dense)
         # Add a no-item example as the baseline, because the shared part of the logit drifts between calls.
         is_item = np.arange(len(fids) + 1) < len(fids)
         more = select_rows(batch, np.arange(len(is_item)) * is_item)
@@ -172,8 +175,10 @@ class Factoriser:
                 np.add.at(factors[:, 1:], owners, (rows / divisors).astype(np.float32))
         for name in self._own.intersection(self._layout.vectors):
             if (projection := inputs.dense.get(projection_variable_name(name))) is not None:
-                factors[:, 1:] += inputs.batch.dense[:, self._layout.spans[name]] @ projection
-        return ItemFactors(factors[:-1], attributes_in(self._predictor, batch))
+                factors[:, 1:] += (
+                    inputs.batch.dense[:, self._layout.dense_slices[name]] @ projection
+                )
+        return ItemFactors(factors[:-1], extract_item_attributes(self._predictor, batch))
 
     def user_vector(self, context: Batch) -> F32:
         """Return the user vector for retrieval (float32[dim]), given one example with only context features."""

@@ -10,12 +10,12 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.features import FidFeature, MultiValued
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, read_exact_numbers
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY
 from trilith.serving.errors import BadRequestError, FeatureValueError
-from trilith.serving.recommend.factors import filterable_features, remainder_key
+from trilith.serving.recommend.factors import filterable_features, rounding_error_key
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -56,7 +56,7 @@ def filter_mask(
     for condition in filters:
         values: Values = attributes[condition.feature]
         if np.iscomplexobj(condition.any_of):
-            values = values + 1j * attributes[remainder_key(condition.feature)]
+            values = values + 1j * attributes[rounding_error_key(condition.feature)]
         if len(condition.any_of):
             among = among & _is_in_sorted(values, condition.any_of)
         if len(condition.none_of):
@@ -148,9 +148,9 @@ def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> 
         # Each string is one value, as in a list, unless it holds the separator.
         found = replace(feature, attribute_of=None).extract(rows, {})
         lacking = np.full(np.count_nonzero(found.lengths == 0), MISSING_IDENTITY)
-        return np.append(identities(found.fids), lacking).astype(np.float64)
+        return np.append(fids_to_values(found.fids), lacking).astype(np.float64)
     if isinstance(feature, FidFeature):
-        return identities(feature.extract(rows, {}).fids).astype(np.float64)
+        return fids_to_values(feature.extract(rows, {}).fids).astype(np.float64)
     unreadable = rows.numeric_column(feature.name, feature.columns[0]).unreadable
     if unreadable is not None and unreadable.any():
         text = texts[int(unreadable.argmax())]

@@ -162,8 +162,8 @@ class TrainingRecommender:
             elif field.name in unknown:
                 missing = missing_fid(slot_prefix(field.name, field.slot))
                 columns[field.name] = FidColumn(np.full(batch.size, missing))
-        for name in unknown.intersection(spec.layout.spans):
-            span = spec.layout.spans[name]
+        for name in unknown.intersection(spec.layout.dense_slices):
+            span = spec.layout.dense_slices[name]
             # NaN makes the enrichers fill in the item's stored value.
             dense[:, span] = np.nan if name in self._attributes else spec.neutral_inputs[span]
         return Batch(batch.size, self._add_crosses(columns), dense, batch.event_ts_us)
@@ -175,15 +175,17 @@ class TrainingRecommender:
         """Return the features whose values differ between adjacent examples of a slate."""
         rows = np.flatnonzero(slates[1:] == slates[:-1])
         values: dict[str, U64 | F32] = {
-            name: _fid_sums(column)
+            name: _sum_fids_per_example(column)
             for name, column in batch.columns.items()
             if name not in self._histories
         }
-        values |= {name: batch.dense[:, span] for name, span in self._spec.layout.spans.items()}
+        values |= {
+            name: batch.dense[:, span] for name, span in self._spec.layout.dense_slices.items()
+        }
         return {name for name, column in values.items() if (column[rows] != column[rows + 1]).any()}
 
 
-def _fid_sums(column: FidColumn) -> U64:
+def _sum_fids_per_example(column: FidColumn) -> U64:
     """Return the sum of each example's feature IDs, modulo 2^64."""
     if column.offsets is None:
         return column.fids

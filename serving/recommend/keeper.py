@@ -63,7 +63,7 @@ def warm_up_catalog(described: DescribesItems, spec: FeatureSpec) -> None:
     fids = np.array([slot_prefix(described.item.name, described.item.slot)], np.uint64)
     catalog.put(fids, described.item_factors(fids))
     catalog.items.top_k(np.zeros(described.dim, np.float32), 1, catalog.items.is_there)
-    catalog.warm_up_model_changes()
+    catalog.warm_up_change_scan()
 
 
 class CatalogKeeper:
@@ -95,7 +95,7 @@ class CatalogKeeper:
         """Scan the replica for new and changed items, and queue them."""
         item, catalog = self._factoriser.item, self.catalog
         tables = (*filter_name_tables(self.replica.store_factories), item.table)
-        readers = [reader for name in tables for reader in self.replica.readers(name)]
+        readers = [reader for name in tables for reader in self.replica.row_readers(name)]
         self._watched = {
             reader: self._watched.get(reader) or RowChanges(reader, item.slot) for reader in readers
         }
@@ -113,7 +113,9 @@ class CatalogKeeper:
         self._is_queued[changed] = True
         self._changed.extendleft(_split_into_chunks(catalog.items.fids[changed]))
         # An item's attributes may come from another shard than its embedding, and so arrive later.
-        readers += [reader for name in self._state_tables for reader in self.replica.readers(name)]
+        readers += [
+            reader for name in self._state_tables for reader in self.replica.row_readers(name)
+        ]
         learned = (
             self.replica.version().newest_event_ts_us,
             [(id(reader), reader.write_count) for reader in readers],

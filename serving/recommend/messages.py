@@ -15,9 +15,9 @@ from trilith.model.columns.canonical import as_string
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
-from trilith.serving.exploration.messages import encode_explore
+from trilith.serving.exploration.messages import encode_exploration
 from trilith.serving.prediction import Prediction, decode_prediction
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 
 if TYPE_CHECKING:
     from trilith.serving.exploration.policies import Explore
@@ -72,7 +72,7 @@ class TopItems(NamedTuple):
     logged: Mapping[str, Any] = MappingProxyType({})
 
 
-def recommend_request(
+def build_recommend_request(
     context: Mapping[str, FeatureValue] | None,
     k: int,
     where: Where | None,
@@ -97,12 +97,12 @@ def recommend_request(
     if len(guests) > 1:
         raise BadRequestError(f"guest has {len(guests)} IDs; send one")
     request = pb.RecommendRequest(
-        context=named_request({} if context is None else context, []).context,
+        context=row_wise_request({} if context is None else context, []).context,
         k=k,
         exclude=values_to_strings("exclude", exclude),
         session=filter(None, values_to_strings("session", session)),
         guest="".join(guests),
-        explore=None if explore is None else encode_explore(explore),
+        explore=None if explore is None else encode_exploration(explore),
         page=page,
     )
     for name, most in () if max_per is None else max_per.items():
@@ -112,7 +112,7 @@ def recommend_request(
         request.max_per[values_to_strings("max_per", name)[0]] = int(most)
     for name, wanted in () if where is None else where.items():
         if isinstance(wanted, Between):
-            set_bounds(request.where.add(feature=name), wanted.at_least, wanted.at_most)
+            set_filter_bounds(request.where.add(feature=name), wanted.at_least, wanted.at_most)
         elif not isinstance(wanted, Not):
             request.where.add(feature=name, any_of=values_to_strings(name, wanted))
         elif unwanted := values_to_strings(name, wanted.values):
@@ -127,7 +127,7 @@ def _check_count(name: str, count: Any) -> None:
         )
 
 
-def similar_to_strings(items: FeatureValue) -> list[str]:
+def encode_similar_to(items: FeatureValue) -> list[str]:
     """Convert one item or several to the strings of `similar_to`. Raises BadRequestError if there are none."""
     texts = [text for text in values_to_strings("similar_to", items) if text]
     if not texts:
@@ -135,7 +135,7 @@ def similar_to_strings(items: FeatureValue) -> list[str]:
     return texts
 
 
-def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
+def set_filter_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
     """Set the bounds of a filter. Raises FeatureValueError for a bound that is not a number.
 
     Bounds are sent as doubles. A large integer is rounded outward, and `none_of` excludes the extra integers.

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.models.recommender import RecommenderCore
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import BadRequestError
-from trilith.serving.exploration.messages import decode_explore
+from trilith.serving.exploration.messages import decode_exploration
 from trilith.serving.exploration.policies import BEST_FIRST, SlateRequest
 from trilith.serving.recommend.embedded import EmbeddingRetriever
 from trilith.serving.recommend.filters import availability_filters, filter_values, parse_filters
@@ -122,8 +122,8 @@ class Recommender:
                 break
             if limits and len(selected.best) > len(search.kept):
                 search.kept = shortlist.fids[selected.best]
-                search.unwanted = caps.exhausted_filters(selected.best)
-        shown = np.concatenate([earlier, identities(shortlist.fids[selected.best])])
+                search.unwanted = caps.filters_for_full_caps(selected.best)
+        shown = np.concatenate([earlier, fids_to_values(shortlist.fids[selected.best])])
         return _build_top_items(shortlist, selected, search)._replace(
             next_page=encode_page_token(shown)
         )
@@ -154,7 +154,7 @@ class Recommender:
             return None
         if request.similar_to or (named is None and default is None and self._random_share is None):
             return None
-        explore = decode_explore(named, k, default or BEST_FIRST)
+        explore = decode_exploration(named, k, default or BEST_FIRST)
         return SlateRequest(
             explore, request.request_id or secrets.token_hex(16), self._random_share
         )

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from trilith.serving.predict.query import Query, QueryRules
 
 
-def context_query(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -> Query:
+def parse_context_query(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -> Query:
     """Check a request's lists, and return its context as a query of one candidate. Raises BadRequestError."""
     for name in ("session", "similar_to"):
         if (size := len(getattr(request, name))) > rules.max_candidates:

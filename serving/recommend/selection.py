@@ -91,7 +91,7 @@ class AttributeCaps:
                 kept.append(at)
         return np.array(kept, np.int64)
 
-    def exhausted_filters(self, best: I64) -> list[AttributeFilter]:
+    def filters_for_full_caps(self, best: I64) -> list[AttributeFilter]:
         """Return filters against the values of which the selected candidates have as many as they may."""
         counts = Counter(key for at in best.tolist() if self._limits for key in self._values[at])
         unset, filters = np.empty(0), []
@@ -112,7 +112,7 @@ def select_items(
     if search.request.max_per:
         bounds = scores if deviations is None else scores + deviations
         allowed = allowed[np.argsort(-bounds[allowed], kind="stable")]
-    trials, chances = _draw_trial_items(shortlist, caps, allowed, search, trial_share)
+    trials, chances = _draw_exploration_items(shortlist, caps, allowed, search, trial_share)
     for trial in trials.tolist():
         allowed = allowed[allowed != trial]
     if search.request.max_per:
@@ -135,7 +135,7 @@ def select_items(
     return SelectedItems(best, slate, len(trials))
 
 
-def _draw_trial_items(
+def _draw_exploration_items(
     shortlist: Shortlist, caps: AttributeCaps, allowed: I64, search: Search, share: float
 ) -> tuple[I64, list[float]]:
     """Draw the items on trial in proportion to their odds of a click, and return them with their propensities."""

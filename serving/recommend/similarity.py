@@ -56,7 +56,7 @@ def similarity_reasons(catalog: ItemCatalog, shown: U64, given: U64, names: Name
     return [f"similar to {name}" for name in names(given[cosines.argmax(axis=1)])]
 
 
-def personal_reasons(
+def personalized_reasons(
     catalog: ItemCatalog, shown: U64, user_vector: F32, history: U64, names: Names
 ) -> list[str]:
     """Return the reason for each item that is shown to a user with the given history of items.

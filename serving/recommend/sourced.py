@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.guests import guest_items
@@ -97,7 +97,7 @@ class SourcedRetriever(Retriever):
         retrieval, pull = self._retrieval, self._predictor.pull
         with self._lock:
             requests = self._build_requests(
-                np.zeros(0, np.uint64), self._to_identities(["0"]), 0.0, None
+                np.zeros(0, np.uint64), self._names_to_item_ids(["0"]), 0.0, None
             )
             contexts = np.zeros((1, len(retrieval.state.contexts)), np.uint64)
             found = retrieval.retrieve(
@@ -116,7 +116,7 @@ class SourcedRetriever(Retriever):
             now_us = newest_us
         batch = self._predictor.build_batch(context)
         users = self._user_fids(batch, request.guest)
-        similar_to, session = map(self._to_identities, (request.similar_to, request.session))
+        similar_to, session = map(self._names_to_item_ids, (request.similar_to, request.session))
         if len(similar_to):
             requests = self._build_requests(users[:0], similar_to, now_us / _US, weights.version)
         else:
@@ -149,10 +149,10 @@ class SourcedRetriever(Retriever):
         near, include_had = extra, search.request.include_had
         if self._filtered.dim:
             self.before_scan()
-            near = self._filtered.nearest(requests, search.k, search.filters)
+            near = self._filtered.nearest_item_ids(requests, search.k, search.filters)
         while True:
             kept = search.kept
-            more = np.concatenate([near, extra, identities(kept)])[None]
+            more = np.concatenate([near, extra, fids_to_values(kept)])[None]
             with self._lock:
                 found = self._retrieval.retrieve(
                     requests, search.k, pull, excluded=excluded, extra=more, include_had=include_had
@@ -210,7 +210,7 @@ class SourcedRetriever(Retriever):
             AddToHistory().add(history, np.zeros(len(session), np.int64), entries)
         return Requests.from_rows(users[:1], np.array([now_s]), history, version)
 
-    def _to_identities(self, names: Sequence[str]) -> I64:
+    def _names_to_item_ids(self, names: Sequence[str]) -> I64:
         return filter_values(self._item, names, self._predictor.spec).astype(np.int64)
 
 
@@ -251,7 +251,7 @@ class _SourcedShortlist(Shortlist):
             clicks.logit_std_devs(listed),
             listed.outcomes.take(listed.places),
         )
-        on_trial = exposure.trial_mask(listed.outcomes) & (listed.counts[:, -1] == 0)
+        on_trial = exposure.exploration_mask(listed.outcomes) & (listed.counts[:, -1] == 0)
         self.on_trial = on_trial[listed.places]
 
     def attributes(self) -> Mapping[str, F64]:
@@ -302,7 +302,7 @@ class _SourcedShortlist(Shortlist):
         shown = pa.RecordBatch.from_arrays(
             [pa.array(self._chosen, pa.string())], schema=served.schema
         )
-        among = max(sum(map(len, served.predictor.replica.readers(ITEMS))) - 1, 0)
+        among = max(sum(map(len, served.predictor.replica.row_readers(ITEMS))) - 1, 0)
         query = replace(served.context, candidates=shown, is_ordered=True)
         return TopItems(self._chosen, query, prediction, among, self._reasons, logged=logged)
 

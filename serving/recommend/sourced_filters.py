@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.recommender.kernels.merges import COUNTS, LATEST
 from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, as_float64
-from trilith.serving.recommend.factors import ItemFactors, attributes_in, item_batch
+from trilith.serving.recommend.factors import ItemFactors, build_item_batch, extract_item_attributes
 from trilith.serving.recommend.filters import filter_mask
 from trilith.serving.recommend.keeper import CatalogKeeper
 
@@ -49,10 +49,12 @@ class FilteredItems:
         scores = np.log2(rows[:, COUNTS + _DAY] + 1e-9) + rows[:, LATEST] / HALF_LIVES_S[_DAY]
         factors = [(scores * _TINY).astype(np.float32)[:, None]]
         if self._vectors is not None:
-            factors += self._vectors.vectors(identities(fids), self._predictor.pull)
+            factors += self._vectors.vectors(fids_to_values(fids), self._predictor.pull)
         return ItemFactors(np.hstack(factors), self.attributes(fids))
 
-    def nearest(self, requests: Requests, k: int, filters: Sequence[AttributeFilter]) -> I64:
+    def nearest_item_ids(
+        self, requests: Requests, k: int, filters: Sequence[AttributeFilter]
+    ) -> I64:
         """Return the identities of the items that pass the filters and are nearest to a request's history."""
         pull = self._predictor.pull
         query = None if self._vectors is None else self._vectors.query_vector(requests, pull)
@@ -60,7 +62,7 @@ class FilteredItems:
             return np.empty(0, np.int64)
         # The history's own items are likely to be among the nearest.
         count = _NEAREST + k + requests.items.shape[1]
-        return identities(self.keeper.search(query, count, filters))
+        return fids_to_values(self.keeper.search(query, count, filters))
 
     def filter_mask(self, fids: U64, filters: Sequence[AttributeFilter]) -> Bool:
         """Return a mask of the items whose newest attributes pass the filters."""
@@ -74,8 +76,10 @@ class FilteredItems:
         items = self.keeper.catalog.items
         items = items._replace(tiles=np.ascontiguousarray(items.tiles[:, :1]))
         allowed = filter_mask(filters, items.attributes, items.is_there)
-        return identities(items.fids[items.top_k(np.empty(0, np.float32), count, allowed)])
+        return fids_to_values(items.fids[items.top_k(np.empty(0, np.float32), count, allowed)])
 
     def attributes(self, fids: U64) -> Mapping[str, F64]:
         """Return the newest attributes of some items."""
-        return attributes_in(self._predictor, item_batch(self._predictor, fids, self._unknown))
+        return extract_item_attributes(
+            self._predictor, build_item_batch(self._predictor, fids, self._unknown)
+        )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from trilith.ps.stream import current_stage
+from trilith.ps.stream import current_stream_stage
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block
@@ -32,7 +32,7 @@ class ShardVersion:
     def from_block(cls, block: Block) -> Self:
         """Return the version that a shard has after applying this block of changes."""
         sealed_us = block.sealed_us
-        if current_stage(block.positions) == "history":
+        if current_stream_stage(block.positions) == "history":
             sealed_us = min(sealed_us, block.event_ts_us)
         return cls(block.shard, block.generation, block.epoch, block.event_ts_us, sealed_us)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.ps.block.log import payload_bytes
-from trilith.ps.dense.slices import join_lazily
+from trilith.ps.dense.slices import join_weights_lazily
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import (
     ModelVersion,
@@ -176,7 +176,7 @@ class Replica:
         """The factory that creates the row storage of each embedding table, by table name."""
         return self._published.shards.stores
 
-    def readers(self, table: str) -> list[RowReader]:
+    def row_readers(self, table: str) -> list[RowReader]:
         """Return the current row readers of a table, one per shard."""
         found = (tables.readers[table] for tables in self._published.shards.tables())
         return [reader for reader in found if isinstance(reader, RowReader)]
@@ -302,7 +302,7 @@ class Replica:
             if all(shards.shards):
                 self._awaits_catch_up = False
             elif all(self._published.shards.shards):
-                shards = self._published.shards.with_rows_of(shards)
+                shards = self._published.shards.with_reloaded_shards(shards)
             else:
                 return
             became_ready = self._publish(shards)
@@ -327,7 +327,7 @@ class Replica:
         before = self._published
         present = shards.loaded_shards()
         held = {key: weights for shard in present for key, weights in shard.dense.items()}
-        dense = join_lazily(held, before.dense)
+        dense = join_weights_lazily(held, before.dense)
         is_whole = len(present) == len(shards) and self._needed <= dense.keys()
         if is_whole and self._complete_since_s is None:
             self._complete_since_s = self._clock.monotonic_s()

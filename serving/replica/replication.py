@@ -11,7 +11,7 @@ from trilith.base.backoff import RetryDelays
 from trilith.ps.net.feed import LeaderFeed
 from trilith.serving.replica.changeover import Changeover
 from trilith.serving.replica.follower import Follower
-from trilith.serving.replica.row_store import make_factories, shared_stores
+from trilith.serving.replica.row_store import make_store_factories, shared_store_factories
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -102,7 +102,7 @@ class LeaderReplication:
             checkpoint = None if publishing or self._checkpoints is None else checkpoint
             is_new = checkpoint != self._held_at
             if is_new:
-                self._hold_checkpoint(checkpoint)
+                self._pin_checkpoint(checkpoint)
             if checkpoint is None and (is_new or routing_table is not known):
                 self._apply_routing_table(routing_table)
             for feed in (self._feed, None if self._changeover is None else self._changeover.feed):
@@ -124,10 +124,10 @@ class LeaderReplication:
         if follower is not None:
             follower.stop()
 
-    def _hold_checkpoint(self, checkpoint: Cursor | None) -> None:
+    def _pin_checkpoint(self, checkpoint: Cursor | None) -> None:
         """Load and serve a checkpoint with its own shard count, whatever the leaders have. None ends that."""
         self._held_at, self._replica.held_at = checkpoint, None
-        self._cancel_change()
+        self._cancel_changeover()
         if checkpoint is not None and self._checkpoints is not None:
             bases = partial(self._checkpoints.snapshots_at, checkpoint)
             self._changeover = Changeover(
@@ -137,7 +137,7 @@ class LeaderReplication:
             )
             self._changeover.start()
 
-    def _cancel_change(self) -> None:
+    def _cancel_changeover(self) -> None:
         if self._changeover is not None:
             self._changeover.cancel()
             self._changeover = None
@@ -147,7 +147,7 @@ class LeaderReplication:
         if feed is not None and feed.routing_table.shard_count == routing_table.shard_count:
             feed.set_routing_table(routing_table)
             return
-        self._cancel_change()
+        self._cancel_changeover()
         if not self._replica.has_shard_count(routing_table.shard_count):
             feed = self._new_feed(routing_table)
             self._changeover = Changeover(
@@ -187,8 +187,10 @@ class LeaderReplication:
         )
 
     def _load_bases(self, bases: Sequence[Iterable[Block]]) -> Iterator[ShardSet]:
-        is_shared = bool(shared_stores(self._replica.store_factories))
-        return self._replica.load(bases, make_factories(self._specs(len(bases)), shared=is_shared))
+        is_shared = bool(shared_store_factories(self._replica.store_factories))
+        return self._replica.load(
+            bases, make_store_factories(self._specs(len(bases)), shared=is_shared)
+        )
 
     def _switch_shards(self, change: Changeover, shards: ShardSet) -> None:
         """Switch the replica to a new set of shards, after resharding or from a held checkpoint.

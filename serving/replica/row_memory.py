@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.base.system import discard_pages, has_memory_files, memory_file, prefer_huge_pages
-from trilith.ps.table.memory import reserve
+from trilith.ps.table.memory import reserve_memory
 from trilith.serving.kernels.layout import HEADER_WORDS, PLACES, RowArrays
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ _LEAST_LINES = 2
 _numbers = itertools.count()
 
 
-def lines_for_rows(rows: int) -> int:
+def index_lines_for_rows(rows: int) -> int:
     """Return the number of index buckets (cache lines) needed to hold `rows` rows without growing."""
     return max(_LEAST_LINES, int(rows / (_FULL * PLACES)) + 1)
 
@@ -52,7 +52,7 @@ class _RegionSizes:
     def for_capacity(cls, capacity_rows: int, stride: int) -> Self:
         """Compute the sizes for a table of `capacity_rows` rows, with two index buffers and space to grow."""
         index = 2 * _round_up_to_huge_pages(
-            2 * lines_for_rows(capacity_rows) * PLACES * _ENTRY_BYTES
+            2 * index_lines_for_rows(capacity_rows) * PLACES * _ENTRY_BYTES
         )
         # Slot 0 means none, and an update writes one extra slot before it frees the old one.
         rows = _round_up_to_huge_pages((capacity_rows + 2) * stride * _WORD_BYTES)
@@ -97,7 +97,7 @@ class RowMemory:
     def create_private(cls, capacity_rows: int, stride: int) -> Self:
         """Reserve zeroed private memory. Raises SpecError if there is not enough address space."""
         areas = _RegionSizes.for_capacity(capacity_rows, stride)
-        return cls(reserve(areas.total), areas, fd=None)
+        return cls(reserve_memory(areas.total), areas, fd=None)
 
     @classmethod
     def create_shared(cls, capacity_rows: int, stride: int) -> Self:
@@ -119,7 +119,7 @@ class RowMemory:
         """Map another process's shared memory read-only. The caller keeps `fd`. Raises SpecError."""
         areas = _RegionSizes.for_capacity(capacity_rows, stride)
         # Kernels are compiled only for writable arrays, but an actual write would crash the process.
-        return cls(for_kernel(_map_shared(fd, areas.total, mmap.PROT_READ)), areas, fd=None)
+        return cls(as_kernel_input(_map_shared(fd, areas.total, mmap.PROT_READ)), areas, fd=None)
 
     def discard(self, area: int, lines: int | None = None) -> None:
         """Release one of the two index buffers, which then reads as zeros. `lines` of it were in use."""

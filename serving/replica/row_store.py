@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import TableFullError
 from trilith.base.jit.decorators import BRIEF
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.table.arrays import as_fids
-from trilith.ps.table.memory import reserved_rows
+from trilith.ps.table.memory import rows_to_reserve
 from trilith.ps.table.policies import slot_policies
 from trilith.serving.kernels import layout, reading, row_values, search, writing
 from trilith.serving.replica.encoding import Encoding
 from trilith.serving.replica.evidence import evidence_table_spec
-from trilith.serving.replica.row_memory import RowMemory, lines_for_rows, max_index_entries
+from trilith.serving.replica.row_memory import RowMemory, index_lines_for_rows, max_index_entries
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -98,7 +98,7 @@ class ServingTable:
     @property
     def capacity_rows(self) -> int:
         """The rows to reserve for a new RowMemory."""
-        return reserved_rows(self.spec, self.row_bytes)
+        return rows_to_reserve(self.spec, self.row_bytes)
 
     @property
     def row_bytes(self) -> int:
@@ -108,11 +108,11 @@ class ServingTable:
     @property
     def row_format(self) -> layout.RowFormat:
         """The memory layout of a row."""
-        weights_at = layout.KEY_WORDS + self.spec.expires
+        weights_at = layout.KEY_WORDS + self.spec.has_ttl
         return layout.RowFormat(
             stride=weights_at + self.encoding.word_count(self.spec.width),
             width=self.spec.width,
-            seen_at=layout.KEY_WORDS if self.spec.expires else 0,
+            seen_at=layout.KEY_WORDS if self.spec.has_ttl else 0,
             weights_at=weights_at,
             encoding=self.encoding.code,
         )
@@ -238,12 +238,12 @@ class TableStore(RowReader):
         header = memory.arrays.header
         header[layout.SALT] = secrets.randbits(63)
         header[layout.NEXT_SLOT] = 1
-        header[layout.INDEX] = lines_for_rows(0)
+        header[layout.INDEX] = index_lines_for_rows(0)
 
     def upsert(self, fids: U64, weights: F32, last_seen_s: U32) -> None:
         """Insert or update rows. Raises TableFullError if the table is at capacity."""
         table, header = self.table, self._arrays.header
-        encoded = for_kernel(table.encoding.encode(weights, fids, last_seen_s).reshape(-1))
+        encoded = as_kernel_input(table.encoding.encode(weights, fids, last_seen_s).reshape(-1))
         fids, done = as_fids(fids), 0
         while True:
             most = max_index_entries(int(header[layout.INDEX]) & layout.LINES_MASK)
@@ -252,7 +252,7 @@ class TableStore(RowReader):
                     self._arrays,
                     self._form,
                     fids,
-                    for_kernel(last_seen_s),
+                    as_kernel_input(last_seen_s),
                     encoded,
                     done,
                     most,
@@ -277,13 +277,15 @@ class TableStore(RowReader):
 
     def reserve_rows(self, rows: int) -> None:
         """Grow the index to its final size at once, rather than step by step."""
-        if lines_for_rows(rows) > int(self._arrays.header[layout.INDEX]) & layout.LINES_MASK:
+        if index_lines_for_rows(rows) > int(self._arrays.header[layout.INDEX]) & layout.LINES_MASK:
             self._grow_index(rows, spare=_SPARE_AFTER_BASE)
 
     def _grow_index(self, rows: int, spare: float = _SPARE) -> None:
         """Rebuild the index in its spare buffer, sized for `rows` rows and without tombstones."""
         old, rows = int(self._arrays.header[layout.INDEX]), min(rows, self.memory.capacity_rows)
-        writing.rebuild_index(self._arrays, self._form, lines_for_rows(int(rows * (1 + spare))))
+        writing.rebuild_index(
+            self._arrays, self._form, index_lines_for_rows(int(rows * (1 + spare)))
+        )
         self.memory.discard(old >> layout.LINES_BITS & 1, old & layout.LINES_MASK)
 
 
@@ -303,14 +305,16 @@ class TableStores:
         return TableStore(table.spec, seed=table.seed, memory=memory)
 
 
-def shared_stores(stores: Mapping[str, StoreFactory]) -> dict[str, TableStores]:
+def shared_store_factories(stores: Mapping[str, StoreFactory]) -> dict[str, TableStores]:
     """Return the store factories that use shared memory."""
     return {
         name: made for name, made in stores.items() if isinstance(made, TableStores) and made.shared
     }
 
 
-def make_factories(specs: Sequence[ShardSpec], *, shared: bool = False) -> dict[str, TableStores]:
+def make_store_factories(
+    specs: Sequence[ShardSpec], *, shared: bool = False
+) -> dict[str, TableStores]:
     """Return a factory of per-shard row stores for each served table, including tables for uncertainty."""
     tables: dict[str, TableSpec] = {
         table.name: table for s in specs for table in s.tables if table.is_served

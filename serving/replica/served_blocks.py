@@ -15,7 +15,7 @@ from trilith.ps.store.migration import pad_rows
 from trilith.ps.store.rows import ALL_BUCKETS, rows_in_buckets
 from trilith.serving.replica.evidence import add_evidence_tables
 from trilith.serving.replica.replica import Replica
-from trilith.serving.replica.row_store import make_factories
+from trilith.serving.replica.row_store import make_store_factories
 from trilith.serving.replica.shard_set import make_shard_router
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def build_replica(
     """
     return Replica(
         specs[0].model,
-        make_factories(specs, shared=shared),
+        make_store_factories(specs, shared=shared),
         clock,
         shards=len(specs),
         owner=make_shard_router(len(specs)),
@@ -54,7 +54,9 @@ def build_replica(
     )
 
 
-def served_selection(specs: Sequence[ShardSpec], buckets: BucketRange | None = None) -> Selection:
+def replication_selection(
+    specs: Sequence[ShardSpec], buckets: BucketRange | None = None
+) -> Selection:
     """Return the tables, optimizer state columns and ID ranges that a replica requests from the shards."""
     columns = {
         table.name: (table.optimizer.evidence_column(table.state_width),)

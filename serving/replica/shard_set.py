@@ -128,7 +128,7 @@ class ShardSet:
         at = shard.version.shard
         return replace(self, shards=(*self.shards[:at], shard, *self.shards[at + 1 :]))
 
-    def with_rows_of(self, new: ShardSet) -> ShardSet:
+    def with_reloaded_shards(self, new: ShardSet) -> ShardSet:
         """Return this set with the rows of the first, loaded shards of `new`, and drop the tables they replace."""
         loaded = _shards_by_end_bucket(new)
         kept = {

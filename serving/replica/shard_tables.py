@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import ForeignBlockError, ShapeError
-from trilith.ps.block.pieces import announced_rows
+from trilith.ps.block.pieces import expected_row_counts
 from trilith.serving.replica.evidence import evidence_table_name, is_evidence_table
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class ShardTables(TableReaders):
         Raises ForeignBlockError for an unknown table or ShapeError for mismatched arrays, changing nothing.
         """
         self._validate_block(block)
-        for table, rows in announced_rows(block).items() if block.base else ():
+        for table, rows in expected_row_counts(block).items() if block.base else ():
             for name in self._stores.keys() & {table, evidence_table_name(table)}:
                 self._stores[name].reserve_rows(rows)
         for table, delta in block.tables.items():

@@ -18,7 +18,7 @@ from trilith.serving.errors import (
     TooLateError,
     WrongModelError,
 )
-from trilith.serving.exploration.messages import decode_explore
+from trilith.serving.exploration.messages import decode_exploration
 from trilith.serving.exploration.policies import Explore, SlateRequest
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.fast_path import FastPathReader
@@ -31,7 +31,7 @@ from trilith.serving.prediction import (
     encode_version,
 )
 from trilith.serving.recommend.recommender import build_recommender
-from trilith.serving.recommend.request_rules import context_query
+from trilith.serving.recommend.request_rules import parse_context_query
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -260,7 +260,7 @@ class ModelHandlers:
             if request.places or named is not None:
                 # The request ID seeds the random choice, so a retry gets the same response.
                 request_id = request_id or self._new_id()
-                explore = decode_explore(named, request.places, self._predictor.default_policy)
+                explore = decode_exploration(named, request.places, self._predictor.default_policy)
                 wanted = SlateRequest(explore, request_id, self._random_share)
             now_us = self._clock.now_us()
             found = self._predict_fast_path(request, now_us, wanted)
@@ -296,7 +296,7 @@ class ModelHandlers:
             return None
         event_ts_us = now_us if request.event_ts_us is None else request.event_ts_us
         features = self._fast_path.extract_features(request, event_ts_us)
-        return None if features is None else self._predictor.predict_features(features, wanted)
+        return None if features is None else self._predictor.predict_from_features(features, wanted)
 
     def _parse_query(self, request: WireRequest | pb.PredictRequest, now_us: int) -> Query:
         message = request.to_protobuf() if isinstance(request, WireRequest) else request
@@ -313,7 +313,7 @@ class ModelHandlers:
         self._acquire_compute_lock("", caller, self.turns)
         try:
             best = self.recommender.recommend(
-                request, context_query(request, self._rules, self._clock.now_us())
+                request, parse_context_query(request, self._rules, self._clock.now_us())
             )
         finally:
             self.turns.release()

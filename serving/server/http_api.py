@@ -13,9 +13,9 @@ from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import ServingError
 from trilith.serving.predict.query import check_column_count
 from trilith.serving.recommend.messages import (
-    recommend_request,
-    set_bounds,
-    similar_to_strings,
+    build_recommend_request,
+    encode_similar_to,
+    set_filter_bounds,
     values_to_strings,
 )
 from trilith.serving.server import json_messages as plain
@@ -46,7 +46,7 @@ def build_http_service(
         return plain.PredictResponse(**_prediction_json(response))
 
     def recommend(decoder: msgspec.json.Decoder[Any], call: HttpCall) -> plain.RecommendResponse:
-        response = router.recommend(_recommend_message(decode_json_body(decoder, call.body)), call)
+        response = router.recommend(_to_recommend_proto(decode_json_body(decoder, call.body)), call)
         return plain.RecommendResponse(
             **_prediction_json(response.prediction),
             items=response.items[:],
@@ -116,7 +116,7 @@ def _with_http_errors(work: Callable[[HttpCall], object]) -> Callable[[HttpCall]
     return respond
 
 
-def _recommend_message(
+def _to_recommend_proto(
     requested: plain.RecommendRequest | plain.SimilarRequest,
 ) -> pb.RecommendRequest:
     """Convert a JSON recommend request to protobuf. Raises BadRequestError."""
@@ -124,10 +124,10 @@ def _recommend_message(
     max_per = as_mapping(requested.max_per)
     check_column_count(len(context) + len(where) + len(max_per))
     given = context, requested.k, None, requested.exclude
-    build = partial(recommend_request, *given, max_per=max_per, page=requested.page)
+    build = partial(build_recommend_request, *given, max_per=max_per, page=requested.page)
     if isinstance(requested, plain.SimilarRequest):
         request = build()
-        request.similar_to.extend(similar_to_strings(requested.similar_to))
+        request.similar_to.extend(encode_similar_to(requested.similar_to))
     else:
         request = build(session=requested.session, guest=requested.guest)
         request.include_had = requested.include_had
@@ -138,7 +138,7 @@ def _recommend_message(
             any_of=values_to_strings(name, condition.any_of),
             none_of=values_to_strings(name, condition.none_of),
         )
-        set_bounds(message, condition.at_least, condition.at_most)
+        set_filter_bounds(message, condition.at_least, condition.at_most)
     copy_common_fields(request, requested)
     return request
 

@@ -22,7 +22,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import TrilithError
 from trilith.base.stopwatch import Stopwatch
 from trilith.model.columns.arrow import take_rows
-from trilith.model.columns.packed import pack_column, packed_members
+from trilith.model.columns.packed import pack_column, packed_statistic_names
 from trilith.model.features.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
 from trilith.serving.predict.cells import WireRequest, cells_to_columns
@@ -223,7 +223,7 @@ class ImpressionLog:
                 self._shown_count(response.query, response.prediction)
             )
 
-    def _release_overdue(self) -> None:
+    def _release_overdue_responses(self) -> None:
         with self._count_lock:
             held, now_s = self._awaited_receipts, self._stopwatch.elapsed_s()
             excess_bytes = self._bytes - _MOST_BYTES // 2
@@ -247,7 +247,7 @@ class ImpressionLog:
                 self._has_work.wait(_POLL_S if self._awaited_receipts else None)
             self._closed.wait(_BUSY_GATHER_S if is_busy else _GATHER_S)
             self._has_work.clear()
-            self._release_overdue()
+            self._release_overdue_responses()
             left = len(self._queue)
             is_busy = left >= _BUSY
             while left:
@@ -261,7 +261,7 @@ class ImpressionLog:
     def _write_all(self, responded: Sequence[_LoggedResponse]) -> None:
         left = sum(response.records for response in responded)
         try:
-            self._check_slates(responded)
+            self._check_slate_sizes(responded)
             for records in build_impressions(responded, self._settings):
                 self._write_with_retries(records)
                 left -= records.num_rows
@@ -270,7 +270,7 @@ class ImpressionLog:
             logger.exception("cannot build %d impressions; dropping them", left)
             self._metrics.observe_drop(INVALID, left)
 
-    def _check_slates(self, responded: Sequence[_LoggedResponse]) -> None:
+    def _check_slate_sizes(self, responded: Sequence[_LoggedResponse]) -> None:
         """Warn once if the sizes of the first requests contradict the model's statistics."""
         known, sizes = responded and responded[0].prediction.known, self._first_sizes
         statistics = known.spec.statistics if known and self._settings.infers_slates else None
@@ -278,7 +278,7 @@ class ImpressionLog:
             return
         sizes += [response.query.size for response in responded]
         has_slates = np.mean(sizes) >= LEAST_MEAN_SIZE
-        if len(sizes) >= _CHECKED_REQUESTS and has_slates != statistics.depend_on_slate:
+        if len(sizes) >= _CHECKED_REQUESTS and has_slates != statistics.has_slate_statistics:
             logger.warning(
                 "requests have several candidates, but the statistics do not compare them; set slates.items"
                 if has_slates
@@ -386,7 +386,7 @@ def _impression_batch(
     for known in zip(*(response.known for response in responded), strict=True):
         # Log the values that the model saw, which were computed over all candidates, shown or not.
         served = ServedFeatures.select_rows(known, order).columns()
-        replaced = {member for name in served for member in packed_members(name)}
+        replaced = {member for name in served for member in packed_statistic_names(name)}
         columns = {
             name: column for name, column in columns.items() if name not in replaced
         } | served

@@ -14,7 +14,7 @@ from trilith.base.rpc.json_bodies import check_container_count
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError
 from trilith.serving.predict.query import check_column_count, validate_candidate_count
-from trilith.serving.requests import TRUSTED_TYPES, columnar_request, named_request
+from trilith.serving.requests import TRUSTED_TYPES, columnar_request, row_wise_request
 from trilith.serving.server import json_messages as plain
 
 if TYPE_CHECKING:
@@ -40,12 +40,12 @@ class PredictDecoder:
 
     def __call__(self, body: bytes) -> pb.PredictRequest:
         """Convert a request body. Raises HttpError or BadRequestError."""
-        requested, request = self._decode_expected(body) or self._decode_any_layout(body)
+        requested, request = self._decode_known_layout(body) or self._decode_any_layout(body)
         request.places = requested.places
         copy_common_fields(request, requested)
         return request
 
-    def _decode_expected(
+    def _decode_known_layout(
         self, body: bytes
     ) -> tuple[plain.PredictRequest, pb.PredictRequest] | None:
         """Decode a body whose candidates have the expected layout, or return None."""
@@ -81,7 +81,7 @@ class PredictDecoder:
                 if request := columnar_request(context, columns):
                     self._remember_layout(layout)
                     return requested, request
-        return requested, named_request(context, [*map(as_mapping, candidates)])
+        return requested, row_wise_request(context, [*map(as_mapping, candidates)])
 
     def _remember_layout(self, layout: _Layout) -> None:
         if sum(len(name) for name, _ in layout) > _MOST_NAME_CHARACTERS:

@@ -106,7 +106,7 @@ class ServingMetrics:
             "newest_event_timestamp_seconds",
             "Event time (Unix seconds) of the newest event that the live model was trained on; NaN "
             "until ready.",
-        ).set_function(lambda: _newest_event_s(self.live))
+        ).set_function(lambda: _newest_event_ts_s(self.live))
         self._new_gauge("ready", "1 once the replica has loaded a complete model.").set_function(
             lambda: float(replica.ready)
         )
@@ -195,7 +195,7 @@ def _collect_samples(*metrics: Counter | Histogram) -> list[Sample]:
     return [found for metric in metrics for family in metric.collect() for found in family.samples]
 
 
-def _newest_event_s(replica: Replica) -> float:
+def _newest_event_ts_s(replica: Replica) -> float:
     return replica.version().newest_event_ts_us / 1e6 if replica.ready else float("nan")
 
 

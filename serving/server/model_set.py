@@ -63,7 +63,7 @@ class ModelSet:
         self._awaited_until_s: float | None = None
 
     @property
-    def is_loading_live(self) -> bool:
+    def is_loading_external_model(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
         with self._lock:
             live = self._followed.get(self._desired_models.live)
@@ -90,7 +90,7 @@ class ModelSet:
                 if added.get(name) != model.wanted.added
             ]
             for model in self._followed.values():
-                self._apply_held_checkpoint(model)
+                self._apply_pinned_checkpoint(model)
             new = [model for model in wanted.followed if model.name not in self._followed]
             self._followed.update((model.name, self._follow_model(model)) for model in new)
             self._switch_to_ready_models()
@@ -139,11 +139,11 @@ class ModelSet:
         stored = StoredBlocks(location, model=model.specs[0].model, clock=self._clock)
         followed.replication = StoreReplication(replica, stored)
         replica.when_ready(partial(self._warm_up_and_serve, followed))
-        self._apply_held_checkpoint(followed)
+        self._apply_pinned_checkpoint(followed)
         followed.replication.start()
         return followed
 
-    def _apply_held_checkpoint(self, model: _FollowedModelState) -> None:
+    def _apply_pinned_checkpoint(self, model: _FollowedModelState) -> None:
         held = self._desired_models.held
         if model.replication is not None:
             checkpoint = None if held is None else held.get(model.wanted.name)

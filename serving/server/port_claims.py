@@ -48,7 +48,7 @@ def claim_unused_port(host: str, port: int, claims: ExitStack) -> None:
     """Mark an unclaimed port as shared. Raises PortUnavailableError if it is already claimed."""
     anybody = _socket_name("any", host, port)
     # If two processes race, only one gets the first number.
-    if _is_held(anybody) or not _bind_first_free(anybody, 1, claims):
+    if _is_claimed(anybody) or not _bind_first_free(anybody, 1, claims):
         raise _port_taken_error(host, port)
 
 
@@ -59,7 +59,7 @@ def claim_port_for_job(job: str, key: str, address: tuple[str, int], claims: Exi
     """
     host, port = address
     own = _socket_name("own", job, key, port)
-    if not _is_held(own):
+    if not _is_claimed(own):
         claim_unused_port(host, port, claims)
         if address not in STARTING:
             ReservedPort(host, port).release()
@@ -91,7 +91,7 @@ def _bind_first_free(name: str, numbers: int, claims: ExitStack) -> bool:
     return False
 
 
-def _is_held(name: str) -> bool:
+def _is_claimed(name: str) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as requesting:
         return any(
             requesting.connect_ex(f"{name}/{number}") == 0 for number in range(_MOST_SHARING)

@@ -77,7 +77,7 @@ class PredictServer(ModelServer):
                 bounds_wait=True,
                 shares_port=self.config.shares_port,
             ),
-            self._register,
+            self._register_services,
             rejected=self.metrics.observe_rejection,
             never_waits=lambda method: method == "Predict" and router.never_waits,
         )
@@ -169,7 +169,7 @@ class PredictServer(ModelServer):
         """Wait until the server has stopped. Return False on timeout."""
         return self._server.wait(timeout_s)
 
-    def _register(self, server: grpc.Server) -> None:
+    def _register_services(self, server: grpc.Server) -> None:
         PredictService(self.router).register(server)
         ReceiptsService(self._impressions, self.config.tokens).register(server)
 

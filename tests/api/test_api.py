@@ -18,7 +18,7 @@ from trilith.cluster.errors import RunError
 from trilith.ingest.errors import RecordsError, SinkError
 from trilith.job.errors import JobFileError
 from trilith.serving.errors import BadRequestError
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -58,7 +58,7 @@ def purchases(count: int | None) -> Iterator[dict[str, Any]]:
         }
 
 
-def test_job_trains_on_passed_events_with_a_custom_feature() -> None:
+def test_job_trains_on_in_memory_events_with_a_custom_feature() -> None:
     found = trilith.Job(JOB).train(purchases(2_000))
     assert found.examples == 2_000
     assert found.log_loss is not None
@@ -82,7 +82,7 @@ def test_job_trains_on_an_endless_generator_while_serving() -> None:
             loop.feedback("a", "lamp")
 
 
-def test_errors_in_passed_events_are_raised() -> None:
+def test_error_in_the_event_generator_reaches_the_caller() -> None:
     def broken() -> Iterator[dict[str, Any]]:
         yield from purchases(3)
         raise ConnectionError("the shop has closed")
@@ -104,7 +104,7 @@ def test_api_misuse_raises_explanatory_errors() -> None:
     with pytest.raises(RecordsError, match="found str"):
         trilith.Job(JOB).train(["hist.csv"])
     with pytest.raises(BadRequestError, match="wrap a single candidate in a list"):
-        named_request({}, {"price": 1})  # type: ignore[arg-type]
+        row_wise_request({}, {"price": 1})  # type: ignore[arg-type]
 
 
 def test_the_program_in_the_docs_runs(tmp_path: Path) -> None:

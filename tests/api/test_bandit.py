@@ -12,7 +12,7 @@ import pytest
 import trilith
 from trilith.api.model_keys import job_from_keys
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.model.bandit.regression import HEAD_PRIORS, WEIGHT_PRIORS
 from trilith.model.features.lookup import LookupBuilder
 from trilith.serving.predict.query import Query
@@ -132,7 +132,7 @@ def test_bandit_needs_no_context_and_corrects_position_bias():
     assert better > worse
 
 
-def test_several_workers_train_a_model_as_good_as_one(tmp_path):
+def test_several_workers_train_as_accurately_as_one_worker(tmp_path):
     rng = np.random.default_rng(1)
     for part in range(8):
         columns = {f"c{at}": rng.integers(3, size=2_000) for at in range(12)}
@@ -176,7 +176,7 @@ def test_crosses_and_heads_inherit_expiry_and_admission(tmp_path):
         {"name": "item", "kind": "categorical", "ttl": "2h", "admission": {"after": 5}},
     ]
     keys = job_keys(features=features, event_time={"records_per_s": 1})
-    plan = configure(job_from_keys(keys, tmp_path))
+    plan = resolve_job_config(job_from_keys(keys, tmp_path))
     slots = {policy.slot: policy for table in plan.shards[0].tables for policy in table.slots}
     user, item, head, cross = (
         slots[feature.slot] for feature in plan.examples.features.fid_features

@@ -97,7 +97,7 @@ def test_single_position_slate_explores_the_variants_of_an_item():
 
 
 @pytest.mark.parametrize(("attributes", "rows"), [([], 200), (["topic"], 4)])
-def test_a_warm_start_keeps_the_roles_of_the_earlier_bandit(attributes, rows, tmp_path):
+def test_warm_start_keeps_the_item_attributes_of_the_earlier_bandit(attributes, rows, tmp_path):
     earlier = trilith.Model(label="click", bandit=BANDIT | {"attributes": attributes})
     earlier.fit(log(200)).save(tmp_path)
     start = {"store": str(tmp_path / "store")}

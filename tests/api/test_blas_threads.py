@@ -49,7 +49,7 @@ def test_thread_limit_holds_until_the_last_overlapping_context_exits():
 
 @pytest.mark.system
 @pytest.mark.parametrize(("kind", "expected"), [("recommender", 1), ("fm", 2)])
-def test_only_a_recommender_serves_on_one_thread(kind, expected):
+def test_only_a_recommender_serves_with_one_blas_thread(kind, expected):
     with job_of(kind).serve(EVENTS) as loop:
         loop.wait_for(len(EVENTS))
         assert blas_thread_count() == expected
@@ -58,7 +58,7 @@ def test_only_a_recommender_serves_on_one_thread(kind, expected):
 
 @pytest.mark.system
 @pytest.mark.parametrize(("kind", "expected"), [("recommender", 1), ("fm", 2)])
-def test_only_a_recommender_trains_on_one_thread(kind, expected, monkeypatch):
+def test_only_a_recommender_trains_with_one_blas_thread(kind, expected, monkeypatch):
     seen, learner = set(), LearnerFactory.make_learner
 
     def observed(*arguments, **options):

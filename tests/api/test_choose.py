@@ -19,7 +19,7 @@ from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.ingest.errors import RecordsError
 from trilith.job import load_job
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import BadRequestError
 from trilith.serving.predict import predictor
@@ -58,7 +58,7 @@ def served(model, folder):
     keys = yaml.safe_load(file.read_text()) | {"events": {"path": "events"}}
     keys["serve"]["impressions"] = {"item": "item"}
     file.write_text(yaml.safe_dump(keys))
-    config = replace(configure(load_job(file)).serve, port=0, http_port=0)
+    config = replace(resolve_job_config(load_job(file)).serve, port=0, http_port=0)
     sink = ImpressionSink(config.impressions, lambda batch: rows.extend(batch.to_pylist()))
     clock = SystemClock()
     with (
@@ -165,7 +165,7 @@ def test_a_model_with_its_own_uncertainty_explores_by_default(monkeypatch):
     model = new_model(serve={"recommend": {"item": "item"}}).fit(log())
     assert pickle.loads(pickle.dumps(model)).recommend(CONTEXT).slate is None  # noqa: S301
     own = np.array([0.0] * 9 + [50.0])
-    monkeypatch.setattr(predictor, "core_estimator", lambda _: lambda: (own + 1, own))
+    monkeypatch.setattr(predictor, "core_uncertainty_fn", lambda _: lambda: (own + 1, own))
     assert model.choose(CONTEXT, ITEMS[9::-1], request_id="r").candidates.tolist() == [9]
     assert model.recommend(CONTEXT, 2, request_id="r").deviations.tolist() == [51, 1]
     assert model.similar(3, context=CONTEXT).slate is None

@@ -19,7 +19,7 @@ def table():
     return pa.table(columns | {"label": columns["c10"] ^ (columns["x"] > 0.5)})
 
 
-def test_the_default_model_finds_a_pair_and_keeps_it_in_a_copy(table):
+def test_default_model_finds_a_feature_interaction_that_survives_pickling(table):
     words = table.set_column(12, "label", pa.array(np.where(table["label"], "yes", "no")))
     model = trilith.Model(positive_if="== yes", dim=4).fit(words[:1_200])
     assert {*model.settings["pairs"]["of"][0]} == {"c10", "x"}
@@ -28,7 +28,7 @@ def test_the_default_model_finds_a_pair_and_keeps_it_in_a_copy(table):
     assert np.array_equal(pickle.loads(pickle.dumps(model)).predict(table[1_200:]), found)  # noqa: S301
 
 
-def test_learn_one_selects_pairs_from_its_first_records(table, monkeypatch):
+def test_learn_one_selects_feature_pairs_from_its_first_records(table, monkeypatch):
     monkeypatch.setattr("trilith.api.fitted._FIRST_RECORDS", 150)
     model = trilith.Model()
     for record in table[:160].to_pylist():
@@ -51,11 +51,11 @@ def test_learn_one_selects_pairs_from_its_first_records(table, monkeypatch):
     ],
     ids=str,
 )
-def test_some_settings_disable_pair_counts(settings):
+def test_some_settings_disable_feature_pair_counts(settings):
     assert "pairs" not in trilith.Model(**settings).settings
 
 
-def test_a_warm_start_takes_the_pairs_of_the_earlier_model(table, tmp_path):
+def test_warm_start_keeps_the_feature_pairs_of_the_earlier_model(table, tmp_path):
     first = trilith.Model().fit(table)
     first.save(tmp_path)
     second = trilith.Model(init_from={"store": tmp_path / "store"}).fit(table[:100])
@@ -63,6 +63,6 @@ def test_a_warm_start_takes_the_pairs_of_the_earlier_model(table, tmp_path):
     assert second.metrics["auc"] > 0.95
 
 
-def test_pair_counts_are_off_with_only_list_features():
+def test_feature_pair_counts_are_off_with_only_list_features():
     model = trilith.Model().fit({"tags": [["a"], ["b", "c"]] * 50}, [0, 1] * 50)
     assert model.settings["pairs"] == "off"

@@ -67,7 +67,7 @@ def reference(predictions, labels, weights):
         count, positives = count + weight, positives + weight * label
 
 
-def test_floor_kernel_engages_on_noise_and_releases_like_the_reference():
+def test_shrinkage_kernel_matches_the_reference_and_acts_only_on_noise():
     rng = np.random.default_rng(0)
     own, weights = rng.uniform(0.1, 0.9, 3_000).astype(np.float32), rng.integers(0, 3, 3_000)
     labels = rng.random(3_000) < np.where(np.arange(3_000) // 1_000 == 1, 0.5, own)
@@ -95,7 +95,7 @@ def test_extreme_samples_leave_the_state_finite_and_nan_visible():
         ("fm", {}, {"slates": {"column": "slate"}}),
     ],
 )
-def test_loss_on_noise_is_bounded_and_the_verdict_reports_the_floor(kind, train, keys):
+def test_base_rate_shrinkage_bounds_the_loss_on_noise_and_is_reported(kind, train, keys):
     on = fitted(table(), kind, train=train, **keys)
     off = fitted(table(), kind, train={**train, "floor": False}, **keys)
     assert regret(on) < 8 < 20 < regret(off)
@@ -106,7 +106,7 @@ def test_loss_on_noise_is_bounded_and_the_verdict_reports_the_floor(kind, train,
     assert (np.diff(shrunk[np.argsort(own)]) >= 0).all()
 
 
-def test_a_healthy_model_keeps_its_predictions():
+def test_predictions_of_a_good_model_are_not_shrunk():
     data = table(signal=0.6)
     on, off = fitted(data), fitted(data, train={"floor": False})
     assert regret(on) == regret(off)
@@ -126,18 +126,18 @@ def test_batches_shards_and_single_records_give_the_same_predictions():
         np.testing.assert_array_equal(other.predict(data), expected)
 
 
-def test_sampled_negatives_shrink_toward_the_rate_of_the_whole_stream():
+def test_shrinkage_targets_the_base_rate_before_negative_sampling():
     found = fitted(table(10_000, rate=0.2), negatives={"keep": 0.25}).predict(table(500))
     assert found.mean() == pytest.approx(0.2, abs=0.015)
     assert found.std() < 0.02
 
 
-def test_each_label_has_its_own_floor():
+def test_each_label_is_shrunk_to_its_base_rate_independently():
     by_label = metrics_by_label(metrics_of(fitted(table(), "deepfm", ["easy", "y"])))
     assert by_label["easy"].shrunk == 0 < by_label["y"].shrunk
 
 
-def test_the_guard_sees_the_predictions_without_the_floor():
+def test_guard_sees_predictions_before_base_rate_shrinkage():
     def seen(floor):
         model, found = fitted(table(100), train={"floor": floor}), []
 
@@ -153,7 +153,7 @@ def test_the_guard_sees_the_predictions_without_the_floor():
     assert seen(True) == seen(False) != []
 
 
-def test_diagnosis_reports_a_model_that_relies_on_the_floor():
+def test_diagnosis_reports_a_model_that_relies_on_base_rate_shrinkage():
     assert "train.floor" in fitted(table(50_000))._fitted.engine.progress().underperformance.text
 
 
@@ -161,7 +161,7 @@ def test_diagnosis_reports_a_model_that_relies_on_the_floor():
     "keys",
     [{"dense": {"optimizer": {"kind": "sgd"}}}, {"label": {"column": "y", "loss": "squared"}}],
 )
-def test_recipe_explains_why_a_model_has_no_floor(keys):
+def test_base_rate_shrinkage_is_reported_as_off_if_it_does_not_apply(keys):
     engine = fitted(table(100), **keys)._fitted.engine
     assert engine.progress().recipe["floor"]["summary"] == "off"
     assert FLOOR not in engine.shards[0].pull_dense()

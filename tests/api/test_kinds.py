@@ -63,14 +63,14 @@ def test_integer_valued_floats_correlated_with_the_label_stay_numeric():
     assert kinds(model)["x"] == "numeric"
 
 
-def test_a_column_with_other_settings_keeps_the_kind_of_its_type():
+def test_feature_without_an_explicit_kind_gets_it_from_the_column_type():
     with warns("age: treated as categorical"):
         model = model_of(features={"item": {}, "age": {"ttl": "1d"}}).fit(LOG | {"age": NOISE})
     assert kinds(model)["age"] == "categorical"
 
 
 @pytest.mark.parametrize("keys", [{"known_at": "x"}, {"statistics": {"mean": ["x"]}}], ids=str)
-def test_column_with_another_role_is_not_a_feature(keys):
+def test_column_used_by_another_setting_is_not_a_feature(keys):
     assert kinds(model_of(features=None, **keys).fit(LOG | {"x": LOG["ts"]})) == USUAL
 
 

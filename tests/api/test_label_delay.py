@@ -46,7 +46,7 @@ def test_saved_model_resumes_with_its_label_delay(tmp_path):
 
 @pytest.mark.parametrize("in_file", [False, True])
 @pytest.mark.parametrize("late", [0, 1])
-def test_late_arriving_class_gets_a_suggested_delay_that_calibrates_it(tmp_path, late, in_file):
+def test_late_labels_of_one_class_suggest_a_delay_that_fixes_calibration(tmp_path, late, in_file):
     log = clicks()
     waits = np.where(log["click"].to_numpy() == late, 3_600, 10)
     data = log = log.set_column(3, "known", [log["ts"].to_numpy() + waits])

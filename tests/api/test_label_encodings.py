@@ -14,7 +14,7 @@ from tests.e2e.jobs import write_job
 from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.ps.store.description import describe_model
 from trilith.tools.init.draft import draft_job
 from trilith.tools.init.drafter import Options
@@ -91,7 +91,7 @@ def test_without_a_known_encoding_minus_one_is_reported():
     "keys", [{}, {"bandit": {"item": "item"}}, {"kind": "deepfm", "label": ["click", "other"]}]
 )
 @pytest.mark.parametrize("rewards", [(-1, 0, 1), (-1, 0), (0.25, 0.5, 1.0), (1, 2, 3)], ids=str)
-def test_rewards_are_not_read_as_binary(rewards, keys):
+def test_non_binary_rewards_are_rejected_as_binary_labels(rewards, keys):
     data = {"item": ITEMS, "click": np.resize(rewards, ROWS), "other": CLICKS}
     with pytest.raises(trilith.UnusableDataError, match=r"positive_if.*loss"):
         model_of(**keys).fit(data)
@@ -131,7 +131,9 @@ def test_all_files_workers_and_runs_of_a_job_share_one_encoding(workers, tmp_pat
 
 
 @pytest.mark.parametrize(("cell", "every", "skipped"), [("#DIV/0!", ROWS, 1), ("?", 3, 0)])
-def test_invalid_cells_leave_amounts_numeric_as_in_init(cell, every, skipped, tmp_path, recwarn):
+def test_numeric_column_with_invalid_cells_stays_numeric_in_fit_and_init(
+    cell, every, skipped, tmp_path, recwarn
+):
     amounts = np.random.default_rng(2).uniform(5, 500, ROWS).round(2).astype(str)
     amounts[::every] = cell
     table, file = pa.table(log(0, 1) | {"basket": amounts}), str(tmp_path / "a.csv")
@@ -155,7 +157,7 @@ def test_closed_loop_accepts_label_0_after_training_on_minus_one(tmp_path):
         load_job(write_job(tmp_path, source={"format": "csv", "path": "a.csv"}, **keys))
     )
     job = load_job(write_job(tmp_path, join={"labels": {"click": {"window": "1s"}}}, **keys))
-    loop = configure(job).with_stored_model(TrainedModel(describe_model(first.shards)))
+    loop = resolve_job_config(job).with_stored_model(TrainedModel(describe_model(first.shards)))
     records, times = pa.record_batch({"item": [1], "click": [0]}), np.zeros(1, np.int64)
     assert [len(plan.examples.assemble(records, times).bad_rows) for plan in (first, loop)] == [
         1,

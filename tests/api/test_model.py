@@ -41,7 +41,7 @@ def test_a_model_opens_no_port_and_leaves_no_thread(monkeypatch):
     assert set(threading.enumerate()) <= before
 
 
-def test_every_container_gives_the_same_model(tmp_path):
+def test_every_input_data_type_gives_the_same_model(tmp_path):
     table = clicks().drop_columns("tags")
     pq.write_table(table, tmp_path / "a.parquet")
     pyarrow.csv.write_csv(table, tmp_path / "a.csv", pyarrow.csv.WriteOptions(delimiter=";"))
@@ -117,7 +117,7 @@ def test_an_unsorted_file_and_older_data_are_reported(tmp_path):
     assert caught[0].filename == __file__
 
 
-def test_a_repeated_table_trains_but_is_not_scored():
+def test_repeated_table_is_trained_on_but_excluded_from_the_log_loss():
     table = clicks(600).drop_columns("ts")
     model = model_of(time=None).fit(table)
     before, digest = model.metrics, model.digest()
@@ -201,7 +201,7 @@ def test_embeddings_include_list_values_and_omit_expired_ids():
     assert model.embeddings("item")["id"].to_pylist() == ["late"]
 
 
-def test_the_history_covers_all_examples_and_the_report_shows_the_model():
+def test_metrics_history_covers_all_examples_and_html_repr_shows_the_loss():
     table = clicks().set_column(5, "ts", [BEGIN_S + 3_600 * np.arange(6_000)])
     for model in (model_of().fit(table), model_of(time=None).fit(table)):
         assert sum(model.history["examples"].to_pylist()) == 6_000

@@ -116,7 +116,7 @@ def test_a_guests_history_is_merged_at_login(model):
     assert not missing_items(model.recommend("ada", ITEMS, guest="anon", include_had=True))
 
 
-def test_repeated_guest_events_do_not_bring_back_earlier_items(model):
+def test_repeated_guest_events_keep_earlier_items_excluded(model):
     own = pickle.loads(pickle.dumps(model))  # noqa: S301
     event = {"user": "anon", "item": 9, "click": 1}
     own.partial_fit([{**event, "ts": BEGIN_S + 12_100 + at} for at in range(3)])
@@ -199,11 +199,11 @@ def test_every_client_gets_the_same_response_as_the_model(model, servers):
         ("similar", {"similar_to": [None]}, "send at least one ID"),
     ],
 )
-def test_server_rejects_invalid_lists(servers, route, body, message):
+def test_server_rejects_invalid_list_fields_in_requests(servers, route, body, message):
     assert message in post(f"{servers[1]}/v1/{route}", body)["error"]["message"]
 
 
-def test_predict_takes_a_history_by_its_name_or_points_to_recommend(model, servers):
+def test_predict_accepts_a_sequence_feature_or_suggests_recommend(model, servers):
     with PredictClient(servers[0], timeout_s=60.0) as client:
         if "label" not in model.settings:
             with pytest.raises(trilith.PredictError, match="use Recommend"):

@@ -54,14 +54,14 @@ def test_default_regression_learns_a_peak_and_a_product(loss):
 
 
 @pytest.mark.parametrize("keys", [{"shards": 2}, {"grain": "batch"}])
-def test_default_regression_learns_curves_in_every_training_mode(keys):
+def test_default_regression_fits_nonlinear_data_in_every_training_mode(keys):
     test, truth = nonlinear_table(1_000, 1)
     model = trilith.Model(label="y", loss="squared", **keys).fit(nonlinear_table(8_000)[0])
     assert r_squared(truth, model.predict(test)) > 0.9
 
 
 @pytest.mark.parametrize("passes", [1, 5])
-def test_pair_counts_barely_hurt_on_a_small_linear_table(passes):
+def test_feature_pair_counts_barely_hurt_on_a_small_linear_table(passes):
     random = np.random.default_rng(3)
     numbers = random.normal(size=(1_200, 10))
     truth = numbers @ random.uniform(0, 1, 10)
@@ -72,7 +72,7 @@ def test_pair_counts_barely_hurt_on_a_small_linear_table(passes):
     assert r_squared(truth[200:], model.predict(columns)[200:]) > 0.97
 
 
-def test_delayed_labels_are_counted_when_they_arrive_at_any_offset():
+def test_regression_with_delayed_labels_is_invariant_to_a_label_shift():
     table, (test, truth) = nonlinear_table(6_000)[0], nonlinear_table(1_000, 1)
     table["t"] = 1_700_000_000 + np.arange(6_000)
     label = {"column": "y", "loss": "squared", "delay": "10m"}
@@ -85,7 +85,7 @@ def test_delayed_labels_are_counted_when_they_arrive_at_any_offset():
     assert np.abs(found[0] - found[1]).mean() < 0.02 * truth.std()
 
 
-def test_warm_start_keeps_the_curves_of_the_earlier_model(tmp_path):
+def test_warm_start_keeps_the_nonlinear_fit_of_the_earlier_model(tmp_path):
     test, truth = nonlinear_table(500, 1)
     trilith.Model(label="y", loss="squared").fit(nonlinear_table(3_000)[0]).save(tmp_path / "model")
     model = trilith.Model(label="y", loss="squared", init_from={"store": tmp_path / "model/store"})
@@ -119,7 +119,7 @@ def test_label_scale_and_shift_change_predictions_by_under_2_percent(
 
 
 @pytest.mark.parametrize("kind", [None, "deepfm"])
-def test_rescaling_an_amount_changes_predictions_by_under_3_percent(kind):
+def test_rescaling_a_poisson_label_changes_predictions_by_under_3_percent(kind):
     table, test = trips(2_500)[0], trips(200, 1)[0]
     plain, *others = (
         trilith.Model(kind, label="y", loss="poisson")
@@ -204,7 +204,7 @@ def test_single_records_train_the_same_regression_as_batches_of_one(loss):
     np.testing.assert_allclose(fast.predict_one(records(test)[0]), fast.predict(test)[0], rtol=1e-5)
 
 
-def test_default_model_learns_a_pair_from_300_rows():
+def test_default_model_learns_a_feature_interaction_from_300_rows():
     def offers(rows, seed):
         random = np.random.default_rng(seed)
         item, shelf = random.integers(0, 4, (2, rows))
@@ -217,7 +217,7 @@ def test_default_model_learns_a_pair_from_300_rows():
     assert -np.mean(rate * np.log(found) + (1 - rate) * np.log(1 - found)) < 0.52
 
 
-def test_small_table_learns_its_slopes_as_fast_as_without_pair_counts():
+def test_feature_pair_counts_do_not_slow_linear_learning_on_a_small_table():
     table, test = trips(50)[0], trips(50, 1)[0]
     default, plain = (trilith.Model(kind, label="y", loss="squared") for kind in (None, "fm"))
     found = default.fit(table).predict(test)
@@ -234,7 +234,7 @@ def test_mean_prediction_is_preserved_for_rare_purchases(loss, outlier):
     assert model.predict(trips(300, 1)[0]).mean() == pytest.approx(mean, rel=0.4)
 
 
-def test_extra_passes_do_not_make_an_outlier_common():
+def test_label_outlier_does_no_harm_over_several_passes():
     table, (test, truth) = trips(400)[0], trips(300, 1)
     table["y"][7] = 1e9
     model = trilith.Model(label="y", loss="squared", passes=10).fit(table)

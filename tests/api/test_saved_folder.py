@@ -71,7 +71,7 @@ def test_saved_job_does_not_touch_project_data(name, model, tmp_path):
     assert [*tmp_path.rglob("empty.parquet")] == [tmp_path / "new-data/empty.parquet"]
 
 
-def test_resaved_model_chooses_its_source_folder_for_the_new_location(model, tmp_path):
+def test_resaved_model_avoids_an_existing_data_folder_as_its_source(model, tmp_path):
     model.save(tmp_path / "first")
     (tmp_path / "second/data/raw").mkdir(parents=True)
     with pytest.warns(trilith.DataWarning, match="new-data"):
@@ -99,7 +99,7 @@ def test_id_files_are_not_deleted_if_saved_json_is_missing(model, tmp_path):
 
 
 @pytest.mark.parametrize("which", ["same", "copy", "unrelated"])
-def test_training_by_a_job_is_kept_as_a_snapshot(which, model, tmp_path):
+def test_save_keeps_newer_training_by_a_job_as_a_snapshot(which, model, tmp_path):
     model.save(tmp_path)
     train_as_a_job(tmp_path)
     newer = trilith.load(tmp_path).digest()

@@ -89,7 +89,7 @@ def test_save_replaces_an_earlier_save_but_not_other_files(tmp_path):
     assert (tmp_path / "job.yaml").read_text() == "job: mine"
 
 
-def test_a_store_without_a_definition_opens_with_its_job_file(tmp_path):
+def test_store_without_a_model_definition_is_loaded_with_its_job_file(tmp_path):
     pq.write_table(clicks(500), tmp_path / "a.parquet")
     job = write_job(tmp_path, KEYS)
     digest = digest_of_job(job)

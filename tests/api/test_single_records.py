@@ -78,7 +78,7 @@ def test_fast_path_trains_the_same_model_as_the_general_path(keys, monkeypatch):
         records[3 * at + 1] |= {"user": odd, "item": None if at % 2 else 1.5}
     fast = model_of(**keys)
     predicted = predict_then_learn(fast, records, label)
-    assert fast._fitted.single_records._plain is not None
+    assert fast._fitted.single_record_runner._plain is not None
     monkeypatch.setattr(PlainRecords, "from_engine", lambda *_: None)
     general = model_of(**keys)
     np.testing.assert_allclose(predicted, predict_then_learn(general, records, label), rtol=2e-5)
@@ -99,7 +99,7 @@ def test_the_fast_path_evicts_the_same_pair_counts_if_event_times_are_equal(monk
         return model
 
     fast = trained()
-    assert fast._fitted.single_records._plain is not None
+    assert fast._fitted.single_record_runner._plain is not None
     monkeypatch.setattr(PlainRecords, "from_engine", lambda *_: None)
     assert fast.digest() == trained().digest()
 

@@ -91,12 +91,12 @@ def test_a_regression_extrapolates():
     assert fit_regression(X, 3 * X)[0].predict_one({"x": 200.0}) == pytest.approx(600, rel=0.03)
 
 
-def test_a_sentinel_does_not_hide_the_other_values():
+def test_huge_sentinel_value_does_not_mask_a_numeric_feature():
     model, _ = fit_regression(np.where(USER == 0, 999_999, X), 3 * X)
     assert model.predict_one({"x": 90.0}) - model.predict_one({"x": 10.0}) > 150
 
 
-def test_regression_trained_on_normal_scores_keeps_them_when_loaded(monkeypatch, tmp_path):
+def test_loaded_regression_keeps_its_original_feature_normalization(monkeypatch, tmp_path):
     with monkeypatch.context() as patch:
         patch.setattr(resolve_examples, "replace", lambda feature, **_: feature)
         model, table = fit_regression(X, 3 * X, kind="fm")

@@ -79,7 +79,7 @@ def test_an_error_is_the_same_after_pickling(kind: type[TrilithError]) -> None:
     assert vars(found) == vars(error)
 
 
-def test_every_specific_error_belongs_to_a_group() -> None:
+def test_every_specific_error_subclasses_an_error_category() -> None:
     groups = (ArgumentError, DataError, OperationalError)
     public = [kind for kind in every_class() if not kind.__name__.startswith("_")]
     ungrouped = {kind.__name__ for kind in public if not issubclass(kind, groups)}
@@ -91,7 +91,7 @@ def test_every_specific_error_belongs_to_a_group() -> None:
         assert not (issubclass(kind, ArgumentError) and issubclass(kind, DataError))
 
 
-def test_the_tree_in_the_manual_matches_the_exported_errors() -> None:
+def test_documented_error_hierarchy_matches_the_exported_errors() -> None:
     tree = re.findall(r"^([│├└─ ]*)((?:\w+Error(?:, )?)+)", MANUAL.read_text("utf-8"), re.MULTILINE)
     parents: dict[int, type] = {-4: Exception}
     shown = set()

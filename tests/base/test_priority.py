@@ -12,8 +12,8 @@ import pytest
 
 from trilith.base.priority import (
     deprioritize_below_serving,
+    deprioritize_below_training,
     renice_process_below_serving,
-    run_below_training,
 )
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def niceness() -> int:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("give_way", [run_below_training, deprioritize_below_serving])
+@pytest.mark.parametrize("give_way", [deprioritize_below_training, deprioritize_below_serving])
 def test_lowering_priority_affects_only_the_calling_thread(give_way: Callable[[], None]) -> None:
     before, seen = niceness(), []
 

@@ -122,7 +122,7 @@ def test_max_examples_ends_the_stream_early(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_bad_records_are_counted_and_kept(tmp_path: Path) -> None:
+def test_bad_records_are_counted_and_quarantined(tmp_path: Path) -> None:
     write_csv(
         tmp_path,
         "2026-01-01T00:01:00Z,u1,a,not a number,1",
@@ -284,7 +284,7 @@ def test_failure_to_resume_from_a_store_is_explained(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_nothing_is_compiled_for_a_start_that_is_rejected(tmp_path: Path, monkeypatch: Any) -> None:
+def test_no_kernel_is_compiled_if_startup_is_rejected(tmp_path: Path, monkeypatch: Any) -> None:
     from trilith.base.clock import SystemClock
     from trilith.job import warmup
     from trilith.ps.store.lease import acquire_lease

@@ -15,12 +15,12 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.ps.store.lease_record import read_leases
 from trilith.ps.store.names import MANIFESTS
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 from trilith.serving.sharded.part import NO_BUCKETS, Part
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def test_several_frozen_servers_run_alongside_a_trainer(
     trainer.wait_for("serving small on")
     store = OfflineStore.open(str(tmp_path / "store"))
     until(lambda: store.location.list(MANIFESTS), "a checkpoint")
-    until(lambda: store.manifest(None).holds_model, "a checkpoint after the first example")
+    until(lambda: store.manifest(None).has_trained_model, "a checkpoint after the first example")
     frozen = [start("serve", job, "--frozen", "--plain") for _ in range(2)]
     found = [process.wait_for(SERVING) for process in frozen]
     for match in found:
@@ -80,7 +80,9 @@ def test_frozen_server_serves_the_chosen_version_or_snapshot(
     assert int(served[2]) == epoch
 
 
-def test_parts_are_served_by_separate_processes(start: type[Process], tmp_path: Path) -> None:
+def test_embedding_shards_are_served_by_separate_processes(
+    start: type[Process], tmp_path: Path
+) -> None:
     """A server that holds rows, and one that answers from them."""
     job = write_job(tmp_path, store={"url": "store"})
     assert run("train", job, "--quiet").exit_code == 0
@@ -90,18 +92,18 @@ def test_parts_are_served_by_separate_processes(start: type[Process], tmp_path: 
     with PredictClient(front[1], timeout_s=60.0) as client:
         found = client.predict({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
         assert client.get_model().rows == 0
-    plan = configure(load_job(job))
+    plan = resolve_job_config(load_job(job))
     whole = open_checkpoint(plan, plan.store_url, None, print).predictor(SystemClock())
-    request = named_request({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
+    request = row_wise_request({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
     query = read_query(request, QueryRules(whole.fields, 10), 0)
     assert found.probabilities.tolist() == whole.predict(query).probabilities.tolist()
 
 
-def test_serving_a_part_needs_only_the_store(tmp_path: Path) -> None:
+def test_embedding_shards_loaded_from_the_store_partition_the_rows(tmp_path: Path) -> None:
     """Each row is in one of them, also where blocks follow the full snapshot."""
     job = write_job(tmp_path, store={"url": "store", "compact_after": {"blocks": 2}})
     assert run("train", job, "--quiet").exit_code == 0
-    plan = configure(load_job(job))
+    plan = resolve_job_config(load_job(job))
 
     def rows(buckets: BucketRange | None) -> int:
         checkpoint = open_checkpoint(plan, plan.store_url, None, print)

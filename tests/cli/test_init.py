@@ -219,7 +219,7 @@ def test_log_with_a_reserved_column_gets_a_trainable_recommender():
         ),
     ],
 )
-def test_a_list_of_items_becomes_the_catalog_of_a_feed(text, options, features):
+def test_init_turns_an_item_list_into_a_recommender_catalog(text, options, features):
     Path("items.csv").write_text(text)
     job = json.loads(run("init", "items.csv", "--online", "--json", *options).stdout)["job"]
     assert [feature["name"] for feature in job["features"]] == features
@@ -229,7 +229,7 @@ def test_a_list_of_items_becomes_the_catalog_of_a_feed(text, options, features):
     assert sum(len(chunk.offsets) for chunk in source.read(history, 0)) == 3
 
 
-def test_a_catalog_needs_a_time_and_a_recommended_item():
+def test_catalog_job_requires_stages_until_and_serve_recommend():
     Path("items.csv").write_text("item\nlamp\nrug\n")
     run("init", "items.csv", "--online")
     for change, message in (

@@ -21,7 +21,7 @@ from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.join import open_join
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -113,7 +113,7 @@ def test_partition_count_follows_the_workers_and_never_shrinks(
     assert len(tail.output.splitlines()) == 2 * len(logs)
 
 
-def test_a_part_that_does_not_exist_is_rejected(tmp_path: Path) -> None:
+def test_invalid_part_option_is_rejected(tmp_path: Path) -> None:
     job = write_job(tmp_path, join=JOIN)
     for part in ("0/2", "3/2", "2", "a/b"):
         result = CliRunner().invoke(app, ["join", str(job), "--part", part])
@@ -142,5 +142,5 @@ def test_job_without_a_join_reports_the_missing_settings(tmp_path: Path) -> None
 )
 def test_invalid_setting_is_rejected_with_its_key(section: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as caught:
-        configure(parse_job(job_text(join=section)))
+        resolve_job_config(parse_job(job_text(join=section)))
     assert caught.value.problems[0].key.startswith("join")

@@ -84,7 +84,7 @@ def test_an_output_keeps_its_link_and_permissions(tmp_path: Path) -> None:
     assert (file.read_text(), file.stat().st_mode & 0o777) == ("new", 0o600)
 
 
-def test_a_report_replaces_only_a_report_or_a_named_file(tmp_path: Path) -> None:
+def test_report_overwrites_only_a_report_or_an_explicit_output_file(tmp_path: Path) -> None:
     file = tmp_path / "report.html"
     file.write_text("<title>mine<")
     for title, named, found in [("a", None, "mine"), ("b", file, "b"), ("c", None, "c")]:

@@ -99,9 +99,7 @@ def test_server_and_store_give_the_same_scores(
     assert abs(float(response.probabilities[0]) - expected[7]) <= 1e-6
 
 
-def test_kept_text_is_formula_escaped_in_csv_and_unchanged_elsewhere(
-    store: Path, tmp_path: Path
-) -> None:
+def test_passthrough_columns_are_formula_escaped_only_in_csv(store: Path, tmp_path: Path) -> None:
     formulas = [
         "=1+1",
         "+size 8",
@@ -133,7 +131,7 @@ def test_score_reads_stdin_and_writes_stdout(store: Path) -> None:
     assert "3 predictions of 3 records" in result.stderr
 
 
-def test_each_item_of_a_list_has_a_row(tmp_path: Path) -> None:
+def test_each_item_of_a_list_gets_its_own_output_row(tmp_path: Path) -> None:
     """What was clicked is not needed."""
     job = ROOT / "examples" / "headlines.yaml"
     store = tmp_path / "store"

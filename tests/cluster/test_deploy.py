@@ -78,7 +78,7 @@ def epoch_of(web: Web) -> int:
 
 def wait_for_checkpoint(folder, store: str = "store"):
     catalog = CheckpointCatalog(open_location(str(folder / store)))
-    until(lambda: (found := catalog.newest_intact()) and found.holds_model, "a checkpoint")
+    until(lambda: (found := catalog.newest_intact()) and found.has_trained_model, "a checkpoint")
     return catalog.newest_intact()
 
 
@@ -142,7 +142,7 @@ def test_sighup_reloads_files_until_the_terminal_is_closed(tmp_path, monkeypatch
         signal.signal(signal.SIGHUP, before)
 
 
-def test_waiting_server_follows_the_store_forwards_events_and_takes_over(start, tmp_path) -> None:
+def test_standby_server_follows_the_store_forwards_events_and_takes_over(start, tmp_path) -> None:
     job = write_job(tmp_path, **LIVE)
     first = start("serve", job, "--plain")
     first.wait_for("serving small on")
@@ -163,7 +163,7 @@ def test_waiting_server_follows_the_store_forwards_events_and_takes_over(start, 
     assert [process.end(signal.SIGINT)[0] for process in (second, third)] == [0, 0]
 
 
-def test_waiting_server_with_a_new_feature_serves_and_resumes_the_model(start, tmp_path) -> None:
+def test_standby_server_with_a_new_feature_serves_and_resumes_the_model(start, tmp_path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     with serving(resolve_plan(load_job(job))) as run, PredictClient(run.addresses) as client:
         until(lambda: sum(wait_for_checkpoint(tmp_path).positions.values()) == 2_000)
@@ -183,7 +183,7 @@ def test_waiting_server_with_a_new_feature_serves_and_resumes_the_model(start, t
     assert found == pytest.approx(wanted.probabilities.tolist(), abs=1e-6)
 
 
-def test_waiting_server_uses_the_promoted_model_from_its_first_request(start, tmp_path) -> None:
+def test_standby_server_uses_the_promoted_model_from_its_first_request(start, tmp_path) -> None:
     candidate, champion = train_model(tmp_path, "candidate"), source_of(tmp_path, "champion")
     job = tmp_path / champion.file
     job.write_text(champion.text)
@@ -198,7 +198,7 @@ def test_waiting_server_uses_the_promoted_model_from_its_first_request(start, tm
         process.end(signal.SIGINT)
 
 
-def test_waiting_server_serves_the_last_good_weights_during_a_guard_hold(start, tmp_path) -> None:
+def test_standby_server_serves_the_last_good_weights_during_a_guard_alarm(start, tmp_path) -> None:
     job = write_job(tmp_path, **LIVE)
 
     def learn(positions: int) -> int:
@@ -234,7 +234,7 @@ def test_waiting_server_serves_the_last_good_weights_during_a_guard_hold(start, 
         process.end(signal.SIGINT)
 
 
-def test_waiting_server_uses_an_older_checkpoint_if_the_newest_is_corrupt(start, tmp_path) -> None:
+def test_standby_server_uses_an_older_checkpoint_if_the_newest_is_corrupt(start, tmp_path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     for more in (["--max-examples", "1000"], []):
         assert start("train", job, "--plain", *more).end()[0] == 0

@@ -16,7 +16,7 @@ from tests.ray_cluster import shipped_settings
 from trilith.cli.app import app
 from trilith.job import parse_job
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.job.replica_memory import shared_rows_budget
 from trilith.job.schema.operator_sections import ResourcesSection
 
@@ -38,7 +38,7 @@ RECIPES = {
 def plan_of(recipe=RECIPES["compose"], spread: ProcessCounts | None = None):
     text = (DEPLOY / "job" / JOB.name).read_text()
     job = parse_job(text, folder=JOB.parent, environment=recipe.environment)
-    return configure(job, spread=spread, follow=True)
+    return resolve_job_config(job, spread=spread, follow=True)
 
 
 def ports_of(plan) -> dict[str, int]:
@@ -129,7 +129,7 @@ def test_ray_cluster_service_reaches_every_replica_in_any_pod() -> None:
 
 
 @pytest.mark.parametrize(("folder", "pod"), [("one", POD), ("ray", HEAD["template"])])
-def test_the_streams_are_on_a_volume_of_one_machine(folder: str, pod: dict) -> None:
+def test_event_streams_are_on_a_read_write_once_volume(folder: str, pod: dict) -> None:
     name = mounted(pod_recipe(pod["spec"]), plan_of().streams)
     [volume] = [volume for volume in pod["spec"]["volumes"] if volume["name"] == name]
     modes = {
@@ -140,7 +140,7 @@ def test_the_streams_are_on_a_volume_of_one_machine(folder: str, pod: dict) -> N
     assert modes[volume["persistentVolumeClaim"]["claimName"]] == ["ReadWriteOnce"]
 
 
-def test_beside_overlay_extends_the_one_overlay_without_patches() -> None:
+def test_kustomize_overlay_named_beside_extends_its_base_without_patches() -> None:
     beside = yaml.safe_load((DEPLOY / "kubernetes/beside/kustomization.yaml").read_text())
     assert (beside["resources"], beside.get("patches")) == (["../one"], None)
 
@@ -158,7 +158,7 @@ def test_ray_metrics_port_does_not_conflict_with_job_ports() -> None:
 
 
 @pytest.mark.parametrize("roles", [["shard", "replica", "worker"], ["shard", "replica"]])
-def test_a_pod_holds_the_model_at_the_default_memory_limit(roles: list[str]) -> None:
+def test_model_at_the_default_memory_limit_fits_in_a_pod(roles: list[str]) -> None:
     [pod] = NODES["template"]["spec"]["containers"]
     pod_bytes = int(pod["resources"]["limits"]["memory"].removesuffix("Gi")) << 30
     plan = plan_of(spread=ProcessCounts())
@@ -168,7 +168,7 @@ def test_a_pod_holds_the_model_at_the_default_memory_limit(roles: list[str]) -> 
     assert 0.5 * pod_bytes < needed < 0.95 * pod_bytes
 
 
-def test_only_shared_machines_and_replicas_lower_a_shards_default_limit() -> None:
+def test_only_colocated_shards_and_replicas_lower_the_default_memory_limit() -> None:
     plan, memory = plan_of(spread=ProcessCounts()), 16 << 30
 
     def limit(*roles: str, shards: int = 2) -> int | None:

@@ -105,7 +105,7 @@ def test_image_runs_as_an_arbitrary_user(site) -> None:
     assert_kernels_precompiled(container)
 
 
-def test_waiting_pod_forwards_clicks_and_trains_after_the_other_stops(site) -> None:
+def test_standby_pod_forwards_clicks_and_trains_after_the_other_stops(site) -> None:
     [encoded] = POD["containers"]
     ports = {port["name"]: port["containerPort"] for port in encoded["ports"]}
 
@@ -132,7 +132,7 @@ def test_waiting_pod_forwards_clicks_and_trains_after_the_other_stops(site) -> N
     assert_kernels_precompiled(new)
 
 
-def test_waiting_pod_takes_over_training_if_the_other_is_killed(site) -> None:
+def test_standby_pod_takes_over_training_if_the_other_is_killed(site) -> None:
     old = site.start(pod_recipe(POD))
     old.answers("/readyz")
     click_until_first(old, "chair")

@@ -7,7 +7,7 @@ import pyarrow.compute as pc
 from tests.ingest.log.logs import writer
 from trilith.ingest.log.writer import LogSettings
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.model.columns.packed import pack_column, packed_name
+from trilith.model.columns.packed import pack_column, packed_column_name
 
 
 def write_logged(folder, names, records, partitions, *, packed):
@@ -28,7 +28,7 @@ def write_logged(folder, names, records, partitions, *, packed):
                     chunk.columns.append_column("record", pa.array(numbers)),
                 )
                 columns = (
-                    {packed_name(names): pack_column(own)}
+                    {packed_column_name(names): pack_column(own)}
                     if packed
                     else dict(zip(names, own.T, strict=True))
                 )

@@ -11,9 +11,9 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.serving.predict.query import QueryRules, read_query
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 
 FIRST_S, ITEMS = 1_700_000_000, 150
 USER, ITEM = ({"name": name, "kind": "categorical"} for name in ("user", "item"))
@@ -76,11 +76,11 @@ def train(job, **options):
 
 def open_job_store(job):
     """What a job's store has."""
-    config = configure(load_job(job))
+    config = resolve_job_config(load_job(job))
     return open_checkpoint(config, config.store_url, None, print)
 
 
 def query(predictor, context, candidates):
-    request = named_request(context, candidates)
+    request = row_wise_request(context, candidates)
     request.ignore_unknown_features = True
     return read_query(request, QueryRules(predictor.fields, 10_000, 1 << 22), FIRST_S * 1_000_000)

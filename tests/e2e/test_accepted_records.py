@@ -20,10 +20,10 @@ from trilith.cli.app import app
 from trilith.ingest.errors import AppendError, RecordsError
 from trilith.ingest.events_service.arrival import fill_missing_times
 from trilith.ingest.events_service.payload import dicts_to_batch
-from trilith.ingest.events_service.screening import check_stream, unusable_records
+from trilith.ingest.events_service.screening import find_unusable_records, unread_stream_warning
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.serving.errors import RequestRefusedError
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ EVENT = {"user_id": 7, "item_id": 1, "click": 0}
 
 def plan_of(folder: Path, *, serves: bool = True, **sections: Any):
     job = parse_job(job_text(**{**LOOP, **sections}), file="job.yaml", folder=folder)
-    return configure(job, follow=serves)
+    return resolve_job_config(job, follow=serves)
 
 
 def with_events_keys(**keys: list[str]) -> dict[str, Any]:
@@ -49,8 +49,8 @@ def screen_stream(folder: Path, sections: dict[str, Any], stream: str, *objects:
     """Return the warning about a stream, and the unusable records."""
     events = plan_of(folder, serves=False, **sections).events
     records = fill_missing_times(dicts_to_batch(objects), NOW_US)
-    warning = check_stream(stream, records, events.rules, events.folder)
-    return warning, unusable_records(stream, records, events.rules, NOW_US)
+    warning = unread_stream_warning(stream, records, events.rules, events.folder)
+    return warning, find_unusable_records(stream, records, events.rules, NOW_US)
 
 
 @pytest.mark.parametrize(
@@ -206,7 +206,7 @@ def test_records_for_the_wrong_stream_are_rejected(
         screen_stream(tmp_path, sections, stream, record)
 
 
-def test_an_unrelated_or_existing_stream_gets_a_warning(tmp_path: Path) -> None:
+def test_appending_to_a_stream_that_is_not_trained_on_gets_a_warning(tmp_path: Path) -> None:
     (tmp_path / "events" / "views").mkdir(parents=True)
     for stream, record in (("orders", {"n": 1}), ("views", EVENT)):
         assert (

@@ -15,7 +15,7 @@ from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.model.stages.platt import SCALING
 from trilith.serving.predict.query import Query
 
@@ -56,7 +56,7 @@ def test_calibration_is_trained_and_served_with_the_weights(tmp_path: Path, grai
         negatives={"keep": 0.5},
         store={"url": str(tmp_path / "whole")},
     )
-    config = configure(parse_job(text))
+    config = resolve_job_config(parse_job(text))
     model = open_checkpoint(config, config.store_url, None, print)
     known = model.read_replica(SystemClock()).read({}).dense[SCALING]
     assert known.shape == (4, 5)

@@ -13,11 +13,11 @@ from trilith.base.clock import SystemClock
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.serving.predict.query import QueryRules
-from trilith.serving.recommend.messages import Between, Not, recommend_request
+from trilith.serving.recommend.messages import Between, Not, build_recommend_request
 from trilith.serving.recommend.recommender import build_recommender
-from trilith.serving.recommend.request_rules import context_query
+from trilith.serving.recommend.request_rules import parse_context_query
 
 pytestmark = pytest.mark.system
 
@@ -69,8 +69,8 @@ def train_and_serve(folder, records, **changes):
         pass
 
     def recommend(k=100, user="new", **where):
-        request = recommend_request({"user": user}, k, where, None)
-        context = context_query(request, QueryRules(predictor.fields, 1_000), FIRST_S * 10**6)
+        request = build_recommend_request({"user": user}, k, where, None)
+        context = parse_context_query(request, QueryRules(predictor.fields, 1_000), FIRST_S * 10**6)
         return recommender.recommend(request, context).items
 
     return progress, recommend
@@ -131,7 +131,7 @@ def test_catalog_updates_do_not_train_and_invalid_ones_are_quarantined(tmp_path)
     assert batch.dense[0, predictor.spec.layout.spans["look"]].tolist() == [0, 1, 0]
 
 
-def test_lists_are_filled_in_and_logged_as_served(tmp_path) -> None:
+def test_list_attributes_are_filled_in_and_logged_with_their_served_values(tmp_path) -> None:
     records = [
         {"user": 1, "item": "a", "tags": "1|2", "click": 1},
         {"user": 1, "item": "a", "click": 0},
@@ -144,7 +144,7 @@ def test_lists_are_filled_in_and_logged_as_served(tmp_path) -> None:
     job, batches = shop_job(tmp_path, timed(records), features=[USER, ITEM, TAGS, cross]), []
     train(job, on_batch=lambda _, batch, __: batches.append(batch))
     tags, both = (batches[0].columns[name] for name in ("tags", "both"))
-    assert identities(tags.fids).tolist() == [1, 2, 1, 2, 3, 7, 8]
+    assert fids_to_values(tags.fids).tolist() == [1, 2, 1, 2, 3, 7, 8]
     assert tags.lengths.tolist() == both.lengths.tolist() == [2, 2, 1, 0, 2]
     predictor = open_job_store(job).predictor(SystemClock())
     found = predictor.predict(query(predictor, {}, [{"item": "a"}, {"item": "a", "tags": [5]}]))
@@ -154,7 +154,7 @@ def test_lists_are_filled_in_and_logged_as_served(tmp_path) -> None:
     np.testing.assert_allclose(exported[:, 0], found.probabilities, atol=1e-6)
 
 
-def test_repeats_do_not_evict_other_items_from_the_exclusion_list(tmp_path) -> None:
+def test_repeated_item_does_not_evict_other_items_from_the_exclusion_list(tmp_path) -> None:
     had = [{"user": "ada", "item": f"i{at}", "click": 1} for at in (0, 1, 2, 3, *[4] * 9)]
     history = {"name": "read", "kind": "history", "of": "item", "by": "user", "last": 4}
     _, recommend = train_and_serve(tmp_path, clicks() + had, features=[*FEATURES, history])

@@ -97,7 +97,7 @@ def test_model_learns_from_its_own_impressions(tmp_path: Path, model) -> None:
 
 
 @pytest.mark.system
-def test_several_workers_train_once_on_each_used_response(tmp_path: Path) -> None:
+def test_several_workers_train_once_on_each_response_that_was_shown(tmp_path: Path) -> None:
     """The job restarts with more workers, and then with fewer. Every tenth response is not shown."""
     used, clock = 0, SystemClock()
     for workers in (1, 3, 2):

@@ -130,17 +130,17 @@ def test_served_statistics_are_logged_and_trained_on_bit_for_bit(
     assert served == learned
 
 
-def test_impressions_and_actions_are_counted_before_the_example_is_due(
+def test_statistics_count_impressions_and_actions_before_the_join_window_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     predictors: list[Predictor] = []
-    predict_features = Predictor.predict_features
+    predict_features = Predictor.predict_from_features
 
     def watch(self: Predictor, *given) -> Prediction:
         predictors.append(self)
         return predict_features(self, *given)
 
-    monkeypatch.setattr(Predictor, "predict_features", watch)
+    monkeypatch.setattr(Predictor, "predict_from_features", watch)
     join = {"labels": {"click": {"window": "1h"}}}
     with running_loop(tmp_path, statistics="auto", join=join) as (run, _):
         assert run.events_address is not None
@@ -244,7 +244,7 @@ def test_training_uses_histories_and_attributes_as_served(tmp_path, monkeypatch,
     assert learned == served
 
 
-def test_a_click_is_in_the_history_before_its_example_is_due(tmp_path, monkeypatch):
+def test_click_enters_the_user_history_before_the_join_window_ends(tmp_path, monkeypatch):
     responded, join = capture_scored_batches(monkeypatch), {"labels": {"click": {"window": "1h"}}}
     with (
         running_loop(tmp_path, features=REMEMBERED, join=join) as (run, _),

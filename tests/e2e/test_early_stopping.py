@@ -20,7 +20,7 @@ from trilith.model.features.pair_counts import PairCounts
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.stacking import StackingStage
 from trilith.ps.shard.shard import Shard
-from trilith.worker.metrics.verdict import judge_job
+from trilith.worker.metrics.verdict import assess_job_quality
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -111,7 +111,7 @@ def learnable_clicks(rows=2_000, first=0):
 
 
 @pytest.mark.parametrize("keys", [{}, {"loss": "squared"}, {"passes": 3}])
-def test_repeated_table_suspends_the_verdict_until_new_rows_arrive(keys):
+def test_repeated_table_is_flagged_as_possible_overfitting_until_new_rows(keys):
     trained = model(**keys).fit(learnable_clicks())
     assert trained.metrics["verdict_good"]
     trained = deepcopy(trained.partial_fit(learnable_clicks().take(np.arange(2_000)[::-1])))
@@ -122,7 +122,7 @@ def test_repeated_table_suspends_the_verdict_until_new_rows_arrive(keys):
 
 
 @pytest.mark.filterwarnings("error:the model may be overfitted")
-def test_a_loop_of_epochs_gets_one_warning():
+def test_repeated_partial_fit_on_one_table_warns_once_about_overfitting():
     trained = model()
     for _ in range(3):
         trained.partial_fit(learnable_clicks())
@@ -131,7 +131,7 @@ def test_a_loop_of_epochs_gets_one_warning():
     trained.partial_fit(learnable_clicks())
 
 
-def test_no_label_is_reported_as_better_after_unvalidated_passes():
+def test_every_label_is_flagged_as_possibly_overfitted_after_extra_passes():
     table = learnable_clicks(400).append_column("z", learnable_clicks(400)["y"])
     trained = Model("deepfm", label=["y", "z"], features=FEATURES, passes=2).fit(table)
     verdicts = [label["verdict"] for label in trained.metrics["labels"].values()]
@@ -147,7 +147,7 @@ def test_job_verdict_reports_the_unvalidated_passes_of_all_workers(tmp_path, sto
     ) as local:
         local.run(threading.Event())
         assert local.metrics.unchecked == (0 if stops_early else ROWS)
-        assert ("overfitted" in judge_job(local.metrics).text) != stops_early
+        assert ("overfitted" in assess_job_quality(local.metrics).text) != stops_early
 
 
 @pytest.mark.parametrize("train", [{}, {"workers": 2, "active_workers": "all", "shards": 2}])
@@ -180,7 +180,7 @@ def test_a_store_without_held_out_records_finishes_its_passes(tmp_path):
     assert run(tmp_path, None, {"passes": 3}, store={"url": "store"})[0].examples == 3 * ROWS
 
 
-def test_a_shard_that_missed_the_stop_skips_the_passes_too(monkeypatch):
+def test_shard_that_missed_the_early_stop_also_skips_the_remaining_passes(monkeypatch):
     whole, broken = (model(passes=9, shards=2).fit(clicks(50, ROWS)) for _ in range(2))
     whole.partial_fit(clicks())
     push, stops = Shard.push, []
@@ -198,7 +198,7 @@ def test_a_shard_that_missed_the_stop_skips_the_passes_too(monkeypatch):
     assert broken.partial_fit(clicks()).digest() == whole.digest()
 
 
-def test_passes_over_the_history_stop_before_the_live_stream(tmp_path):
+def test_backfill_passes_stop_early_and_the_live_stream_follows(tmp_path):
     pq.write_table(clicks(300, ROWS - 1), tmp_path / "live.parquet")
     progress, _, counts = run(
         tmp_path,
@@ -226,7 +226,7 @@ def test_a_repeated_table_changes_neither_stacking_nor_calibration(keys):
 
 
 @pytest.mark.parametrize("keys", [{"passes": 3}, {"replay": 0.5}, {"passes": 3, "replay": 0.5}])
-def test_each_example_is_counted_and_stacked_once(keys):
+def test_each_example_updates_pair_counts_and_stacking_once_over_all_passes(keys):
     with (
         patch.object(PairCounts, "fill", autospec=True, side_effect=PairCounts.fill) as fill,
         patch.object(StackingStage, "update", autospec=True, return_value={}) as update,

@@ -117,7 +117,7 @@ def test_dense_layers_and_normalization_follow_in_the_declared_order(tmp_path) -
     assert unscaled.encode("red lamp") == pytest.approx(expected, abs=1e-6)
 
 
-def test_an_unknown_step_is_rejected(tmp_path) -> None:
+def test_unsupported_encoder_module_is_rejected(tmp_path) -> None:
     with pytest.raises(ModelError, match=r"lists models\.LSTM, which is not supported"):
         load_text_encoder(
             EncoderSpec(write_encoder(tmp_path, modules("Transformer", "Pooling", "LSTM")))
@@ -186,7 +186,7 @@ def test_new_machine_downloads_the_revision_pinned_in_the_store(tmp_path, monkey
 def test_a_store_of_an_earlier_release_keeps_its_pooling_and_is_pinned(tmp_path, caplog) -> None:
     job = titled_job(tmp_path, write_encoder(tmp_path / "words", FIRST_TOKEN))
     with pytest.MonkeyPatch.context() as release:
-        release.setattr(EncodedText, "trained_settings", Feature.trained_settings)
+        release.setattr(EncodedText, "checkpointed_settings", Feature.checkpointed_settings)
         release.setattr(
             EncodedText, "with_pinned_encoder", lambda self, _: replace(self, is_legacy=True)
         )

@@ -16,7 +16,7 @@ from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features import Numeric
 from trilith.model.features.exact_numbers import read_exact_numbers
 from trilith.model.features.rows import InputRows
-from trilith.serving.server.http_api import _recommend_message
+from trilith.serving.server.http_api import _to_recommend_proto
 from trilith.serving.server.json_messages import RecommendRequest
 
 SMALL = [None, 0, 19.98, 19.99, 5994.99, 5995, 24999.99, 25000, 20260301, 20260302]
@@ -80,7 +80,7 @@ def test_a_store_without_exact_values_filters_by_estimates(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("transform", ["none", "log1p", "signed_log1p", "sqrt"])
-def test_short_decimals_are_estimated_exactly(transform) -> None:
+def test_short_decimals_are_recovered_exactly_from_normalized_values(transform) -> None:
     values = np.append(np.random.default_rng(1).integers(-9_999, 9_999, 500) / 100, [0, -1, 5e6])
     feature = Numeric("x", "x", transform=transform, normalised=True)
     inputs = feature.extract(
@@ -97,12 +97,12 @@ def test_short_decimals_are_estimated_exactly(transform) -> None:
         pa.array(["$19.99", "12.3%"]),
     ],
 )
-def test_a_number_is_the_decimal_that_its_column_shows(column) -> None:
+def test_exact_number_is_read_as_the_decimal_that_its_column_displays(column) -> None:
     assert read_exact_numbers(column, USUAL_MISSING).tolist() == [19.99, 0.123]
 
 
 def test_an_integer_bound_over_http_is_exact() -> None:
     body = b'{"where": {"plain": {"at_least": %d, "at_most": %d}}}' % (2**53 + 1, 2**53 + 3)
-    [sent] = _recommend_message(msgspec.json.decode(body, type=RecommendRequest)).where
+    [sent] = _to_recommend_proto(msgspec.json.decode(body, type=RecommendRequest)).where
     assert (sent.at_least, sent.at_most) == (2**53, 2**53 + 4)
     assert sent.none_of == [str(2**53), str(2**53 + 4)]

@@ -16,7 +16,7 @@ from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.checkpoint import open_checkpoint
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.serving.exploration.policies import Explore, Ucb
 from trilith.serving.predict.query import Query
 
@@ -41,7 +41,7 @@ def test_uncertainty_intervals_cover_the_true_probabilities(tmp_path: Path) -> N
     with LocalRun(resolve_plan(parse_job(text)), clock=SystemClock(), serve=False) as run:
         run.run(threading.Event())
     clock = SystemClock()
-    config = configure(parse_job(text))
+    config = resolve_job_config(parse_job(text))
     model = open_checkpoint(config, config.store_url, None, print)
 
     source = SyntheticClicks(ClickStreamSpec(RECORDS + 20_000))

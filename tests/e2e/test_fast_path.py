@@ -6,7 +6,7 @@ import pytest
 from tests.e2e.shop import FEATURES, FIRST_S, ITEM, USER, open_job_store, query, shop_job, train
 from trilith.base.clock import SystemClock
 from trilith.serving.predict.fast_path import FastPathReader
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 
 pytestmark = pytest.mark.system
 
@@ -32,13 +32,13 @@ def test_fast_and_general_paths_agree(tmp_path, features):
     reader = FastPathReader(predictor.spec, 100, None)
 
     def read(candidates):
-        request = reader.decode(named_request({"user": 5}, candidates).SerializeToString())
+        request = reader.decode(row_wise_request({"user": 5}, candidates).SerializeToString())
         return reader.extract_features(request, FIRST_S * 1_000_000)
 
     candidates = [
         {k: v for k, v in candidate.items() if k in predictor.fields} for candidate in CANDIDATES
     ]
-    found = predictor.predict_features(read(candidates))
+    found = predictor.predict_from_features(read(candidates))
     expected = predictor.predict(query(predictor, {"user": 5}, candidates))
     assert np.ptp(expected.probabilities) > 1e-3
     np.testing.assert_allclose(found.probabilities, expected.probabilities, rtol=1e-4)

@@ -11,7 +11,7 @@ from trilith.serving.exploration.policies import Explore, Ucb
 pytestmark = pytest.mark.system
 
 
-def test_stored_floor_is_served_until_the_job_disables_it(tmp_path):
+def test_base_rate_shrinkage_is_served_until_the_job_disables_it(tmp_path):
     rng = np.random.default_rng(0)
     noise = [record | {"click": int(rng.random() < 0.3)} for record in records()]
     keys = {"features": [USER, ITEM], "negatives": {"keep": 0.5}, "serve": {"uncertainty": True}}

@@ -45,7 +45,9 @@ def statistics_of(folder: Path, source: dict[str, Any], **changes: Any) -> dict[
     )
     statistics = plan.examples.features.statistics
     assert statistics is not None
-    found = np.concatenate([statistics.inputs_view(prepared.batch.dense) for prepared in batches])
+    found = np.concatenate(
+        [statistics.dense_input_slice(prepared.batch.dense) for prepared in batches]
+    )
     return dict(zip(statistics.names, found.T, strict=True))
 
 

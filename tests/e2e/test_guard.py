@@ -17,7 +17,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.ingest.stream.events import quiet_chunk
+from trilith.ingest.stream.events import idle_marker_chunk
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.serving.client import PredictClient
 from trilith.worker.guard import observer
@@ -71,7 +71,7 @@ class Followed:
                 records = SyntheticClicks(replace(CLICKS, records=upto))
                 yield from map(self._corrupt_chunk, records.read(partition, at))
                 at = upto
-            yield quiet_chunk(partition, at)
+            yield idle_marker_chunk(partition, at)
 
     def _corrupt_chunk(self, chunk: EventChunk) -> EventChunk:
         here = (chunk.offsets >= BAD) & (chunk.offsets < GOOD)
@@ -171,7 +171,7 @@ def until_held(run: LocalRun) -> int:
     return epoch
 
 
-def test_predictions_are_held_during_bad_data_and_after_a_restart(tmp_path: Path) -> None:
+def test_served_model_is_frozen_during_bad_data_and_after_a_restart(tmp_path: Path) -> None:
     source = Followed()
     plan = guarded_plan(source, tmp_path / "store", "hold")
     with running(plan) as run:

@@ -29,9 +29,14 @@ from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.opening.stream import open_stream
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.ps.stream import current_stage, display_name, split_stage, staged_name
+from trilith.ps.stream import (
+    current_stream_stage,
+    display_name,
+    parse_stage_partition,
+    stage_partition_name,
+)
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.worker.metrics.progress import HistoryProgress
 from trilith.worker.stream.reader import StreamRequest
@@ -106,7 +111,7 @@ def run_job(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str
         ({}, 300),  # both have second 100: it is learned from the stream
     ],
 )
-def test_each_event_is_trained_on_from_either_history_or_the_live_stream(
+def test_each_event_is_trained_on_from_either_backfill_or_the_live_stream(
     tmp_path: Path, stages: dict[str, Any], examples: int
 ) -> None:
     job = write(
@@ -116,7 +121,7 @@ def test_each_event_is_trained_on_from_either_history_or_the_live_stream(
     assert progress.examples == examples
     assert progress.finished
     assert progress.history is None
-    assert current_stage(positions) == "live"
+    assert current_stream_stage(positions) == "live"
     assert "the history is finished; continuing with the live stream" in messages
 
 
@@ -138,7 +143,7 @@ class Watched:
 
 
 @pytest.mark.system
-def test_the_end_of_history_never_looks_like_the_end_of_the_stream(tmp_path: Path) -> None:
+def test_end_of_the_backfill_never_looks_like_the_end_of_the_stream(tmp_path: Path) -> None:
     present = resolve_plan(load_job(write(tmp_path, stages=None)))
     past = resolve_plan(load_job(write(tmp_path, stages=None, source=PAST))).source
     event_time, watched = present.examples.event_time, Watched(present.source)
@@ -152,7 +157,7 @@ def test_the_end_of_history_never_looks_like_the_end_of_the_stream(tmp_path: Pat
 
 
 @pytest.mark.system
-def test_live_stage_resumes_with_the_stored_boundary_and_no_history_files(
+def test_live_stage_resumes_with_the_stored_cutoff_and_no_backfill_files(
     tmp_path: Path,
 ) -> None:
     job = write(tmp_path, store={"url": "kept"})
@@ -168,7 +173,7 @@ def test_live_stage_resumes_with_the_stored_boundary_and_no_history_files(
 
 
 @pytest.mark.system
-def test_rollback_can_return_to_the_history_stage(tmp_path: Path) -> None:
+def test_rollback_can_return_to_the_backfill_stage(tmp_path: Path) -> None:
     job = write(tmp_path, store={"url": "kept"}, source={**PRESENT, "follow": True})
     plan, stop = resolve_plan(load_job(job)), threading.Event()
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
@@ -192,13 +197,13 @@ def test_rollback_can_return_to_the_history_stage(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_validate_reports_where_the_history_ends(tmp_path: Path) -> None:
+def test_validate_reports_where_the_backfill_ends(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["job", "validate", str(write(tmp_path))])
     assert f"history up to {second_as_timestamp(80)[:10]}" in result.output
 
 
 @pytest.mark.system
-def test_missing_history_is_reported(tmp_path: Path) -> None:
+def test_missing_backfill_source_is_reported(tmp_path: Path) -> None:
     job = write(tmp_path)
     shutil.rmtree(tmp_path / "past")
     with pytest.raises(SourceError, match="past"):
@@ -206,7 +211,7 @@ def test_missing_history_is_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_adding_stages_to_a_store_trained_without_them_is_rejected(tmp_path: Path) -> None:
+def test_adding_a_backfill_stage_to_an_existing_store_is_rejected(tmp_path: Path) -> None:
     job = write(tmp_path, stages=None, store={"url": "kept"})
     run_job(job)
     with pytest.raises(SpecError, match="trained without stages, but the job has them"):
@@ -259,18 +264,18 @@ def test_settings_that_break_exactly_once_training_are_rejected(
 ) -> None:
     settings = {"source": PRESENT, "stages": {"history": PAST}, "event_time": TIMED, **changes}
     with pytest.raises(JobFileError, match=re.escape(reported)):
-        configure(parse_job(job_text(label={"column": "click"}, **settings)))
+        resolve_job_config(parse_job(job_text(label={"column": "click"}, **settings)))
 
 
-def test_cluster_job_requires_an_explicit_history_boundary() -> None:
+def test_cluster_job_requires_an_explicit_backfill_cutoff() -> None:
     text = job_text(
         source=PRESENT, stages={"history": PAST}, event_time=TIMED, label={"column": "click"}
     )
     with pytest.raises(JobFileError, match=r"stages\.until: is missing; the history may grow"):
-        configure(parse_job(text), spread=ProcessCounts(), store="kept")
+        resolve_job_config(parse_job(text), spread=ProcessCounts(), store="kept")
 
 
-def test_model_age_follows_event_time_during_the_history_stage(tmp_path: Path) -> None:
+def test_model_age_follows_event_time_during_the_backfill(tmp_path: Path) -> None:
     plan, now_us = resolve_plan(load_job(write(tmp_path))), (FIRST_S + 10_000) * 1_000_000
     assert isinstance(plan.source, StagedSource)
     read_us = {}
@@ -280,24 +285,28 @@ def test_model_age_follows_event_time_during_the_history_stage(tmp_path: Path) -
         read_us[stage] = [prepared.batch.ingest_us for prepared in batches if prepared.batch.size]
     assert read_us["history"][0] == FIRST_S * 1_000_000
     assert set(read_us["live"]) == {now_us}
-    name = staged_name("history", now_us, "clicks/0")
+    name = stage_partition_name("history", now_us, "clicks/0")
     sealed = replace(block(7, sealed_us=now_us), positions={name: 3})
     assert ShardVersion.from_block(sealed).sealed_us == sealed.event_ts_us
-    gone_over = replace(sealed, positions={name: 3, staged_name("live", now_us, "clicks/0"): 1})
+    gone_over = replace(
+        sealed, positions={name: 3, stage_partition_name("live", now_us, "clicks/0"): 1}
+    )
     assert ShardVersion.from_block(gone_over).sealed_us == now_us
 
 
-def test_partition_names_encode_stage_and_boundary() -> None:
-    name = staged_name("history", 17, "days/monday.csv@0123456789ab")
-    assert split_stage(name) == ("history", 17, "days/monday.csv@0123456789ab")
+def test_partition_names_encode_the_stage_and_the_backfill_cutoff() -> None:
+    name = stage_partition_name("history", 17, "days/monday.csv@0123456789ab")
+    assert parse_stage_partition(name) == ("history", 17, "days/monday.csv@0123456789ab")
     assert display_name(name) == "history/days/monday.csv"
-    assert split_stage("monday.csv@0123456789ab") is None
-    assert current_stage({}) is current_stage({"monday.csv": 4}) is None
-    assert current_stage({name: 4}) == "history"
-    assert current_stage({name: 4, staged_name("live", 17, "clicks/0"): 0}) == "live"
+    assert parse_stage_partition("monday.csv@0123456789ab") is None
+    assert current_stream_stage({}) is current_stream_stage({"monday.csv": 4}) is None
+    assert current_stream_stage({name: 4}) == "history"
+    assert (
+        current_stream_stage({name: 4, stage_partition_name("live", 17, "clicks/0"): 0}) == "live"
+    )
 
 
-def test_history_progress_is_human_readable() -> None:
+def test_backfill_progress_is_human_readable() -> None:
     assert (
         str(HistoryProgress(0.634, 200.0)) == "catching up with history: 63 %, live in about 4 min"
     )

@@ -162,7 +162,7 @@ def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path)
     ]
 
 
-def test_only_reported_items_become_examples(tmp_path: Path, caplog) -> None:
+def test_only_items_reported_as_shown_become_examples(tmp_path: Path, caplog) -> None:
     join = {"labels": {"click": {"window": "10m"}}, "policy": "fake_negatives"}
     items = [{"item": name} for name in ("lamp", "chair", "desk")]
     with (

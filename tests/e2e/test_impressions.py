@@ -80,7 +80,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return trained(job(folder, {"format": "jsonl", "path": str(LOG)}))
 
 
-def test_the_example_shows_metrics_within_impressions(tmp_path: Path) -> None:
+def test_headlines_example_reports_per_impression_ranking_metrics(tmp_path: Path) -> None:
     out = tmp_path / "figures.json"
     file = ROOT / "examples" / "headlines.yaml"
     result = CliRunner().invoke(app, ["train", str(file), "--json", str(out)])

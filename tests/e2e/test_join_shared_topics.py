@@ -166,7 +166,7 @@ def test_actions_without_keys_are_read_by_all_joiners(
     assert "Use request_id as the message key" in caplog.text
 
 
-def test_a_misplaced_action_reaches_the_running_joiner_that_owns_it(
+def test_action_in_the_wrong_partition_reaches_the_joiner_that_owns_it(
     servers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inputs, "_POLL_EVERY_S", 0.1)
@@ -211,7 +211,9 @@ def test_partitions_that_cannot_be_shared_evenly_are_read_by_all(
         pass
 
 
-def test_joiners_of_an_earlier_release_keep_their_requests(servers: str, tmp_path: Path) -> None:
+def test_joiners_of_an_earlier_release_keep_their_request_partitioning(
+    servers: str, tmp_path: Path
+) -> None:
     loop = Loop(servers, tmp_path)
     for part in range(2):
         store = JoinStore(loop.state_folder(part))

@@ -21,7 +21,7 @@ from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -167,4 +167,4 @@ def test_replay_requires_a_rereadable_source() -> None:
     source = {"format": "kafka", "servers": "127.0.0.1:1", "topic": "clicks"}
     job = job_text(source=source, event_time=TIMED, label=LABEL, train={"replay": 0.1})
     with pytest.raises(JobFileError, match=r"train\.replay.*train on a log.*or leave replay out"):
-        configure(parse_job(job))
+        resolve_job_config(parse_job(job))

@@ -71,7 +71,7 @@ def top_weight_names(file: Path, feature: str) -> list[str | None]:
     ],
     ids=["by example", "in batches, on two shards"],
 )
-def test_names_are_added_and_removed_with_their_rows(
+def test_original_ids_are_added_and_removed_with_their_embeddings(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:
     (tmp_path / "log").mkdir()
@@ -102,7 +102,7 @@ def test_items_are_recommended_by_their_long_ids_but_placeholders_are_not(tmp_pa
     assert "item has IDs of up to 9,000 bytes" in run("job", "validate", file).stdout
 
 
-def test_keeping_names_can_be_turned_on_and_off(tmp_path: Path) -> None:
+def test_keeping_original_ids_can_be_turned_on_and_off(tmp_path: Path) -> None:
     """Each time it goes on from its store, and what it learned stays the same."""
     (tmp_path / "log").mkdir()
     for part, keep in enumerate((False, True, True, False)):
@@ -115,7 +115,7 @@ def test_keeping_names_can_be_turned_on_and_off(tmp_path: Path) -> None:
         assert all((name is not None) == keep for name in found)
 
 
-def test_validate_lists_the_features_that_keep_names(tmp_path: Path) -> None:
+def test_validate_lists_the_features_that_keep_original_ids(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     write_log(tmp_path / "log", "1.csv", 1_000_000)
     result = run("job", "validate", job(tmp_path), "--no-data")
@@ -125,7 +125,7 @@ def test_validate_lists_the_features_that_keep_names(tmp_path: Path) -> None:
     assert json.loads(result.stdout)["names"] == []
 
 
-def test_keeping_names_does_not_change_the_trained_model(tmp_path: Path) -> None:
+def test_keeping_original_ids_does_not_change_the_trained_model(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     write_log(tmp_path / "log", "1.csv", 1_000_000)
     metrics = []

@@ -27,7 +27,7 @@ from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
-from trilith.job.recipe.delay import waiting_folder as waiting_folder_of
+from trilith.job.recipe.delay import delayed_examples_folder as waiting_folder_of
 from trilith.job.warmup import ProcessRole, warm_up
 from trilith.ps.server.warmup import warm_up as warm_up_shard
 from trilith.serving.client import PredictClient
@@ -176,7 +176,7 @@ def test_every_process_warms_up_for_a_stacked_model(tmp_path):
     assert Replay(plan).progress.examples == 3_000
 
 
-def test_max_examples_counts_shown_records_and_the_rest_keep_waiting(tmp_path):
+def test_max_examples_counts_impressions_and_pending_labels_survive_a_resume(tmp_path):
     log, store = clicks(), {"url": "kept"}
     first = Replay(plan_of(tmp_path, log, store=store, train={"max_examples": 1_000}))
     due = np.flatnonzero(log["known"].to_numpy()[:1_000] <= log["ts"][1_000].as_py())
@@ -202,7 +202,7 @@ def test_a_log_that_grows_after_its_end_is_trained_on_once(tmp_path):
     assert not run.progress.quarantined
 
 
-def test_labels_whose_served_values_are_lost_are_counted(tmp_path):
+def test_labels_whose_served_features_are_lost_are_quarantined(tmp_path):
     store = {"url": "kept"}
     first = Replay(plan_of(tmp_path, clicks(), store=store, train={"max_examples": 1_000}))
     shutil.rmtree(tmp_path / "kept" / "waiting")
@@ -211,7 +211,7 @@ def test_labels_whose_served_values_are_lost_are_counted(tmp_path):
     assert rest.progress.quarantined == {delayed_labels.NOT_SERVED: 1_000 - len(first.offsets)}
 
 
-def test_served_values_stay_until_no_checkpoint_needs_them(tmp_path, monkeypatch):
+def test_served_features_are_retained_until_no_checkpoint_needs_them(tmp_path, monkeypatch):
     for module in (waiting_folder, served_values, delayed_labels):
         monkeypatch.setattr(module, "SEGMENT_RECORDS", 1_000)
     plan = plan_of(tmp_path, clicks(), store={"url": "kept"})
@@ -291,7 +291,7 @@ def test_validate_warns_if_only_positives_have_a_label_time(tmp_path):
     assert "also set label.delay" in " ".join(result.output.split())
 
 
-def test_one_wrong_event_time_releases_no_label(tmp_path):
+def test_one_wrong_event_time_does_not_release_labels_early(tmp_path):
     log = clicks()
     ts = log["ts"].to_numpy().copy()
     ts[1_000] += 400 * 86_400

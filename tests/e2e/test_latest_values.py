@@ -89,7 +89,7 @@ def assert_latest(plan: Plan, stream: list[Click]) -> None:
     requested = examples.assemble(pa.record_batch(columns), np.full(len(IDS), START_US)).batch
     batch = stored.predictor(ManualClock()).enrich_batch(requested)
     assert batch.columns["brand"].fids.tolist() == [make_fid(3, brand) for brand in brands]
-    assert batch.dense[:, examples.features.layout.spans["picture"].start].tolist() == brands
+    assert batch.dense[:, examples.features.layout.dense_slices["picture"].start].tolist() == brands
     assert batch.columns["before"].fids.tolist() == [
         make_fid(2, i) for own in histories for i in own
     ]
@@ -103,7 +103,7 @@ def assert_latest(plan: Plan, stream: list[Click]) -> None:
     assert marks.tolist() == [own[0] for own in histories]
 
 
-def test_one_worker_follows_the_stream_across_a_restart_with_more_shards(tmp_path: Path) -> None:
+def test_one_worker_keeps_latest_values_across_a_restart_with_more_shards(tmp_path: Path) -> None:
     rng = np.random.default_rng(seed_of())
     first, second = clicks(rng), clicks(rng)
     trained(tmp_path, {"b.csv": first})

@@ -152,7 +152,7 @@ def test_training_on_a_log_suggests_the_follow_setting(tmp_path: Path) -> None:
         assert ("source.follow: true" in found.output) == reported
 
 
-def test_a_log_has_no_url(tmp_path: Path) -> None:
+def test_log_source_rejects_a_remote_url(tmp_path: Path) -> None:
     text = job_text(source={"format": "log", "path": "s3://bucket/clicks"}, label=LABEL)
     with pytest.raises(JobFileError, match=r"source\.path: .*a local folder"):
         resolve_plan(parse_job(text, file="job.yaml", folder=tmp_path))

@@ -68,7 +68,7 @@ class Inputs:
 
     def __call__(self, _records, batch, _predictions):
         seconds = batch.event_ts_us // 10**6 - FIRST_S
-        logarithms = self._statistics.inputs_view(batch.dense)[
+        logarithms = self._statistics.dense_input_slice(batch.dense)[
             :, self._statistics.names.index(COUNT)
         ]
         # The logarithm is linear between powers of two.
@@ -181,7 +181,7 @@ def test_all_workers_train_on_the_logged_statistics(tmp_path, layout):
 
     def on_batch(records, batch, _predictions):
         numbers = records.columns.column("record").to_numpy()
-        found[numbers] = plan.examples.features.statistics.inputs_view(batch.dense)
+        found[numbers] = plan.examples.features.statistics.dense_input_slice(batch.dense)
         workers.add(threading.get_ident())
 
     trained(plan, on_batch)
@@ -212,7 +212,7 @@ def test_hung_worker_blocks_no_others_and_reads_no_future_statistics():
 
 
 @pytest.mark.system
-def test_statistics_read_after_the_others_moved_on_are_discarded(monkeypatch):
+def test_statistics_from_the_future_are_discarded_by_a_delayed_worker(monkeypatch):
     stream, seconds = shared_user([300, 300], "impression")
     plan = stream.plan(64, workers=2, shards=2, max_wait="1s")
     inputs, other_ended, hung = Inputs(plan), threading.Event(), []

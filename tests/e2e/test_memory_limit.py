@@ -24,7 +24,7 @@ pytestmark = pytest.mark.system
 
 
 @pytest.mark.parametrize("fleet", ["local", *extra_cases(["ray"])])
-def test_a_full_job_warns_serves_and_counts_once_through_a_failover(
+def test_job_at_its_memory_limit_warns_serves_and_survives_a_failover(
     tmp_path, monkeypatch, request, fleet
 ):
     # Either memory leaves each of the two shards 500 rows of 32 bytes. One process holds three copies.
@@ -137,7 +137,7 @@ def test_every_training_mode_respects_the_memory_limit(how, on_full):
 
 
 @pytest.mark.parametrize("on_full", ["refuse", "evict"])
-def test_a_full_recommender_keeps_recommending(on_full):
+def test_recommender_at_its_memory_limit_keeps_recommending(on_full):
     train = {"memory": "1MB", "on_full": on_full, "batch_size": 16}
     model = trilith.Model("recommender", user="user", item="item", train=train)
     items = [f"i{n if n % 2 else n % 30}" for n in range(2_000)]

@@ -102,13 +102,15 @@ def test_several_workers_share_the_counts(tmp_path, changes):
 
 
 @pytest.mark.parametrize("changes", [{}, {"statistics": "auto"}], ids=["alone", "statistics"])
-def test_a_closed_loop_trains_on_the_served_counts_and_updates_them(tmp_path, monkeypatch, changes):
+def test_closed_loop_trains_on_the_served_pair_counts_and_updates_them(
+    tmp_path, monkeypatch, changes
+):
     train(paired_job(tmp_path, **changes))
     served, trained, candidates = [], [], [{"item": 0}, {"item": 1}]
 
     def recorded(method, into):
         def call(self, batch, *others):
-            into.extend(self.inputs_view(batch.dense).tolist())
+            into.extend(self.dense_input_slice(batch.dense).tolist())
             return method(self, batch, *others)
 
         return call
@@ -142,7 +144,7 @@ def test_a_closed_loop_trains_on_the_served_counts_and_updates_them(tmp_path, mo
         ({"boundaries": {"user": [1]}}, "not a numeric feature"),
     ],
 )
-def test_invalid_pairs_are_rejected(tmp_path, pairs, message):
+def test_invalid_feature_pairs_are_rejected(tmp_path, pairs, message):
     with pytest.raises(JobFileError, match=message):
         train(paired_job(tmp_path, pairs=pairs))
 
@@ -157,7 +159,7 @@ def test_a_regression_trains_on_a_base_model_only_without_pair_counts(tmp_path):
         train(paired_job(folder, LOG[:250], **keys))
 
 
-def test_a_job_with_nothing_to_count_is_rejected(tmp_path):
+def test_pair_counts_without_eligible_features_are_rejected(tmp_path):
     with pytest.raises(JobFileError, match="leave pairs out"):
         train(paired_job(tmp_path, features=[{"name": "item", "kind": "multi_valued"}]))
 

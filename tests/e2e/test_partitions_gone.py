@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.jobs import write_job
 from tests.e2e.plans import Job, plan_of
-from trilith.cluster.coordinator.stream_state import uneven_partitions
+from trilith.cluster.coordinator.stream_state import misaligned_in_checkpoint
 from trilith.ingest.errors import SourceError
 from trilith.job import load_job
 from trilith.job.opening.stream import iter_passes
@@ -63,8 +63,8 @@ def checkpoint(*positions: Positions) -> Manifest:
 
 def test_checkpoint_identifies_partitions_with_uneven_shard_offsets() -> None:
     even = {"a": 5, "b": 7}
-    assert uneven_partitions(checkpoint(even, even)) == frozenset()
-    assert uneven_partitions(checkpoint({**even, "c#1": 2}, {**even, "b": 6})) == {"b", "c"}
+    assert misaligned_in_checkpoint(checkpoint(even, even)) == frozenset()
+    assert misaligned_in_checkpoint(checkpoint({**even, "c#1": 2}, {**even, "b": 6})) == {"b", "c"}
 
 
 def test_deleted_file_records_missing_from_a_shard_are_counted_as_lost(logs: Path) -> None:

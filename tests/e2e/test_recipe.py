@@ -89,7 +89,7 @@ def test_validate_train_backtest_and_model_resolve_the_same_recipe(tmp_path, cha
     assert validated["statistics"]["reason"] in model.report()
 
 
-def test_a_closed_loop_stores_the_recipe_of_model_fit(tmp_path):
+def test_closed_loop_stores_the_same_recipe_as_model_fit(tmp_path):
     keys, serve = {"features": [USER]}, LOOP["serve"] | {"impressions": {}}
     serve_a_request(job_in(tmp_path, **LOOP | {"serve": serve}, **keys), [{}])
     assert recipe_in(tmp_path / "store") == saved_recipe(fitted(**keys), tmp_path / "saved")
@@ -113,7 +113,7 @@ def test_new_slate_column_changes_training_but_not_checkpoint_scores(tmp_path):
     assert reported_recipe("train", job)["slates"]["summary"] == "by page"
 
 
-def test_copies_of_a_model_keep_the_roles_that_came_from_its_data(tmp_path):
+def test_model_copies_keep_the_inferred_user_and_item_roles(tmp_path):
     model, store = fitted(**SLATES["train"]), tmp_path / "first" / "store"
     recipe = saved_recipe(model, store.parent)
     for command in (("snapshot", "create", "kept"), ("reshard", "--shards", 2, "--yes")):

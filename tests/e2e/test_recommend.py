@@ -37,7 +37,7 @@ from trilith.job.planner import resolve_plan
 from trilith.serving.client import PredictClient
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import RequestRefusedError
-from trilith.serving.recommend.messages import recommend_request
+from trilith.serving.recommend.messages import build_recommend_request
 from trilith.serving.recommend.recommender import Recommender
 from trilith.tools.load.synthetic import SyntheticRequests
 
@@ -62,7 +62,7 @@ def make_recommender(job, **settings):
     catch_up(recommender.keeper)
 
     def recommend(user, k, where=None):
-        request = recommend_request({"user": user}, k, where or {}, None)
+        request = build_recommend_request({"user": user}, k, where or {}, None)
         request.include_had = True
         return recommender.recommend(request, query(predictor, {"user": user}, [{}])).items
 

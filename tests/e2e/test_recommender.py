@@ -199,7 +199,7 @@ def test_restarts_compaction_and_ps_admin_preserve_state_exactly(tmp_path, monke
     assert trained(plan_of(tmp_path, events, store=stored("copy"), train=train), state_of) == state
 
 
-def test_several_workers_count_each_event_and_each_pair(tmp_path):
+def test_several_workers_count_each_event_and_item_cooccurrence(tmp_path):
     def by_user(user, *_):
         return user % 4
 

@@ -74,7 +74,7 @@ def test_repeated_events_count_once(tmp_path):
     assert counts_of(model) == Counter(item for _, item in WALKS)
 
 
-def test_stages_take_each_event_from_one_source(tmp_path):
+def test_overlapping_backfill_and_live_events_count_once(tmp_path):
     write(tmp_path, WALKS[:120], "history.csv")
     write(tmp_path, WALKS[90:], first=90)
     model = trained(tmp_path, stages={"history": {"format": "csv", "path": "history.csv"}})
@@ -82,7 +82,7 @@ def test_stages_take_each_event_from_one_source(tmp_path):
     assert top_item_after(model, 5) == ("6", "after 5")
 
 
-def test_admitted_item_is_recommended_and_names_cannot_be_dropped(tmp_path):
+def test_admitted_item_is_recommended_by_id_even_with_keep_names_off(tmp_path):
     write(tmp_path, [*WALKS, ("a", 77), ("b", 77), ("c", 77), ("d", 88)])
     features = [
         USER | {"keep_names": True},
@@ -110,7 +110,7 @@ def ranker(model):
     return model._engine("test").client.pull_dense()[RANKER]
 
 
-def test_init_from_copies_the_ranker_and_reports_that_the_state_is_rebuilt(tmp_path):
+def test_init_from_copies_only_the_ranker_and_reports_it(tmp_path):
     write(tmp_path, WALKS)
     before = trained(tmp_path)
     write(tmp_path, [("", 1), ("", 77)], "later.csv", first=500)
@@ -122,7 +122,7 @@ def test_init_from_copies_the_ranker_and_reports_that_the_state_is_rebuilt(tmp_p
     assert {*model.recommend("u0").items} == {"1", "77"}
 
 
-def test_adding_an_attribute_and_a_guest_keeps_the_ranker_and_the_scores(tmp_path):
+def test_adding_attribute_and_guest_features_keeps_the_ranker_and_scores(tmp_path):
     write(tmp_path, WALKS)
     before = trained(tmp_path)
     later = trained(tmp_path, model={"guest": "cookie"}, features=[SHELF, COOKIE, USER, ITEM])
@@ -138,7 +138,9 @@ def test_adding_an_attribute_and_a_guest_keeps_the_ranker_and_the_scores(tmp_pat
     ("key", "value", "table"),
     [("neighbors", 16, "@neighbors"), ("history", 9, "@users")],
 )
-def test_state_change_error_names_its_key_and_a_reset_resolves_it(tmp_path, key, value, table):
+def test_incompatible_setting_error_names_its_key_and_a_reset_resolves_it(
+    tmp_path, key, value, table
+):
     write(tmp_path, WALKS[:90])
     trained(tmp_path)
     write(tmp_path, WALKS)
@@ -148,7 +150,7 @@ def test_state_change_error_names_its_key_and_a_reset_resolves_it(tmp_path, key,
     assert counts_of(model) == Counter(item for _, item in WALKS)
 
 
-def test_repeats_can_be_turned_on_and_off(tmp_path):
+def test_recommending_seen_items_can_be_turned_on_and_off(tmp_path):
     write(tmp_path, WALKS[:90])
     trained(tmp_path)
     write(tmp_path, WALKS)
@@ -156,7 +158,7 @@ def test_repeats_can_be_turned_on_and_off(tmp_path):
     assert {*trained(tmp_path).recommend("u0", k=50).items} == {*map(str, range(4, 21))}
 
 
-def test_a_server_uses_guest_ids_and_finds_new_items_by_vector_and_by_shelf(tmp_path):
+def test_server_uses_guest_ids_and_finds_new_items_by_vector_and_category(tmp_path):
     vectors = np.random.default_rng(0).normal(size=(21, 8))
     vectors = np.vstack([vectors, vectors[5] + 0.01])
     rows = [(user, "", item) for user, item in WALKS] + [("", "c", 5), ("", "", 21)]

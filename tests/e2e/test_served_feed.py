@@ -111,7 +111,7 @@ def examples(job):
     return [example for example in joined if example.get("model_name")]
 
 
-def test_the_unedited_job_learns_from_clicks_and_resumes(tmp_path):
+def test_job_generated_by_init_learns_from_clicks_and_resumes(tmp_path):
     job = init_from_items(tmp_path)
     with served(job) as (site, _):
         site.wait_for_items(len(ITEMS))
@@ -230,7 +230,7 @@ def test_feed_supports_paging_reports_random_slates_and_the_status_page(tmp_path
     )
 
 
-def test_two_models_challenge_a_feed_and_the_other_feed_is_promoted(tmp_path):
+def test_feed_serves_two_challengers_and_promotes_the_recommender(tmp_path):
     job = init_from_items(tmp_path, "--window", "2m")
     live = yaml.safe_load(job.read_text())
     shared = {key: live[key] for key in ("source", "stages", "event_time", "label", "features")}

@@ -129,7 +129,7 @@ def test_replica_predictions_match_the_trainer(name: str) -> None:
     assert (progress.rows_expired > 0) == (JOBS[name].ttl_s is not None)
 
 
-def test_parts_keep_serving_during_resharding_failover_and_rollback(tmp_path: Path) -> None:
+def test_sharded_replicas_serve_during_resharding_failover_and_rollback(tmp_path: Path) -> None:
     """No request fails meanwhile, and in the end the answers are the trainer's."""
     job = Job("fm", shards=2, store=tmp_path / "store", replicas=2, parts=2)
     plan, now_us = plan_of(job), 1_700_000_000_000_000

@@ -29,7 +29,7 @@ def names(plan):
 
 
 @pytest.mark.parametrize("pages", [SINGLES, [0] * 9 + SINGLES], ids=["all", "most"])
-def test_slates_of_one_record_give_the_plain_model(tmp_path, pages):
+def test_single_record_slates_give_the_same_model_as_no_slates(tmp_path, pages):
     plain, plan = plan_of(tmp_path, pages), plan_of(tmp_path, pages, **BY_PAGE)
     assert (names(plan), plan.mode) == (names(plain), plain.mode)
     assert plan.examples.features.slate_columns == ("page",)
@@ -40,7 +40,7 @@ def test_slates_without_an_item_feature_keep_all_statistics(tmp_path):
     assert names(plan) == (*names(plain), "view count size")
 
 
-def test_stored_slate_setting_changes_only_by_its_key_and_not_by_new_data(tmp_path):
+def test_stored_slate_setting_changes_only_explicitly_and_not_by_new_data(tmp_path):
     plain, slates = (plan_of(tmp_path, pages, **BY_PAGE) for pages in (SINGLES, TRIPLES))
     assert names(plain) != names(slates)
     for first, pages, key, other in (

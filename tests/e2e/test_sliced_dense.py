@@ -139,7 +139,9 @@ def test_first_layer_adapts_to_changed_features(
     assert found[0] == found[1]
 
 
-def test_warm_start_copies_slices_with_a_different_optimizer(slice_from, tmp_path) -> None:
+def test_warm_start_copies_sharded_dense_weights_with_another_optimizer(
+    slice_from, tmp_path
+) -> None:
     for store, size in (("whole", NEVER), ("sliced", 16)):
         slice_from(size)
         train(job_of(tmp_path, f"first-{store}", 100, 2))
@@ -150,7 +152,7 @@ def test_warm_start_copies_slices_with_a_different_optimizer(slice_from, tmp_pat
 
 
 @pytest.mark.parametrize("release", ["5e68cc3", "499ec90"])
-def test_store_of_an_earlier_release_is_scored_and_sliced_on_resume(
+def test_store_of_an_earlier_release_is_scored_and_shards_dense_weights(
     release, slice_from, tmp_path
 ) -> None:
     whole, sliced = tmp_path / "whole", tmp_path / "sliced"
@@ -197,7 +199,7 @@ def test_exports_and_inspection_show_whole_variables(slice_from, tmp_path) -> No
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-def test_running_job_reshards_and_rolls_back_with_and_without_slices(
+def test_job_reshards_and_rolls_back_with_and_without_sharded_dense_weights(
     shards, slice_from, tmp_path
 ) -> None:
     job = write_job(
@@ -246,7 +248,9 @@ def test_running_job_reshards_and_rolls_back_with_and_without_slices(
     assert sliced_in(tmp_path / "store")
 
 
-def test_a_challenger_with_slices_is_served_from_its_store(slice_from, tmp_path) -> None:
+def test_challenger_with_sharded_dense_weights_is_served_from_its_store(
+    slice_from, tmp_path
+) -> None:
     slice_from(16)
     source = source_of(tmp_path, "next", model=DEEP)
     section = {"batch_size": 256, "shards": 2}

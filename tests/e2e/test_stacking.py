@@ -29,7 +29,7 @@ def shape_of(plan):
     return layout.counted / len(layout.fields), STACKING in describe_model(plan.shards).dense
 
 
-def test_auto_feeds_layers_all_statistics_with_stacking_or_a_numeric_label():
+def test_deep_model_gets_all_statistics_with_stacking_or_a_numeric_label():
     assert shape_of(plan_of()) == (15, True)
     assert shape_of(plan_of(model={"kind": "fm"})) == (3, True)
     assert shape_of(plan_of(label={"column": "click", "loss": "squared"})) == (15, False)
@@ -38,7 +38,7 @@ def test_auto_feeds_layers_all_statistics_with_stacking_or_a_numeric_label():
 
 
 @pytest.mark.parametrize(("count", "terms"), [(18, 18 * 14), (40, 384)])
-def test_many_features_keep_their_statistics_and_bound_the_linear_terms(count, terms):
+def test_many_features_keep_all_statistics_with_capped_linear_terms(count, terms):
     features = [{"name": f"f{n}", "kind": "categorical", "column": "item_id"} for n in range(count)]
     plan = plan_of(features=features)
     assert shape_of(plan) == (15, True)
@@ -80,7 +80,7 @@ def test_served_predictions_learn_a_threshold_of_a_statistic(settings):
 
 
 @pytest.mark.parametrize("model", [DEEP, {"kind": "fm", "dim": 2}], ids=["deepfm", "fm"])
-def test_onnx_runtime_applies_the_stumps_as_predict_does(tmp_path, model):
+def test_onnx_runtime_applies_stacked_decision_stumps_as_predict_does(tmp_path, model):
     settings = {"statistics": "auto", "negatives": {"keep": 0.9}, "calibration": {}}
     check_export(shop_job(tmp_path, records(3_000), features=FEATURES, model=model, **settings))
 

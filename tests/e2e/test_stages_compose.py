@@ -27,7 +27,7 @@ from trilith.model.stages.tiers import BASE, base_model_number
 from trilith.ps.optimizers import RunningMean
 from trilith.ps.store.description import describe_model
 from trilith.serving.predict.fast_path import FastPathReader
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 
 pytestmark = pytest.mark.system
 
@@ -73,8 +73,8 @@ def check_inference(job, predictor):
     context, items = {"user": 1, "age": 3}, [{"item": "i7"}, {"item": "new"}]
     expected = predictor.predict(query(predictor, context, items))
     reader = FastPathReader(predictor.spec, 10, 1_000)
-    request = reader.decode(named_request(context, items).SerializeToString())
-    fast = predictor.predict_features(reader.extract_features(request, FIRST_S * 1_000_000))
+    request = reader.decode(row_wise_request(context, items).SerializeToString())
+    fast = predictor.predict_from_features(reader.extract_features(request, FIRST_S * 1_000_000))
     file, out = job.with_name("new.jsonl"), job.with_name("scored.csv")
     file.write_text("".join(json.dumps(context | item) + "\n" for item in items))
     result = run("score", job, file, "--out", out)
@@ -130,7 +130,7 @@ def registry():
 
 
 @pytest.mark.parametrize(("model", "shards"), [(FM, 1), (DEEP, 1), (FM, 2)])
-def test_registered_stages_run_on_every_path(tmp_path, registry, model, shards):
+def test_registered_model_stages_run_on_every_prediction_path(tmp_path, registry, model, shards):
     registry += [Tripled, PlusMeanLabel]
     job = check_every_path(tmp_path, model=model, shards=shards)
     check_export(job)
@@ -139,7 +139,7 @@ def test_registered_stages_run_on_every_path(tmp_path, registry, model, shards):
 
 
 @pytest.mark.parametrize("stage", [Tripled, PlusMeanLabel])
-def test_a_registered_stage_runs_on_single_records(registry, stage):
+def test_registered_model_stage_applies_to_learn_one_and_predict_one(registry, stage):
     def prediction():
         features = [USER, {"name": "age", "kind": "numeric"}]
         model = trilith.Model("logistic", label="click", features=features)
@@ -172,7 +172,7 @@ def test_each_logistic_label_is_stacked_and_calibrated(tmp_path, shards):
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-def test_both_stages_run_over_a_base_model_that_has_them_too(tmp_path, shards):
+def test_stacking_and_calibration_work_on_a_base_model_that_also_uses_them(tmp_path, shards):
     url = str(tmp_path / "base" / "store")
 
     def publish_base(size):
@@ -192,7 +192,7 @@ def test_both_stages_run_over_a_base_model_that_has_them_too(tmp_path, shards):
     check_inference(job, open_job_store(job).predictor(SystemClock()))
 
 
-def test_stacked_module_keeps_its_inputs_from_an_unstacked_store(tmp_path):
+def test_torch_module_resumed_from_a_store_without_stacking_keeps_its_inputs(tmp_path):
     shutil.copy(ROOT / "examples" / "rankers.py", tmp_path)
     shutil.copytree(tmp_path, tmp_path / "whole")
     keys = {"model": {"kind": "torch", "module": "rankers:DeepFm", "dim": 2}, "statistics": "auto"}

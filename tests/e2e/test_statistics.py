@@ -87,7 +87,9 @@ def test_statistics_add_signal_beyond_ids(tmp_path: Path, statistics: str) -> No
 
 
 @pytest.mark.parametrize("statistics", [SHOP, RATINGS], ids=["shop", "ratings"])
-def test_other_documented_jobs_train(tmp_path: Path, statistics: str) -> None:
+def test_documented_statistics_settings_train_with_multiple_labels(
+    tmp_path: Path, statistics: str
+) -> None:
     write_log(tmp_path)
     named = re.sub(r"\b(item|film)\b", "article", statistics)
     job = NEWS.replace("statistics: auto\n", named)
@@ -97,7 +99,9 @@ def test_other_documented_jobs_train(tmp_path: Path, statistics: str) -> None:
     assert metrics["quarantined"] == 0
 
 
-def test_direct_request_path_matches_the_general_path(tmp_path: Path) -> None:
+def test_fast_request_decoding_gives_the_same_predictions_as_general_decoding(
+    tmp_path: Path,
+) -> None:
     write_log(tmp_path)
     (tmp_path / "job.yaml").write_text(NEWS)
     with Job(tmp_path / "job.yaml").serve() as loop:
@@ -117,7 +121,7 @@ def test_direct_request_path_matches_the_general_path(tmp_path: Path) -> None:
             ordinary = predictor.predict(
                 read_query(request, QueryRules(predictor.fields, 1_000), NOW_US)
             )
-            directly = predictor.predict_features(found)
+            directly = predictor.predict_from_features(found)
             np.testing.assert_allclose(directly.probabilities, ordinary.probabilities, rtol=1e-5)
             assert len(set(directly.probabilities.tolist())) > 1
 
@@ -195,7 +199,7 @@ def test_compare_evaluates_settings_with_and_without_statistics(site: Path, tmp_
     assert {first["setting"], second["setting"]} == {"statistics=auto", "statistics=null"}
 
 
-def test_warm_started_model_counts_from_zero(site: Path) -> None:
+def test_warm_start_does_not_copy_id_statistics(site: Path) -> None:
     """The one that it begins with has seen each article for hours."""
     job = NEWS.replace("job: news", "job: next").replace("train: {", "train: {max_examples: 50, ")
     trained(site, job + "store: {url: next}\ninit_from: {store: store}\n")

@@ -28,7 +28,7 @@ from trilith.job.opening import base_models
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.opening.followed_model import describe_followed_model
 from trilith.job.plan import with_cli_overrides
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.job.spec_builder import build_spec
 from trilith.model.loss import sigmoid
 from trilith.model.stages.tiers import BASE, base_model_number
@@ -73,7 +73,7 @@ def test_served_predictions_match_training_predictions(folder: Path, grain: str)
             served = open_checkpoint(plan, plan.store_url, None, print).predictor(clock)
     [(batch, predicted)] = seen
     logits = served.logits(batch)
-    weekly = configure(load_job(folder / WEEKLY))
+    weekly = resolve_job_config(load_job(folder / WEEKLY))
     base = open_checkpoint(weekly, weekly.store_url, "after-1024", print)
     alone = base.predictor(clock).logits(batch)
     assert np.abs(logits - alone).max() > 0.01
@@ -170,7 +170,7 @@ def test_missing_or_incompatible_base_model_is_rejected(
 
 
 def test_snapshot_of_an_untrained_job_cannot_be_a_base_model(folder: Path) -> None:
-    weekly = configure(load_job(folder / WEEKLY))
+    weekly = resolve_job_config(load_job(folder / WEEKLY))
     found = base_models.StoredBases(weekly, weekly.store_url, SystemClock(), 1.0)
     [snapshot] = found.snapshots()
     empty = replace(snapshot.manifest, positions={"a": 0}, rows={"default": 0})

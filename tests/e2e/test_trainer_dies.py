@@ -44,7 +44,7 @@ def test_trainer_death_of_the_served_model_is_reported(
     trainer = start("serve", file, "--plain")
     trainer.wait_for("serving candidate on")
     catalog = CheckpointCatalog(open_location(str(tmp_path / "store-candidate")))
-    until(lambda: (newest := catalog.newest_intact()) and newest.holds_model, "a checkpoint")
+    until(lambda: (newest := catalog.newest_intact()) and newest.has_trained_model, "a checkpoint")
     with (
         serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run,
         background_requests(run.addresses) as answers,

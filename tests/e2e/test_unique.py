@@ -19,7 +19,7 @@ from trilith.job.data_notes import repeats
 from trilith.job.data_notes.preview import DataPreview
 from trilith.job.errors import JobFileError
 from trilith.job.plan import with_cli_overrides
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -138,10 +138,10 @@ def test_duplicate_count_is_reported(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_invalid_unique_settings_are_rejected(changes: dict[str, Any], said: str) -> None:
+def test_invalid_deduplication_settings_are_rejected(changes: dict[str, Any], said: str) -> None:
     text = job_text(label={"column": "y"}, **changes)
     with pytest.raises(JobFileError) as caught:
-        configure(parse_job(text, file="bad.yaml"))
+        resolve_job_config(parse_job(text, file="bad.yaml"))
     assert said in str(caught.value)
 
 
@@ -154,7 +154,7 @@ def test_invalid_unique_settings_are_rejected(changes: dict[str, Any], said: str
         ([0, 1, 1, 2, 3, 2], {"source": {"format": "jsonl", "path": "log", "unique": "at"}}, 0),
     ],
 )
-def test_duplicates_in_the_first_records_suggest_the_unique_setting(
+def test_duplicates_in_the_first_records_suggest_enabling_deduplication(
     tmp_path: Path, ids: list[int], changes: dict[str, Any], repeated: int
 ) -> None:
     (tmp_path / "log").mkdir()

@@ -11,7 +11,7 @@ from tests.e2e.test_label_delay import WITH_STATE, clicks, plan_of
 from trilith import DataWarning, Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.worker.metrics.verdict import judge_job
+from trilith.worker.metrics.verdict import assess_job_quality
 
 pytestmark = pytest.mark.system
 
@@ -21,7 +21,7 @@ LABEL = {"label": {"column": "click"}}
 def verdict_of(plan):
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.run(threading.Event())
-        return judge_job(run.metrics).text
+        return assess_job_quality(run.metrics).text
 
 
 @pytest.mark.parametrize(

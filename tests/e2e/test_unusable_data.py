@@ -92,7 +92,7 @@ def test_decimal_commas_are_rejected_with_the_setting_that_reads_them(tmp_path: 
     assert "1,000.5" in result.output or "1000.5" in result.output, result.output
 
 
-def test_keep_going_and_a_higher_limit_train_on_the_usable_records(
+def test_keep_going_or_higher_max_unusable_lets_training_finish(
     tmp_path: Path, stars: list[str]
 ) -> None:
     job = job_on(tmp_path, stars)

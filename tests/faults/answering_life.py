@@ -24,7 +24,7 @@ from trilith.ps.optimizers import Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.config import ServingConfig
-from trilith.serving.multiprocess.early_fork import fork_early
+from trilith.serving.multiprocess.early_fork import try_early_fork_server
 from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
@@ -80,7 +80,7 @@ def block(epoch: int, rng: np.random.Generator) -> Block:
 def main() -> None:
     """Serve, and write all rows again and again, until standard input ends."""
     # As trilith serve does. Once the forked fork server is killed, another is started, as in Ray's actors.
-    assert fork_early()
+    assert try_early_fork_server()
     port, processes, orphaned_s = int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
     clock = SystemClock()
     stores = TableStores(

@@ -18,7 +18,7 @@ from trilith.ingest import events_pb2 as events
 from trilith.ps.block.block import Cursor
 from trilith.ps.net import connection, messages
 from trilith.serving import predict_pb2 as predict
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import packed_request, row_wise_request
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -30,11 +30,11 @@ _CANDIDATES: dict[str, list[Any]] = {
     "title": ["one two", "", "x"],
     "price": [0.5, 2.0, 1e6],
 }
-_NAMED = named_request(
+_NAMED = row_wise_request(
     _CONTEXT, [{name: values[i] for name, values in _CANDIDATES.items()} for i in range(3)]
 )
 _PACKED = packed_request(_CONTEXT, _CANDIDATES)
-_ONE = named_request(_CONTEXT, [{"item_id": 1, "tags": ["a"]}])
+_ONE = row_wise_request(_CONTEXT, [{"item_id": 1, "tags": ["a"]}])
 _RECORDS = [{"user": i, "item": "é", "price": 1.5, "tags": ["a"], "page": {"id": i}} for i in range(3)]  # fmt: skip
 
 

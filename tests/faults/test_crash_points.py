@@ -55,7 +55,7 @@ OPERATIONS = [
 EVERY = 1 if ALL else 3
 
 
-def test_every_protocol_has_crash_points() -> None:
+def test_training_and_admin_operations_have_crash_points() -> None:
     assert len(TRAINING) >= 15
     assert len(OPERATIONS) >= 10
 

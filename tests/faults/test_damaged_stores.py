@@ -166,7 +166,7 @@ def damage_each_kind(whole: Whole, seed: int, n: int) -> Iterator[tuple[str, byt
         yield name, damaged(whole.files[name], rng)
 
 
-def test_the_store_has_files_of_every_kind(whole: Whole) -> None:
+def test_fixture_store_contains_every_file_kind(whole: Whole) -> None:
     kinds = {"base", "block", "claim", "commit", "definition", "identity", "snapshot"}
     assert set(whole.kinds()) == kinds
     assert len(whole.digests) >= 5

@@ -33,14 +33,16 @@ SOME_MARKS = [mark for mark in MARKS if mark.number in (3, 5)]
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mark", MARKS if ALL else SOME_MARKS, ids=str)
-def test_a_crash_before_any_step_of_the_switch_loses_nothing(tmp_path: Path, mark: Mark) -> None:
+def test_crash_while_switching_from_backfill_to_live_data_loses_nothing(
+    tmp_path: Path, mark: Mark
+) -> None:
     job = write_staged_job(tmp_path, seed=mark.number, records=1_200)
     assert train_and_crash(job.file, mark, 1), "the run did not come to this step"
     assert equal_counts(train_uninterrupted(job.file)["counts"], job.counts)
 
 
 @pytest.mark.timeout(900)
-def test_kills_around_the_switch_leave_every_count_exact(
+def test_kills_while_switching_from_backfill_to_live_data_keep_counts_exact(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     seed = int.from_bytes(os.urandom(4)) if ALL else 1

@@ -43,7 +43,7 @@ class SecondAfter:
     def get_base_model(self, number: int) -> StoredBaseModel:
         return self._bases.get_base_model(number or self._numbers[self._left <= 0])
 
-    def newest_number(self) -> int:
+    def newest_model_number(self) -> int:
         self._left -= 1
         return self._numbers[self._left < 0]
 

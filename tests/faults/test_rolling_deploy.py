@@ -27,7 +27,7 @@ from trilith import Client
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.serving import predict_pb2_grpc as pb_grpc
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 
 __all__ = ["start"]
 
@@ -102,7 +102,7 @@ class Callers:
         predict, post = pb_grpc.PredictStub(channel).Predict, self._make_post(stack)
 
         def visit(request_id: str) -> int:
-            request = named_request(CONTEXT, SHOWN)
+            request = row_wise_request(CONTEXT, SHOWN)
             request.request_id = request_id
             try:
                 response = predict(request, timeout=DEADLINE_S)

@@ -120,14 +120,16 @@ def test_a_job_with_precompiled_kernels_compiles_nothing(
         with served(job, log, **environment) as (web, client):
             until(lambda: show_and_click(web, client), "items are recommended")
         assert "TRILITH_KERNELS" not in log.read_text()
-    assert CheckpointCatalog(open_location(str(tmp_path / "store"))).newest_intact().holds_model
+    assert (
+        CheckpointCatalog(open_location(str(tmp_path / "store"))).newest_intact().has_trained_model
+    )
     # If numba had compiled a kernel, it would have created the cache folder.
     assert not cache.exists()
     assert sorted(folder.iterdir()) == files
 
 
 @pytest.mark.system
-def test_kernels_are_compiled_for_all_calls_that_a_process_has_made(tmp_path: Path) -> None:
+def test_precompiled_signatures_cover_every_kernel_call(tmp_path: Path) -> None:
     """This covers training and all earlier tests of this process. Declare a missing call with `with_signature`."""
     train(shop_job(tmp_path, features=[USER], model={"kind": "logistic"}))
     kernels = all_kernels()
@@ -137,7 +139,7 @@ def test_kernels_are_compiled_for_all_calls_that_a_process_has_made(tmp_path: Pa
         assert {*kernel.signatures} <= {*signatures_of(name)}, name
 
 
-def test_a_plan_needs_no_data_store_broker_or_secret(tmp_path: Path) -> None:
+def test_standalone_plan_loads_without_data_store_broker_or_secrets(tmp_path: Path) -> None:
     sasl = {"username": "shop", "password": "${NO_PASSWORD}"}
     job = write_job(
         tmp_path,
@@ -160,7 +162,7 @@ def test_a_job_with_a_base_model_gets_all_kernels(tmp_path: Path) -> None:
     assert load_standalone_plan(write_job(tmp_path, base={"job": "not-there.yaml"})) is None
 
 
-def test_a_variable_that_affects_the_model_must_be_set(tmp_path: Path) -> None:
+def test_environment_variable_that_affects_the_model_must_be_set(tmp_path: Path) -> None:
     features = [{"name": "user", "kind": "${NO_KIND}"}]
     with pytest.raises(JobFileError, match="environment variable is not set; set the variable"):
         load_standalone_plan(write_job(tmp_path, features=features))

@@ -71,7 +71,7 @@ def test_batches_grow_with_the_records_of_all_workers():
     assert [size_at(65_536 + own) for own in (0, 16_383, 16_384)] == [128, 128, 256]
 
 
-def test_batches_of_layers_with_statistics_and_slates_grow_later():
+def test_deepfm_batches_grow_later_with_statistics_and_slates():
     plan = plan_of(model={"kind": "deepfm"}, statistics="auto", train=SLATES)
     assert sizes_of(plan) == sizes_of(plan, shards=2) == [512, 512, 512, 512, 4_096]
 

@@ -18,7 +18,7 @@ from trilith.ingest.errors import SourceSpecError
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.compatibility_table import IGNORED, LIMITED, REJECTED
 from trilith.ps.store.serving_record import ModelSource
@@ -191,7 +191,7 @@ def command(*arguments):
 
 
 def challenge(keys, *host):
-    plan = configure(parse_job(json.dumps(keys_with(*host))))
+    plan = resolve_job_config(parse_job(json.dumps(keys_with(*host))))
     if "computed" not in keys:
         model(keys).fit(ROWS).save("saved")
     plan.follow_model(ModelSource("", FILE.read_text(), str(FILE), ".", "saved/store"))
@@ -257,7 +257,9 @@ def run(terms):
     for use, entry_point in ENTRY_POINTS.items():
         if use in terms:
             return entry_point(keys)
-    return (resolve_plan if "followed source" in terms else configure)(load_job(FILE)).warnings
+    return (resolve_plan if "followed source" in terms else resolve_job_config)(
+        load_job(FILE)
+    ).warnings
 
 
 @pytest.fixture(autouse=True)
@@ -322,7 +324,7 @@ PAIRED = [
 ]
 
 
-def test_pairs_without_a_rule_resolve():
+def test_setting_pairs_without_an_incompatibility_rule_are_accepted():
     resolved = 0
     for pair in itertools.combinations(PAIRED, 2):
         try:
@@ -330,7 +332,7 @@ def test_pairs_without_a_rule_resolve():
             require_compatible(job.document)
         except JobFileError:
             continue
-        configure(job)
+        resolve_job_config(job)
         resolved += 1
     assert resolved > 200
 
@@ -338,7 +340,7 @@ def test_pairs_without_a_rule_resolve():
 @pytest.mark.parametrize(
     "file", sorted(Path(__file__).parents[2].glob("examples/*.yaml")), ids=lambda file: file.name
 )
-def test_an_example_has_no_ignored_setting(file):
+def test_example_job_files_have_no_ignored_settings(file):
     assert setting_warnings(load_job(file).document) == []
 
 

@@ -165,7 +165,7 @@ def test_ordinary_ids_are_not_reported(tmp_path: Path) -> None:
     assert not id_notes(tmp_path, USERS + ["popular"] * 50)
 
 
-def test_one_user_with_most_of_the_history_is_reported(tmp_path: Path) -> None:
+def test_user_id_that_dominates_a_history_feature_is_reported(tmp_path: Path) -> None:
     features = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
     features.append({"name": "before", "kind": "history", "of": "item", "by": "user"})
     assert "'kiosk' in 50" in id_notes(tmp_path, USERS + ["kiosk"] * 50, features=features)

@@ -6,7 +6,7 @@ from tests.e2e.jobs import write_job
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.facts import table_facts
+from trilith.job.facts import summarize_tables
 from trilith.job.planner import resolve_plan
 
 ROWS = 20_000
@@ -29,7 +29,7 @@ def test_memory_estimate_is_accurate_to_one_byte_per_row(tmp_path, sections):
         **sections,
     )
     plan = resolve_plan(load_job(job))
-    [estimate] = table_facts(plan)
+    [estimate] = summarize_tables(plan)
     with LocalRun(plan, clock=ManualClock(), serve=False) as run:
         progress = run.run()
     assert progress.rows == ROWS

@@ -73,7 +73,7 @@ def test_columns_with_other_uses_are_not_converted_to_integers(log, changes, exp
     ("sizes", "follow", "expected"),
     [([1], False, False), ([1], True, True), ([1, 2], False, True), ([9_000], False, True)],
 )
-def test_the_warm_up_compiles_the_kernels_if_a_second_chunk_may_follow(
+def test_warm_up_compiles_id_parsing_kernels_only_if_a_second_chunk_may_follow(
     tmp_path, monkeypatch, sizes, follow, expected
 ):
     calls, kernel = [], id_fields.compute_field_ids
@@ -105,7 +105,7 @@ def test_integer_id_columns_give_the_same_batches_and_quarantine_as_strings(log)
     assert record == {"user": "u8", "item": "i2", "site": "04", "click": "x", "ts": "1700009999"}
 
 
-def test_pair_counts_are_unchanged_if_batches_are_prepared_together(log, monkeypatch):
+def test_feature_cross_counts_are_unchanged_if_batches_are_prepared_together(log, monkeypatch):
     def read():
         plan = plan_of(log, pairs="auto")
         [(_, batches)] = open_stream(
@@ -116,6 +116,6 @@ def test_pair_counts_are_unchanged_if_batches_are_prepared_together(log, monkeyp
         return [[array.tolist() for array in own] for own in arrays], seen[0].batch.dense.base
 
     together, shared = read()
-    monkeypatch.setattr("trilith.job.opening.stream._is_splittable", lambda *_: False)
+    monkeypatch.setattr("trilith.job.opening.stream._can_merge_batches", lambda *_: False)
     assert together == read()[0]
     assert len(shared) > len(together[0][0])

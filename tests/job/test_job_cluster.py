@@ -15,7 +15,7 @@ from trilith.job import job_schema, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import describe_cluster
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection, RolesSection
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ JOIN = {"labels": {"click": {"window": "1m"}}}
 
 
 def plan_of(spread: ProcessCounts | None = None, **changes: Any) -> Plan:
-    return configure(parse_job(job_text(**changes), folder=Path("/jobs")), spread=spread)
+    return resolve_job_config(parse_job(job_text(**changes), folder=Path("/jobs")), spread=spread)
 
 
 def job_error(spread: ProcessCounts | None = None, **changes: Any) -> str:
@@ -140,7 +140,7 @@ def test_a_job_that_cannot_run_on_a_cluster_is_rejected(changes: dict[str, Any],
 @pytest.mark.parametrize(
     ("spread", "replicas"), [(None, 6), (ProcessCounts(), 6), (ProcessCounts(replicas=1), 3)]
 )
-def test_the_replica_count_applies_to_each_part(
+def test_replica_count_applies_to_each_serving_shard(
     spread: ProcessCounts | None, replicas: int
 ) -> None:
     section = None if spread is None else {"replicas": 2}

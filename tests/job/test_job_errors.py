@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.jobs import job_text
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,7 +20,7 @@ _LABEL = {"column": "y"}
 
 def job_errors(text: str) -> list[str]:
     with pytest.raises(JobFileError) as caught:
-        configure(parse_job(text, file="bad.yaml"))
+        resolve_job_config(parse_job(text, file="bad.yaml"))
     return str(caught.value).splitlines()
 
 

@@ -10,7 +10,7 @@ from tests.cluster.recipes import run
 from tests.e2e.jobs import job_text, write_job
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -56,13 +56,13 @@ UNTIMED = {"source": {"format": "csv", "path": "a.csv"}, "label": {"column": "cl
 )
 def test_invalid_guard_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as error:
-        configure(parse_job(job_text(**changes)))
+        resolve_job_config(parse_job(job_text(**changes)))
     assert "secret" not in str(error.value)
 
 
 def test_the_guard_can_be_turned_off_and_needs_event_time() -> None:
     def guard(**changes: Any) -> object:
-        return configure(parse_job(job_text(**changes))).guard
+        return resolve_job_config(parse_job(job_text(**changes))).guard
 
     assert guard(**TIMED, guard="off") is None
     assert guard(**UNTIMED) is None

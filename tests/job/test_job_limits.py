@@ -11,7 +11,7 @@ from tests.e2e.jobs import job_text
 from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import describe_store
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,7 +22,7 @@ _SECRET = "hunter2hunter2"  # noqa: S105
 
 def rejection(text: str, **environment: str) -> str:
     with pytest.raises(JobFileError) as caught:
-        configure(parse_job(text, file="bad.yaml", environment=environment))
+        resolve_job_config(parse_job(text, file="bad.yaml", environment=environment))
     return str(caught.value)
 
 
@@ -167,7 +167,7 @@ def test_no_error_message_reveals_a_store_password(store: object) -> None:
 
 def test_the_description_of_a_store_omits_its_password() -> None:
     text = job_text(store={"url": "s3://AKIA:${TOKEN}@bucket/x"})
-    plan = configure(parse_job(text, environment={"TOKEN": _SECRET}))
+    plan = resolve_job_config(parse_job(text, environment={"TOKEN": _SECRET}))
     assert plan.store is not None
     assert _SECRET in plan.store.url
     assert describe_store(plan).startswith("s3://***@bucket/x, ")

@@ -13,7 +13,7 @@ from tests.e2e.jobs import job_text, write_job
 from trilith.cli.app import app
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -92,7 +92,7 @@ def write_clicks(folder, count):
     ],
 )
 def test_a_history_defaults_to_mean_pooling_only_where_a_sum_can_diverge(job, pooling):
-    plan = configure(parse_job(job_text(**job)))
+    plan = resolve_job_config(parse_job(job_text(**job)))
     assert plan.examples.features.layout.fields[-1].pooling == pooling
 
 
@@ -165,4 +165,4 @@ def test_invalid_negative_sampling_settings_are_rejected(
     changes: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=message):
-        configure(parse_job(job_text(**changes)))
+        resolve_job_config(parse_job(job_text(**changes)))

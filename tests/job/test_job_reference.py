@@ -93,7 +93,7 @@ def test_every_optimizer_setting_has_a_valid_example() -> None:
         ("serve", "serve"),
     ],
 )
-def test_a_key_is_found_by_an_informal_path(requested: str, reported: str) -> None:
+def test_job_reference_finds_a_key_by_an_inexact_path(requested: str, reported: str) -> None:
     found = CliRunner().invoke(app, ["job", "reference", requested])
     assert (found.exit_code, found.stdout.splitlines()[0]) == (0, reported)
 

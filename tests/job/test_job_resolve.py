@@ -15,7 +15,7 @@ from trilith.base.section import to_seconds
 from trilith.base.units import format_duration
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.job.schema.document import parse_document
 from trilith.job.schema.features import make_feature_section
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
@@ -30,7 +30,7 @@ from trilith.model.features import (
 )
 from trilith.ps.admission import AdmitAfter, AdmitAll
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, RowwiseAdaGrad
-from trilith.ps.shard.buckets import dense_owner, even_shard_map
+from trilith.ps.shard.buckets import dense_owner_shard, even_shard_map
 from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def plan_of(**changes: Any) -> Plan:
-    return configure(parse_job(job_text(**changes)))
+    return resolve_job_config(parse_job(job_text(**changes)))
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ def test_dense_variables_use_the_models_initial_standard_deviation() -> None:
     found = {v.name: (shard.shard, v) for shard in plan.shards for v in shard.dense}
     assert found.keys() == {*shapes, GAINS}
     for name, (shard, variable) in found.items():
-        assert shard == dense_owner(name, owners)
+        assert shard == dense_owner_shard(name, owners)
         if name == GAINS:
             continue
         wanted = shapes[name].init_scale
@@ -289,11 +289,11 @@ def test_relative_paths_start_from_the_job_file(tmp_path: Path) -> None:
 def test_a_store_path_that_is_not_utf_8_is_rejected() -> None:
     """Such a path comes from a folder whose name is encoded in Latin-1."""
     with pytest.raises(SpecError, match="not valid UTF-8; rename the file or folder"):
-        configure(parse_job(job_text()), store="/models/caf\udce9")
+        resolve_job_config(parse_job(job_text()), store="/models/caf\udce9")
 
 
 @pytest.mark.parametrize("file", sorted(EXAMPLES.glob("*.yaml")), ids=lambda file: file.stem)
 def test_example_job_files_resolve(file: Path) -> None:
-    plan = configure(load_job(file))
+    plan = resolve_job_config(load_job(file))
     assert plan.train.batch_size >= 1
     assert plan.make_model().row_width == plan.shards[0].tables[0].width

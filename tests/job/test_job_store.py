@@ -20,7 +20,7 @@ from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import describe_service, describe_store
 from trilith.job.model_spec import redistribute_shards
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.job.schema.operator_sections import AdminSection
 from trilith.ps.shard.buckets import even_shard_map
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
@@ -33,7 +33,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def plan_of(**changes: Any) -> Plan:
-    return configure(parse_job(job_text(**changes)))
+    return resolve_job_config(parse_job(job_text(**changes)))
 
 
 def job_error(**changes: Any) -> str:
@@ -73,7 +73,7 @@ def test_by_default_a_store_is_relative_to_the_job_file_and_saves_every_second(
     tmp_path: Path,
 ) -> None:
     job = load_job(write_job(tmp_path, store={"url": "runs/store", "checkpoint_every": None}))
-    plan = configure(job)
+    plan = resolve_job_config(job)
     assert plan.store == StoreSection(str(tmp_path / "runs/store"))
     assert "every 1s, kept: the latest 1,000" in describe_store(plan)
     seldom = plan_of(
@@ -111,14 +111,14 @@ def test_all_keys_of_the_store_section_are_read() -> None:
 def test_store_argument_overrides_the_jobs_store_url() -> None:
     text = job_text(store={"url": "a", "checkpoint_every": "9s"})
     for job, every_s in ((text, 9.0), (job_text(), 1.0)):
-        store = configure(parse_job(job), store="elsewhere").store
+        store = resolve_job_config(parse_job(job), store="elsewhere").store
         assert store is not None
         assert (store.url, store.interval_s(0.25)) == (str(Path.cwd() / "elsewhere"), every_s)
 
 
 def test_an_empty_store_url_is_rejected() -> None:
     with pytest.raises(JobFileError, match=r"store\.url: the store's URL is empty"):
-        configure(parse_job(job_text()), store="")
+        resolve_job_config(parse_job(job_text()), store="")
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_by_default_the_admin_service_listens_on_loopback() -> None:
 def test_admin_service_can_be_disabled() -> None:
     for admin in ("null", "off", "false"):
         text = job_text()[:-1] + f', "admin": {admin}}}'
-        plan = configure(parse_job(text))
+        plan = resolve_job_config(parse_job(text))
         assert plan.admin is None
         assert describe_service(plan.admin) == "off"
 
@@ -168,7 +168,7 @@ def test_non_loopback_admin_service_requires_a_token_and_tls(tmp_path: Path) -> 
         "tls": {"cert": "c.pem", "key": "k.pem"},
     }
     file = write_job(tmp_path, admin=admin)
-    plan = configure(load_job(file, {"ADMIN_TOKEN": "correct-horse"}))
+    plan = resolve_job_config(load_job(file, {"ADMIN_TOKEN": "correct-horse"}))
     assert plan.admin is not None
     assert (plan.admin.host, plan.admin.port) == ("192.0.2.1", 7000)
     assert "correct-horse" not in repr(plan.admin)
@@ -208,7 +208,7 @@ def test_invalid_admin_section_is_rejected(admin: Any, said: str) -> None:
     assert said in job_error(admin=admin)
 
 
-def test_the_schema_shows_the_sections() -> None:
+def test_job_schema_includes_store_admin_and_standby_settings() -> None:
     properties = job_schema()["properties"]
     assert {"store", "admin"} <= properties.keys()
     definitions = job_schema()["$defs"]
@@ -255,7 +255,7 @@ def test_plan_builds_shard_specs_for_any_shard_count(shards: int) -> None:
     plan = plan_of(**changes, train={"shards": 2})
     expected = plan_of(**changes, train={"shards": shards}).shards
     assert plan.shard_specs(shards) == expected
-    assert configure(
+    assert resolve_job_config(
         parse_job(job_text(**changes)), shards=shards
     ).shards == expected  # fmt: skip
     by_hand = redistribute_shards(plan.shards, shards)
@@ -298,7 +298,7 @@ def test_commented_out_sections_of_an_example_job_are_valid(name: str) -> None:
     job = parse_job(
         plain + hints, folder=EXAMPLES, environment={"TRILITH_ADMIN_TOKEN": "0123-4567"}
     )
-    plan = configure(job)
+    plan = resolve_job_config(job)
     assert plan.store is not None
     assert Path(plan.store.url).parent == EXAMPLES.parent / "runs"
     assert plan.admin is not None

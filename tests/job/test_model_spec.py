@@ -11,7 +11,7 @@ from trilith.engine.engine import Engine
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.model_spec import ModelSpec, TrainedModel
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.job.spec_builder import build_spec
 from trilith.ps.store.description import describe_model
 
@@ -54,8 +54,8 @@ def test_a_spec_needs_no_data_or_token_and_holds_no_environment():
     source, serve = {"format": "csv", "path": "absent.csv"}, {"tokens": [{"env": "TOKEN"}]}
     text = job_text(source=source, label={"column": "click"}, serve=serve)
     job = parse_job(text, environment={"TOKEN": "correct-horse"})
-    spec = ModelSpec.of(configure(job))
+    spec = ModelSpec.of(resolve_job_config(job))
     assert b"correct-horse" not in pickle.dumps(spec)
     assert build_spec(parse_job(text, environment={})) == spec
     with pytest.raises(JobFileError, match="environment variable that is not set"):
-        configure(parse_job(text, environment={}))
+        resolve_job_config(parse_job(text, environment={}))

@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.jobs import write_job
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 
 USER, ITEM, COOKIE = ({"name": name, "kind": "categorical"} for name in ("user", "item", "cookie"))
 MODEL = {"kind": "recommender", "user": "user", "item": "item"}
@@ -64,4 +64,4 @@ REJECTED = [
 @pytest.mark.parametrize(("changes", "message"), REJECTED, ids=[message for _, message in REJECTED])
 def test_an_unsupported_key_is_rejected_with_a_reason(tmp_path, changes, message):
     with pytest.raises(JobFileError, match=message):
-        configure(load_job(write_job(tmp_path, **JOB | changes)))
+        resolve_job_config(load_job(write_job(tmp_path, **JOB | changes)))

@@ -30,7 +30,9 @@ def reason_for_threads(**changes):
         ({"features": [{"name": "title", "kind": "text"}]}, "text encoder"),
     ],
 )
-def test_serving_uses_threads_if_the_job_needs_more_than_shared_rows(changes, reason) -> None:
+def test_serving_falls_back_to_threads_with_a_reason_if_processes_are_unsupported(
+    changes, reason
+) -> None:
     assert reason in reason_for_threads(**changes)
 
 

@@ -15,7 +15,7 @@ from tests.e2e.test_closed_loop import LOOP
 from tests.ingest.log.logs import writer
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ def loop_on(folder: Path, slate_size: int, **changes: Any) -> Plan:
         for name in ("user", "item", "brand")
     ]
     job = write_job(folder, **{**LOOP, **changes}, features=features, statistics="auto")
-    return (resolve_plan if rows else configure)(load_job(job))
+    return (resolve_plan if rows else resolve_job_config)(load_job(job))
 
 
 def inputs_of(plan: Plan) -> list[str]:
@@ -123,7 +123,7 @@ def inputs_of(plan: Plan) -> list[str]:
 
 
 @pytest.mark.parametrize("changes", [{}, {"serve": None}], ids=["with impressions", "without"])
-def test_a_closed_loop_has_the_same_recipe_with_and_without_data(tmp_path, changes) -> None:
+def test_closed_loop_resolves_the_same_defaults_with_and_without_data(tmp_path, changes) -> None:
     plans = [loop_on(tmp_path / str(size), size, **changes) for size in (0, 1, 3)]
     assert plans[0].recipe == plans[1].recipe == plans[2].recipe
     assert bool(plans[0].recipe.slates.value) == plans[0].train.metrics.impressions == (not changes)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 @pytest.mark.parametrize(
     ("duty", "answers"), [("everything", 1), ("replica", 1), ("training", 0), ("worker", 0)]
 )
-def test_a_server_warms_up_before_it_follows_the_job(
+def test_server_warms_up_before_applying_model_updates(
     duty: ProcessRole, answers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A replica applies no updates during its warm-up, which can take a minute."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import pytest
 
-from trilith.model.columns.arrow import cast_or_null, filled_int64, text_buffers
+from trilith.model.columns.arrow import cast_or_null, text_buffers, to_int64_filled
 
 if TYPE_CHECKING:
     import numpy as np
@@ -41,5 +41,5 @@ def test_kernel_input_arrays_are_read_only_for_any_column_source() -> None:
         for column in (texts, texts.slice(1), received, pa.array(["", ""]))
         for array in text_buffers(column)
     ]
-    found += [filled_int64(pa.array([1, 2], kind)) for kind in (pa.int64(), pa.int32())]
+    found += [to_int64_filled(pa.array([1, 2], kind)) for kind in (pa.int64(), pa.int32())]
     assert not any(array.flags.writeable for array in found)

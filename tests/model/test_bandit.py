@@ -104,14 +104,14 @@ def test_bursts_of_corrections_and_huge_weights_keep_the_logit_bounded(importanc
     assert np.abs(problem.predict()).max() < limit
 
 
-def test_an_indefinite_head_still_has_a_valid_covariance():
+def test_covariance_stays_positive_definite_with_corrupted_weights():
     problem = Problem(60)
     problem.learn(np.arange(60) % 2)
     problem.rows *= -50
     assert np.linalg.eigvalsh(problem.arguments()[3][:, 1:]).min() > 0
 
 
-def test_random_signs_come_from_the_id_hash_bits():
+def test_random_projection_signs_come_from_the_id_hash_bits():
     def mixed(bits):
         for factor in 0xFF51AFD7ED558CCD, 0xC4CEB9FE1A85EC53:
             bits = (bits ^ bits >> 33) * factor % 2**64

@@ -86,7 +86,7 @@ def operands(n, k, m):
 @pytest.mark.parametrize(
     "shape", [(32, 32, 32), (33, 47, 65), (300, 70, 33), (513, 39, 70), (40, 1_031, 96)]
 )
-def test_products_of_any_shape_equal_the_reference(products, shape):
+def test_matrix_products_of_any_shape_match_the_reference(products, shape):
     assert_matches_reference(products, *operands(*shape))
 
 
@@ -146,7 +146,7 @@ def test_native_tile_emits_bf16_instructions_for_any_target_cpu(cpu):
         ({"sse4a"}, "bfloat16", "float32"),
     ],
 )
-def test_amd_cpus_use_the_instruction_by_default_and_others_on_request(
+def test_bfloat16_is_the_default_on_amd_cpus_and_opt_in_on_others(
     monkeypatch, caplog, features, precision, expected
 ):
     monkeypatch.delenv(bfloat16.VARIABLE)
@@ -161,10 +161,14 @@ def test_amd_cpus_use_the_instruction_by_default_and_others_on_request(
 
 
 @pytest.mark.usefixtures("_fast_cpu")
-def test_wrong_products_fall_back_to_float32_with_one_warning(monkeypatch, caplog):
+def test_failed_bfloat16_self_test_falls_back_to_float32_with_one_warning(monkeypatch, caplog):
     monkeypatch.setattr(bfloat16, "sum_outer_products", lambda *given: given[3].fill(0))
     with caplog.at_level(logging.WARNING):
-        assert bfloat16.training_products("auto") is bfloat16.training_products("auto") is FLOAT32
+        assert (
+            bfloat16.select_training_matmuls("auto")
+            is bfloat16.select_training_matmuls("auto")
+            is FLOAT32
+        )
     assert caplog.text.count("wrong results") == 1
 
 
@@ -191,9 +195,9 @@ def test_training_is_close_to_float32_and_inference_is_equal(kind, options, is_l
 
     def trained(model):
         if is_layered:
-            logits = model.forward_layered(inputs).logits
+            logits = model.forward_with_dense_part(inputs).logits
             return {"logits": logits, **flat(model.backward_layers(dlogits))}
-        return {"logits": model.forward_core(inputs), **flat(model.backward(dlogits))}
+        return {"logits": model.uncorrected_logits(inputs), **flat(model.backward(dlogits))}
 
     exact, close = trained(plain), trained(fast)
     for name, expected in exact.items():
@@ -213,14 +217,14 @@ def test_training_is_close_to_float32_and_inference_is_equal(kind, options, is_l
         ("fast", {"model": {"kind": "fm"}}, "float32"),
     ],
 )
-def test_the_recipe_shows_the_precision_that_the_model_uses(monkeypatch, cpu, changes, expected):
+def test_resolved_plan_shows_the_precision_that_the_model_uses(monkeypatch, cpu, changes, expected):
     monkeypatch.setenv(bfloat16.VARIABLE, cpu)
     plan = resolve_plan(parse_job(job_text(**{"model": {"kind": "deepfm"}, **changes})))
     assert plan.mode.precision.value == expected
     assert (plan.make_model()._training_products is FLOAT32) == (expected == "float32")
 
 
-def test_each_worker_of_a_cluster_chooses_for_its_own_cpu(monkeypatch):
+def test_each_cluster_worker_chooses_the_precision_for_its_own_cpu(monkeypatch):
     text = job_text(model={"kind": "deepfm"}, store={"url": "s3://bucket/store"})
     plan = resolve_plan(parse_job(text), spread=ProcessCounts(workers=2))
     assert plan.mode.precision.value == "per worker"

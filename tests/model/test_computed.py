@@ -91,7 +91,7 @@ def test_failing_function_rejects_only_the_affected_records() -> None:
         (Categorical("part", "part", 1), Numeric("share", "share")), computed=(computed,)
     )
     records = pa.record_batch({"part": ["1", "x", "3", "4", "5"], "whole": [2, 2, 0, 8, 10]})
-    columns, _ = spec.with_computed(records)
+    columns, _ = spec.with_computed_columns(records)
     found = spec.extract(columns, np.zeros(5, np.int64))
     assert {row: rejection.reason for row, rejection in found.rejections.items()} == {
         1: "computed: 'function of share' raised ValueError",

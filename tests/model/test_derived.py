@@ -67,10 +67,10 @@ def test_layer_output_plus_fm_output_equals_the_full_logit(given) -> None:
     """So what learns by example and what learns from the batch add up to what is served."""
     model, inputs, rng = random_model_and_inputs(*given)
     machine = build_model("fm", FeatureLayout(PLAIN, LAYOUT.numbers), {"dim": 3})
-    layers = model.forward_layered(inputs).layers
+    layers = model.forward_with_dense_part(inputs).layers
     np.testing.assert_allclose(layers + machine.forward(inputs), model.forward(inputs), atol=1e-5)
     check_gradients(
-        lambda given: model.forward_layered(given).layers,
+        lambda given: model.forward_with_dense_part(given).layers,
         model.backward_layers,
         inputs,
         rng,

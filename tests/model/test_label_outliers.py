@@ -6,25 +6,25 @@ import pytest
 from trilith.model.batch import Batch
 from trilith.model.labeling.outliers import (
     LabelExtremes,
-    extremes_name,
-    extremes_shapes,
-    limit_outliers,
+    extremes_variable_name,
+    extremes_variable_shapes,
+    neutralize_outliers,
 )
 from trilith.model.loss import LOSSES
 
-LOSS, NAME = LOSSES["squared"], extremes_name()
+LOSS, NAME = LOSSES["squared"], extremes_variable_name()
 
 
 def clipped_labels(labels, size=256):
     """Return the labels that training gets from a stream."""
     dense = {
-        NAME: np.zeros(extremes_shapes(LOSS)[NAME].shape, np.float32),
+        NAME: np.zeros(extremes_variable_shapes(LOSS)[NAME].shape, np.float32),
         LOSS.variable: np.zeros(3),
     }
     found = []
     for part in np.split(np.asarray(labels, np.float32), range(size, len(labels), size)):
         n = len(part)
-        batch, updates = limit_outliers(
+        batch, updates = neutralize_outliers(
             Batch(n, {}, np.zeros((n, 0), np.float32), np.zeros(n, np.int64), part), LOSS, dense
         )
         LabelExtremes().merge(dense[NAME], np.zeros(0), updates[NAME])

@@ -66,7 +66,7 @@ LIKELIHOODS: Mapping[str, Callable[[F64, F64], F64]] = {
 
 
 @pytest.mark.parametrize("name", LIKELIHOODS)
-def test_errors_equal_the_gradient_of_the_likelihood(name: str) -> None:
+def test_logit_gradients_match_finite_differences_of_the_loss(name: str) -> None:
     loss, of = LOSSES[name], LIKELIHOODS[name]
     z = np.linspace(-3, 4, 15)
     logits = z.astype(np.float32)

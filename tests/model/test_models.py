@@ -86,12 +86,12 @@ def test_deepfm_equals_a_factorization_machine_plus_its_layers(layout: str) -> N
     assert isinstance(deep, LayeredModel)
     machine = build_model("fm", LAYOUTS[layout], {"dim": 3})
     dlogits = np.random.default_rng(8).normal(size=inputs.batch.size).astype(np.float32)
-    whole, layers, dense_inputs = deep.forward_layered(inputs)
+    whole, layers, dense_inputs = deep.forward_with_dense_part(inputs)
     np.testing.assert_array_equal(whole, deep.forward(inputs))
     np.testing.assert_allclose(machine.forward(inputs) + layers, whole, rtol=1e-5, atol=1e-5)
     np.testing.assert_array_equal(dense_inputs, inputs.batch.dense)
     together = flat(deep.backward(dlogits))
-    deep.forward_layered(inputs)
+    deep.forward_with_dense_part(inputs)
     parts = flat(deep.backward_layers(dlogits)), flat(machine.backward(dlogits))
     assert together.keys() == parts[0].keys() | parts[1].keys()
     for name, gradient in together.items():
@@ -173,7 +173,7 @@ def test_each_backward_pass_requires_a_new_forward_pass() -> None:
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_leading_zeros_do_not_exceed_the_row_width(model: str) -> None:
+def test_zero_initialized_prefix_does_not_exceed_the_row_width(model: str) -> None:
     built, _, _ = case(model, "single")
     assert 0 <= built.leading_zeros <= built.row_width
 

@@ -8,7 +8,7 @@ import pyarrow as pa
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features import Categorical, MultiValued
-from trilith.model.features.id_names import id_texts
+from trilith.model.features.id_names import extract_id_strings
 from trilith.model.fids import make_fid
 
 SPELLINGS = [
@@ -33,7 +33,7 @@ def test_id_name_is_its_canonical_string() -> None:
     feature = Categorical("user", "user", 3)
     for text in (*SPELLINGS, *WORDS):
         columns = pa.RecordBatch.from_pydict({"user": [text, None, ""]})
-        found = id_texts([feature], columns, USUAL_MISSING)
+        found = extract_id_strings([feature], columns, USUAL_MISSING)
         assert found.fids.tolist() == [make_fid(3, text)]
         assert found.texts.tolist() == [canonical_text(text).encode()]
 
@@ -42,7 +42,7 @@ def test_features_that_share_a_slot_share_id_names() -> None:
     features: list[Categorical | MultiValued]
     features = [Categorical("clicked", "clicked", 3), MultiValued("shown", "shown", 3, "|")]
     columns = pa.RecordBatch.from_pydict({"clicked": [5, 6], "shown": ["6|a", "b|"]})
-    found = id_texts(features, columns, USUAL_MISSING)
+    found = extract_id_strings(features, columns, USUAL_MISSING)
     assert len(np.unique(found.fids)) == len(found.fids)
     expected = {make_fid(3, text): text.encode() for text in ("5", "6", "a", "b")}
     assert dict(zip(found.fids.tolist(), found.texts.tolist(), strict=True)) == expected

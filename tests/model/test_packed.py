@@ -8,8 +8,8 @@ from trilith.ingest.arrow import concat_batches
 from trilith.ingest.sources.stored_columns import ColumnSelector, column_names
 from trilith.model.columns.packed import (
     pack_column,
-    packed_members,
-    packed_name,
+    packed_column_name,
+    packed_statistic_names,
     unpack_column,
     unpack_columns,
 )
@@ -24,7 +24,7 @@ NAN = np.nan
 
 def logged(inputs, values, **others):
     packed = {
-        packed_name([statistic.name for statistic in inputs]): pack_column(
+        packed_column_name([statistic.name for statistic in inputs]): pack_column(
             np.array(values, np.float32)
         )
     }
@@ -56,12 +56,12 @@ def test_model_reads_its_statistics_from_any_packed_layout_or_named_columns():
     np.testing.assert_array_equal(found.dense, [[1, 2], [4, NAN], [NAN, 7], [NAN, NAN]])
 
 
-def test_model_prefers_its_own_column_over_another_served_models():
-    other = {packed_name([B.name, C.name]): pack_column(np.array([[8, 9]], np.float32))}
+def test_model_reads_its_own_packed_statistics_column_and_not_another_models():
+    other = {packed_column_name([B.name, C.name]): pack_column(np.array([[8, 9]], np.float32))}
     assert extracted((A, B), logged([A, B], [[1, 2]], **other)).dense.tolist() == [[1, 2]]
 
 
-def test_a_job_selects_one_column_for_all_its_statistics():
+def test_column_selector_maps_all_statistics_to_one_packed_column():
     records = logged([A, B], [[1, 2]], other=[0])
     name = records.schema.names[1]
     assert ColumnSelector(["item", name, A.name, B.name])(records).schema.names == ["item", name]
@@ -82,7 +82,8 @@ def test_a_statistic_can_be_selected_and_listed_by_name():
 @pytest.mark.parametrize("value", [b"short", np.float32([1, np.inf]).tobytes(), "eight ch", 3])
 def test_a_damaged_value_is_rejected(value):
     found = extracted(
-        (A, B), pa.record_batch({"item": [1, 1], packed_name([A.name, B.name]): [None, value]})
+        (A, B),
+        pa.record_batch({"item": [1, 1], packed_column_name([A.name, B.name]): [None, value]}),
     )
     assert {row: rejection.reason for row, rejection in found.rejections.items()} == {
         1: "statistics: the packed column lacks a finite number for some statistic"
@@ -90,5 +91,5 @@ def test_a_damaged_value_is_rejected(value):
 
 
 @pytest.mark.parametrize("name", ["item", "statistics as served ", "statistics as served [1]"])
-def test_other_columns_are_not_packed(name):
-    assert packed_members(name) == ()
+def test_ordinary_column_names_have_no_packed_members(name):
+    assert packed_statistic_names(name) == ()

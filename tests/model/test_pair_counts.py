@@ -10,7 +10,7 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.pair_counts import Buckets, Ids, PairCounts
 from trilith.ps.state.label_counts import PAIRS, LabelCounts
-from trilith.ps.state.tables import add_label_counts, state_spec
+from trilith.ps.state.tables import add_label_counts, state_table_spec
 from trilith.ps.table import Table
 
 USER, BAND, PRICE = Ids("user", 1), Buckets("price", 0, 0, (0.0, 2.0)), Buckets("price", 0, 15)
@@ -47,7 +47,7 @@ def test_inputs_come_from_the_weighted_labels_of_earlier_slates(slate_size, unit
         examples = Examples.for_training(part, np.arange(40) // slate_size)
         [(_, new)] = Enrichment([COUNTS]).run(examples, lambda x: {PAIRS: table.pull(x[PAIRS])})
         add_label_counts(table, new.fids, new.updates, 0)
-        found.append(COUNTS.inputs_view(examples.dense))
+        found.append(COUNTS.dense_input_slice(examples.dense))
     per_label = [
         plain_inputs(users, dense[:, 0], labels[:, at], weights, slate_size) for at in (0, 2)
     ]
@@ -56,7 +56,7 @@ def test_inputs_come_from_the_weighted_labels_of_earlier_slates(slate_size, unit
 
 
 def table_of(max_rows):
-    return Table(state_spec(PAIRS, 3, LabelCounts(max_rows), {0: None}))
+    return Table(state_table_spec(PAIRS, 3, LabelCounts(max_rows), {0: None}))
 
 
 def test_the_rate_of_a_frequent_key_follows_a_change_at_any_age():

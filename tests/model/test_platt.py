@@ -98,7 +98,9 @@ def test_each_segment_is_calibrated(sampling: NegativeSampling | None) -> None:
 
 
 @pytest.mark.parametrize("devices", [[PHONE] * 3, [PHONE, WEB, OTHER]])
-def test_candidates_are_scaled_like_examples(devices: list[int]) -> None:
+def test_candidate_scoring_applies_the_same_platt_scaling_as_batch_scoring(
+    devices: list[int],
+) -> None:
     """The candidates either share one segment or have different ones."""
     rng = np.random.default_rng(2)
     model = pipeline_of(

@@ -7,7 +7,7 @@ import numpy as np
 from trilith.model.kernels.shares import sum_field_vectors, sum_field_vectors_gradient
 
 
-def test_add_shares_and_sum_shares_match_numpy() -> None:
+def test_sum_field_vectors_and_its_gradient_match_numpy() -> None:
     rng = np.random.default_rng(5)
     for fields, n, u, width in ((1, 1, 1, 1), (3, 40, 7, 16), (2, 33, 5, 37)):
         shares = rng.normal(size=(u, width)).astype(np.float32)

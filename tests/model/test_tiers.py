@@ -11,7 +11,7 @@ from tests.model.cases import LAYOUTS, case
 from tests.model.pipelines import pipeline_of
 from trilith.model.explanation import explain
 from trilith.model.features import FeatureLayout
-from trilith.model.stages.tiers import BASE, base_model_number, base_update
+from trilith.model.stages.tiers import BASE, base_model_number, base_number_update
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers import RunningMean
@@ -47,16 +47,16 @@ class SomeBases:
     def get_base_model(self, number: int) -> Ones:
         return Ones(number or self.loaded[-1], self._layout)
 
-    def newest_number(self) -> int:
+    def newest_model_number(self) -> int:
         return self.loaded[-1]
 
 
-def test_an_update_replaces_the_stored_version_exactly() -> None:
+def test_base_model_version_is_stored_exactly_in_a_dense_variable() -> None:
     store = DenseStore([DenseSpec(BASE, (4,), RunningMean(group=4, horizon=1.0))], seed=1)
     assert base_model_number(store.copy_weights()[BASE]) == 0
     rng = np.random.default_rng(5)
     for number in [FIRST, SECOND, 1, (1 << 60) - 1, *rng.integers(1, 1 << 60, 200).tolist()]:
-        store.apply({BASE: base_update(number)})
+        store.apply({BASE: base_number_update(number)})
         assert base_model_number(store.copy_weights()[BASE]) == number
 
 
@@ -73,7 +73,7 @@ def test_logits_add_up_and_a_push_switches_to_a_newer_base_model() -> None:
         (SECOND, SECOND, SECOND),
     ):
         bases.loaded.append(newest)
-        dense[BASE] = np.concatenate([[1], base_update(at)[1:]]).astype(np.float32)
+        dense[BASE] = np.concatenate([[1], base_number_update(at)[1:]]).astype(np.float32)
         found = tiers.forward(replace(inputs, dense=dense))
         np.testing.assert_array_equal(found, alone + even * np.float32(WEIGHTS[expected]))
         named = tiers.backward(np.ones(50, np.float32)).dense.get(BASE)

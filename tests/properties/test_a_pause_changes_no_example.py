@@ -23,7 +23,7 @@ from trilith.ingest.joiner import inputs
 from trilith.ingest.joiner import process as process_module
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
-from trilith.ingest.stream.events import EventChunk, quiet_chunk
+from trilith.ingest.stream.events import EventChunk, idle_marker_chunk
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class Stream:
                 return
             else:
                 time.sleep(0.0005)
-                yield quiet_chunk(partition, at)
+                yield idle_marker_chunk(partition, at)
 
 
 class World:

@@ -82,7 +82,7 @@ def total(seed: int, begin: int, end: int) -> Counter[int]:
 
 def run_worker(client: RoutingClient, seed: int, batch_size: int, dies_at: int | None) -> None:
     """A worker from its start to its death, or to the end of the stream."""
-    cuts = sorted({positions.get("p", 0) for positions in client.all_positions()})
+    cuts = sorted({positions.get("p", 0) for positions in client.positions_by_shard()})
     begin, number = cuts[0], 0
     while begin < RECORDS:
         end = min([begin + batch_size, RECORDS, *(cut for cut in cuts if cut > begin)])

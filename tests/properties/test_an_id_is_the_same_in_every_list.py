@@ -11,7 +11,7 @@ import pytest
 from tests.more import extra_cases
 from trilith.ingest import events_pb2
 from trilith.ingest.arrow import concat_batches
-from trilith.ingest.events_service.http_endpoints import _feedback_lines
+from trilith.ingest.events_service.http_endpoints import _feedback_to_jsonl
 from trilith.ingest.events_service.payload import dicts_to_batch, read_records
 from trilith.ingest.events_service.python_records import to_plain_record
 from trilith.ingest.joiner.keys import compute_join_keys
@@ -22,7 +22,7 @@ from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import QueryRules, read_query
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import packed_request, row_wise_request
 from trilith.serving.server.json_requests import PredictDecoder
 
 URL = "https://shop.example/" + "a-long-path/" * 300
@@ -65,7 +65,7 @@ def random_spelling(rng, name):
 def requests(items):
     candidates = [{"item": item} for item in items]
     yield PredictDecoder(100)(json.dumps({"candidates": candidates}).encode())
-    yield named_request({}, candidates)
+    yield row_wise_request({}, candidates)
     yield packed_request({}, {"item": items})
     yield packed_request({}, {"item": [[item] for item in items]})
 
@@ -111,7 +111,7 @@ def test_click_has_the_same_join_key_as_its_impression(seed) -> None:
         for actions in appended(clicks):
             assert compute_join_keys(actions)[0].tolist() == keys.tolist(), clicks
         feedback = json.dumps([{"request_id": 5, "item": item} for item in items]).encode()
-        posted = events_pb2.AppendRequest(json_lines=_feedback_lines(feedback, 1))
+        posted = events_pb2.AppendRequest(json_lines=_feedback_to_jsonl(feedback, 1))
         assert compute_join_keys(read_records(posted, 0))[0].tolist() == keys.tolist(), items
 
 
@@ -127,7 +127,7 @@ def test_record_lists_preserve_their_ids(seed) -> None:
         labels = [int(name == names[-1]) for names, _ in several for name in names]
         lists = [items for _, items in several]
         for request in (
-            named_request({}, [{"item": items} for items in lists]),
+            row_wise_request({}, [{"item": items} for items in lists]),
             packed_request({}, {"item": lists}),
         ):
             assert fids(TAGS, read_query(request, RULES, 0).candidates) == expected, lists
@@ -146,7 +146,7 @@ def test_record_lists_preserve_their_ids(seed) -> None:
 def test_feedback_accepts_every_id_that_a_request_accepts() -> None:
     items = [b"ab", np.uint64(2**63 + 3), np.float32(11), np.str_("b"), np.bytes_(b"c")]
     expected = [make_fid(1, name) for name in ("ab", 2**63 + 3, 11, "b", "c")]
-    request = named_request({}, [{"item": item} for item in items])
+    request = row_wise_request({}, [{"item": item} for item in items])
     assert fids(ITEMS, read_query(request, RULES, 0).candidates) == expected
     assert (
         fids(ITEMS, dicts_to_batch([to_plain_record({"item": item}) for item in items])) == expected

@@ -24,7 +24,7 @@ from trilith.model.features.rows import InputRows
 from trilith.model.labeling.labels import LabelSpec
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import QueryRules, read_query
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import packed_request, row_wise_request
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -156,7 +156,7 @@ def requests(values: Sequence[Any]) -> list[Column]:
     found: list[Column] = []
     for request in (
         packed_request({}, {"x": list(values)}),
-        named_request({}, [{"x": value} for value in values]),
+        row_wise_request({}, [{"x": value} for value in values]),
     ):
         query = read_query(request, RULES, 0)
         sent = "x" in query.candidates.schema.names  # what no candidate has is not sent

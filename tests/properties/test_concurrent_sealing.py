@@ -146,7 +146,7 @@ def test_per_example_training_does_not_affect_a_seal_in_progress(
 
 
 @pytest.mark.parametrize("budget_rows", [1, 63, 64, 65, 1_000_000])
-def test_gathering_stays_within_its_row_budget_and_terminates(budget_rows: int) -> None:
+def test_incremental_seal_stays_within_its_row_budget_and_terminates(budget_rows: int) -> None:
     table = Table(TableSpec("t", 5, AdaGrad(), capacity_rows=2_000))
     table.push(gradients(fids_of(range(1_000)), 1.0, 5), now_s=1)
     table.clear_changes()
@@ -160,14 +160,14 @@ def test_gathering_stays_within_its_row_budget_and_terminates(budget_rows: int) 
     assert table.seal().fids.size == 0
 
 
-def test_an_epoch_that_changed_nothing_is_sealed_without_gathering() -> None:
+def test_sealing_an_unchanged_table_copies_no_rows() -> None:
     table = Table(TableSpec("t", 1, AdaGrad(), capacity_rows=100))
     table.begin_seal()
     assert table.gather(0)
     assert table.finish_seal().fids.size == 0
 
 
-def test_one_epoch_is_sealed_at_a_time() -> None:
+def test_only_one_seal_can_be_in_progress() -> None:
     table = Table(TableSpec("t", 1, AdaGrad(), capacity_rows=100))
     table.push(gradients(fids_of(range(10))), now_s=1)
     everything = table.export()

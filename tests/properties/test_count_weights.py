@@ -120,7 +120,7 @@ def test_rates_are_learned_from_impressions_and_never_leak_into_metrics():
 
 @pytest.mark.parametrize("ads", [3, 60, 3_000])
 @pytest.mark.parametrize("kind", ["classes", "propensities", "values"])
-def test_the_weights_of_single_events_stay_relative(ads, kind):
+def test_per_event_weights_are_not_inferred_to_be_counts(ads, kind):
     rng = np.random.default_rng(1)
     y = rng.random(1_000) < 0.2
     weights = {
@@ -150,7 +150,7 @@ def test_continuous_regression_treats_integer_weights_as_counts_only_for_rates()
     assert "weight.counts" in fitted(log | {"y": rates}, **keys)[1]
 
 
-def test_repeats_do_not_make_an_outlier_common():
+def test_outlier_label_with_a_count_weight_does_not_skew_predictions():
     means = AD / 4 + SITE / 9
     labels = np.where(np.arange(144) == 70, 1e7, means)
     log = {"ad": AD, "site": SITE, "y": labels, "n": 20 + np.arange(144) % 30}
@@ -167,7 +167,7 @@ def test_the_metrics_keep_the_ratios_of_extreme_counts(unit):
     assert model.metrics["click_rate"] == pytest.approx(rates.mean(), rel=1e-3)
 
 
-def test_declared_counts_need_no_evidence():
+def test_weights_declared_as_counts_are_used_as_counts_even_on_two_rows():
     log = {"ad": [0, 1], "site": [0, 0], "y": [1, 0], "n": [100, 100]}
     high, low = fitted(log, {"column": "n", "counts": True})[0].predict(log)
     assert low < 0.05 < 0.95 < high
@@ -259,7 +259,7 @@ def test_skipped_records_do_not_reread_a_block_or_reset_event_time(tmp_path, mon
     assert batch.weights.sum() == pytest.approx(counts[:50].sum() + counts[100:200].sum())
 
 
-def test_several_workers_learn_the_rates(tmp_path):
+def test_multiple_workers_learn_click_rates_from_aggregated_rows(tmp_path):
     rates, log = aggregated((300, 600))
     for part in range(3):
         pq.write_table(daily(log, 0)[96 * part : 96 * part + 96], tmp_path / f"{part}.parquet")

@@ -18,7 +18,12 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.ordered import OrderedReader
-from trilith.ingest.sources.passes import SourcePass, name_in_pass, pass_number, strip_pass_suffix
+from trilith.ingest.sources.passes import (
+    SourcePass,
+    partition_name_in_pass,
+    pass_number,
+    strip_pass_suffix,
+)
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import Positions, min_positions
 from trilith.worker.stream.reader import StreamReader
@@ -97,7 +102,9 @@ class Shards:
         """A run that is killed after so many batches, the last of which reaches one shard only; None: to the end."""
         at = min_positions(self.states)
         done = {
-            name: min(at.get(name_in_pass(name, number), 0) for number in range(self.passes))
+            name: min(
+                at.get(partition_name_in_pass(name, number), 0) for number in range(self.passes)
+            )
             for name in at
             if pass_number(name) == 0
         }
@@ -115,7 +122,9 @@ class Shards:
                 columns=COLUMNS,
                 batch_size=batch_size,
             )
-            for batch in stream.read([name_in_pass(name, number) for name in names], self.states):
+            for batch in stream.read(
+                [partition_name_in_pass(name, number) for name in names], self.states
+            ):
                 ids = [str(value) for value in batch.columns["id"].to_pylist()]
                 ids += [json.loads(bad.record.record)["id"] for bad in batch.invalid_records]
                 batches = None if batches is None else batches - 1

@@ -30,11 +30,11 @@ from tests.seeds import seed_of
 from tests.web import Web
 from trilith.base.clock import SystemClock
 from trilith.job import load_job
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.model.columns.packed import unpack_columns
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 from trilith.serving.starting import http_url, start_server
 
 if TYPE_CHECKING:
@@ -176,7 +176,7 @@ def records_of(
 def served(job):
     predictor = open_job_store(job).predictor(SystemClock())
     server = start_server(
-        predictor, SystemClock(), replace(configure(load_job(job)).serve, http_port=0)
+        predictor, SystemClock(), replace(resolve_job_config(load_job(job)).serve, http_port=0)
     )
     try:
         web = Web(http_url(server))
@@ -256,7 +256,7 @@ def test_all_prediction_paths_give_the_same_results(tmp_path, number, form, coun
             found["HTTP"].append(stacked(body["probabilities"], body.get("heads", {})))
             rules = QueryRules(predictor.fields, len(candidates))
             known = predictor.predict(
-                read_query(named_request(context, candidates), rules, at_us)
+                read_query(row_wise_request(context, candidates), rules, at_us)
             ).known
             logged = {
                 "event_ts_us": [at_us] * len(candidates),

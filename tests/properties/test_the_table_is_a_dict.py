@@ -262,7 +262,7 @@ TestTheTableIsADict.settings = settings(
     )
 )
 @settings(max_examples=50, deadline=None)
-def test_with_gradient_minus_one_a_weight_is_the_number_of_occurrences(
+def test_counting_gradient_makes_each_weight_equal_its_occurrence_count(
     batches: list[list[int]],
 ) -> None:
     table = Table(TableSpec("count", 1, Sgd(learning_rate=1.0), capacity_rows=2_000))

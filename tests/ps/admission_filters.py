@@ -64,7 +64,9 @@ def admit_each(
 def add(admission: AdmissionFilter, fids: U64, count: int = 1) -> I64:
     """Count every fid in turn; the estimates."""
     estimates = np.zeros(len(fids), np.int64)
-    estimate_all(fids, np.full(len(fids), count, np.uint32), estimates, *admission.arrays[2:])
+    estimate_all(
+        fids, np.full(len(fids), count, np.uint32), estimates, *admission.kernel_arrays[2:]
+    )
     return estimates
 
 
@@ -72,7 +74,7 @@ def admit(admission: AdmissionFilter, fids: U64, count: int = 1, salt: int = 0) 
     """Show the filter every fid in turn; whom it admits."""
     admitted = np.zeros(len(fids), np.bool_)
     counts = np.full(len(fids), count, np.uint32)
-    admit_each(fids, counts, np.uint64(salt), admitted, *admission.arrays)
+    admit_each(fids, counts, np.uint64(salt), admitted, *admission.kernel_arrays)
     return admitted
 
 

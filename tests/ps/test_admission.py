@@ -142,7 +142,7 @@ def test_admission_is_enabled_only_for_slots_that_can_reject_fids() -> None:
     )
     fids = np.array([slot << 48 | 9 for slot in (0, 1, 2, 3, 65_535)], np.uint64)
     found = np.zeros(5, np.bool_)
-    slots_with_admission(fids, admission.arrays[0], found)
+    slots_with_admission(fids, admission.kernel_arrays[0], found)
     assert found.tolist() == [False, True, False, True, False]
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.ps.admission_filters import add
 from trilith.base.errors import SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS, AdmissionFilter, AdmitAfter, AdmitAll
-from trilith.ps.block.header import fold_onto_base
+from trilith.ps.block.header import merge_into_base_header
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import Kalman
 from trilith.ps.shard.shard import Shard, ShardSpec
@@ -92,7 +92,7 @@ def test_filter_growth_propagates_to_standbys_checkpoints_and_copies(small):
     for begin in range(0, 90, 10):
         block = train(leader, range(begin, begin + 10)).seal(0)
         standby.apply(block)
-        header = fold_onto_base(header, block)
+        header = merge_into_base_header(header, block)
     assert FIRST < filter_capacity(standby) < 8 * FIRST
     saved, exported = header.filters["t"], leader.export(0).filters["t"]
     assert (saved.total_lines, saved.cells.tobytes()) == (
@@ -110,8 +110,8 @@ def test_a_rollback_shrinks_the_filter_of_a_standby(small):
     mirror = AdmissionFilter({0: AFTER_THREE})
     mirror.apply(present.table("t").admission.export(), replace=True)
     restored = earlier.table("t").admission
-    restored.forget_changes()
-    restored.mark_different(present.table("t").admission)
+    restored.clear_removal_log()
+    restored.mark_differences(present.table("t").admission)
     mirror.apply(restored.delta(), replace=False)
     assert mirror.allocated_bytes == 32 * FIRST
     assert mirror.export().cells.tobytes() == restored.export().cells.tobytes()

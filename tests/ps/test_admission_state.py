@@ -82,7 +82,7 @@ def test_applying_deltas_reproduces_the_filter_counts(
     assert np.array_equal(add(left, fids), add(right, fids))
 
 
-def test_delta_contains_only_the_written_lines() -> None:
+def test_delta_contains_only_the_changed_filter_lines() -> None:
     admission = counting_filter(3, remembered_fids=100_000)
     assert delta_of(admission).lines.size == 0
     add(admission, fids_of([1, 2, 3]))
@@ -93,21 +93,21 @@ def test_delta_contains_only_the_written_lines() -> None:
     again = delta_of(admission)
     assert again.lines.size == 1
     assert again.lines[0] in first.lines
-    admission.mark_all()
+    admission.mark_all_changed()
     assert delta_of(admission).lines.tolist() == list(range(65_536))
-    admission.mark_all()
+    admission.mark_all_changed()
     admission.clear_changes()
     assert delta_of(admission).lines.size == 0
 
 
 @pytest.mark.parametrize("lines", [1, 2, 64, 128])
-def test_delta_of_all_lines_rolls_back_any_filter(lines: int) -> None:
+def test_full_delta_rolls_back_any_admission_filter(lines: int) -> None:
     """Also one that has gone on to later periods: after a rollback its reader is told all."""
     left, right = counting_filter(3, 2 * lines), counting_filter(3, 2 * lines)
     add(left, fids_of(range(2 * lines)))
     right.apply(exported(left), replace=True)
     add(right, fids_of(range(1_000, 1_000 + 9 * lines)))
-    left.mark_all()
+    left.mark_all_changed()
     change = delta_of(left)
     assert change.lines.tolist() == list(range(lines))
     right.apply(change, replace=False)
@@ -123,7 +123,7 @@ def test_delta_of_all_lines_rolls_back_any_filter(lines: int) -> None:
     based=st.integers(0, 5),
 )
 @settings(max_examples=200, deadline=None)
-def test_delta_of_differing_lines_rolls_back_a_reader(
+def test_minimal_delta_rolls_back_a_readers_admission_filter(
     before: list[list[int]],
     after: list[list[int]],
     occurrences: int,
@@ -149,7 +149,7 @@ def test_delta_of_differing_lines_rolls_back_a_reader(
             reader.apply(exported(present), replace=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("trilith.ps.admission._COMPARED_LINES", chunk)
-        back.mark_different(present)
+        back.mark_differences(present)
     change = delta_of(back)
     reader.apply(change, replace=False)
     assert same(exported(reader), exported(back))
@@ -159,24 +159,24 @@ def test_delta_of_differing_lines_rolls_back_a_reader(
     assert np.array_equal(add(reader, everyone), add(back, everyone))
 
 
-def test_few_writes_produce_few_differing_lines() -> None:
+def test_few_writes_produce_a_small_rollback_delta() -> None:
     present, back = (counting_filter(3, remembered_fids=100_000) for _ in range(2))
     for admission in (present, back):
         add(admission, fids_of(range(10_000)))
         admission.clear_changes()
     add(present, fids_of(range(20_000, 20_040)))
-    back.mark_different(present)
+    back.mark_differences(present)
     assert 30 <= delta_of(back).lines.size <= 40
 
 
-def test_all_lines_differ_between_configurations() -> None:
+def test_filters_with_different_settings_need_a_full_delta() -> None:
     small, large, wide = (
         counting_filter(3, 200),
         counting_filter(3, 2_000),
         counting_filter(300, 200),
     )
     for other in (large, wide):
-        small.mark_different(other)
+        small.mark_differences(other)
         assert delta_of(small).lines.tolist() == list(range(128))
 
 
@@ -225,8 +225,8 @@ def test_a_merge_never_loses_a_count(
     merged.merge(other)
     assert np.array_equal(other.cells, before)
     assert (next_estimates(merged, everyone) >= np.maximum(*estimates)).all()
-    keys = [int(side.arrays[5][KEYS]) for side in sides]
-    assert int(merged.arrays[5][KEYS]) == max(keys)
+    keys = [int(side.kernel_arrays[5][KEYS]) for side in sides]
+    assert int(merged.kernel_arrays[5][KEYS]) == max(keys)
 
 
 def next_estimates(admission: AdmissionFilter, fids: U64) -> I64:
@@ -236,7 +236,7 @@ def next_estimates(admission: AdmissionFilter, fids: U64) -> I64:
     for i in range(len(fids)):
         admission.apply(state, replace=True)
         # A line that turns to a new period must not change what the others are asked about.
-        admission.arrays[5][KEYS] = 0
+        admission.kernel_arrays[5][KEYS] = 0
         estimates[i] = add(admission, fids[i : i + 1])[0]
     admission.apply(state, replace=True)
     return estimates

@@ -108,19 +108,19 @@ def test_old_embeddings_adapt_to_drift(trainer):
 
 
 @pytest.mark.parametrize("trainer", [per_example, per_batch, four_workers])
-def test_variances_stay_near_the_floor_without_drift(trainer):
+def test_variances_stay_near_the_variance_floor_without_drift(trainer):
     _, variances = trained(trainer, VECTORS, 0.01)
     assert 0.01 < variances.mean() < 0.02
 
 
 @pytest.mark.parametrize("trainer", [per_example, per_batch])
-def test_embeddings_that_aged_without_a_floor_recover_gradually(trainer):
+def test_variances_below_the_variance_floor_recover_gradually(trainer):
     assert trained(trainer, VECTORS, 0.004, batches=50)[1].max() < 0.005
     assert trained(trainer, VECTORS, 0.004, batches=500)[1].min() > 0.009
 
 
 @pytest.mark.parametrize("trainer", [per_example, per_batch])
-def test_the_floor_does_not_affect_young_embeddings(trainer):
+def test_variance_floor_does_not_affect_new_embeddings(trainer):
     np.testing.assert_equal(
         trained(trainer, CHANGED, 1, 50), trained(trainer, CHANGED, 1, 50, variance_floor=0)
     )
@@ -165,7 +165,7 @@ def test_decay_stops_the_growth_of_a_dense_accumulator():
 
 @pytest.mark.parametrize(("optimizer", "key"), [(AdaGrad, "decay"), (Kalman, "variance_floor")])
 @pytest.mark.parametrize("value", [-0.01, 0.999, float("nan")])
-def test_a_fraction_out_of_range_is_rejected(optimizer, key, value):
+def test_out_of_range_variance_floor_or_decay_is_rejected(optimizer, key, value):
     with pytest.raises(SpecError, match=key):
         optimizer(**{key: value})
 
@@ -174,7 +174,9 @@ def test_a_fraction_out_of_range_is_rejected(optimizer, key, value):
     ("is_released", "given", "adapts"),
     [(False, None, True), (False, False, False), (True, None, False), (True, True, True)],
 )
-def test_new_stores_keep_adapting_and_released_stores_can_opt_in(is_released, given, adapts):
+def test_keep_adapting_is_on_for_new_stores_and_opt_in_for_legacy_stores(
+    is_released, given, adapts
+):
     def plan_with(**train):
         return resolve_plan(
             parse_job(job_text(model={"kind": "deepfm"}, tables={}, dense={}, train=train))

@@ -70,7 +70,7 @@ def test_a_window_with_statistics_lasts_half_an_hour_unless_it_is_nearly_empty(s
     assert job.ask("b", *ticks).end == end
 
 
-def test_a_window_of_one_tick_needs_no_barrier_and_takes_many_batches():
+def test_window_of_one_time_step_needs_no_barrier_and_allows_many_batches():
     job = Job("ab")
     job.ask("a", 7, 7)
     assert job.ask("b", 7, 7) == Window(7)
@@ -136,7 +136,7 @@ def test_dead_workers_partitions_are_awaited_until_reassigned():
     assert job.ask("c", 11, 11).is_behind
 
 
-def test_a_backlog_holds_back_a_live_stream_for_the_timeout_only():
+def test_lagging_worker_delays_a_real_time_worker_only_until_the_timeout():
     job = in_one_window()
     for second in range(int(TIMEOUT_S) + 1):
         job.now_s = second
@@ -154,13 +154,13 @@ def test_a_worker_that_was_behind_is_still_behind_after_a_restart():
     assert job.ask("b", 100, 100) == Window(100)
 
 
-def test_alignment_resets_for_a_later_stage():
+def test_alignment_resets_when_the_next_training_stage_starts():
     job = in_one_window()
     job.ask("live-a", 3, 3, generation=2, stage=1)
     assert job.ask("live-b", 3, 3, generation=2, stage=1) == Window(3)
 
 
-def test_young_model_splits_one_batch_across_workers_until_it_matures():
+def test_batch_size_is_divided_among_workers_early_in_training():
     sizes = []
     for records in (0, 1_024 * 2 * BATCH, MATURE):
         job = Job("abcd", drift_ticks=30, records=records)
@@ -169,7 +169,7 @@ def test_young_model_splits_one_batch_across_workers_until_it_matures():
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_no_batch_reads_a_later_tick_under_any_schedule(seed):
+def test_no_batch_reads_updates_from_a_later_event_time_under_any_schedule(seed):
     """Workers take random turns, and some pause for longer than the timeout."""
     rng = np.random.default_rng(seed)
     names = "abcd"

@@ -19,7 +19,7 @@ from trilith.base.errors import (
 )
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import PulledWeights, Push, PushReceipt, RowGradients
-from trilith.ps.shard.buckets import dense_owner, even_shard_map, fid_buckets
+from trilith.ps.shard.buckets import dense_owner_shard, even_shard_map, fid_buckets
 from trilith.ps.shard.handle import CompletedCall
 from trilith.ps.stream import Positions, Span
 
@@ -130,7 +130,7 @@ class LateShard(DictShard):
 def make_shards(shards: int) -> list[DictShard]:
     owners = even_shard_map(shards)
     return [
-        DictShard([name for name in DENSE if dense_owner(name, owners) == number])
+        DictShard([name for name in DENSE if dense_owner_shard(name, owners) == number])
         for number in range(shards)
     ]
 
@@ -188,7 +188,7 @@ def test_results_are_independent_of_the_shard_count(
     assert counted == only.counts
 
 
-def test_every_shard_gets_every_position_even_if_it_owns_none_of_the_batch() -> None:
+def test_empty_push_sends_its_stream_offsets_to_every_shard() -> None:
     handles = make_shards(4)
     client = RoutingClient(handles)
     receipt = client.push(
@@ -208,7 +208,7 @@ def test_retry_completes_an_interrupted_push() -> None:
     handles[1].fails = True
     with pytest.raises(ConnectionError):
         client.push(Push((Span("p", 0, 1),), event_ts_us=0, rows=rows, dense=dense))
-    assert client.all_positions() == ({"p": 1}, {"p": 0}, {"p": 0})
+    assert client.positions_by_shard() == ({"p": 1}, {"p": 0}, {"p": 0})
     handles[1].fails = False
     assert client.push(Push((Span("p", 0, 1),), event_ts_us=0, rows=rows, dense=dense)).applied
     assert np.array_equal(client.pull({"items": rows["items"].fids})["items"], rows["items"].grads)
@@ -219,7 +219,9 @@ def test_retry_completes_an_interrupted_push() -> None:
 def late_shards(shards: int) -> tuple[list[LateShard], list[str]]:
     log: list[str] = []
     owners = even_shard_map(shards)
-    names = [[n for n in DENSE if dense_owner(n, owners) == number] for number in range(shards)]
+    names = [
+        [n for n in DENSE if dense_owner_shard(n, owners) == number] for number in range(shards)
+    ]
     return [LateShard(dense, log) for dense in names], log
 
 
@@ -285,7 +287,7 @@ def test_failed_call_waits_for_all_shards_before_raising() -> None:
     with pytest.raises(PositionGapError):
         client.push(Push((Span("p", 0, 1),), event_ts_us=0, rows={}, dense={}))
     assert log == ["begin push"] * 3 + ["collect push"] * 3
-    assert client.all_positions() == ({"p": 1}, {"p": 0}, {"p": 1})
+    assert client.positions_by_shard() == ({"p": 1}, {"p": 0}, {"p": 1})
 
 
 def test_fence_and_close_reach_every_shard() -> None:
@@ -303,7 +305,7 @@ def test_resuming_worker_starts_at_the_oldest_of_all_shard_positions() -> None:
     handles[1].reached = {"a": 10, "b": 7}
     handles[2].reached = {"a": 20, "b": 7, "c": 4}
     client = RoutingClient(handles)
-    assert client.all_positions() == (
+    assert client.positions_by_shard() == (
         {"a": 30, "b": 7, "c": 0},
         {"a": 10, "b": 7, "c": 0},
         {"a": 20, "b": 7, "c": 4},

@@ -7,7 +7,7 @@ import numpy as np
 from trilith.ps.features import FeatureDescription
 from trilith.ps.kernels import counters
 from trilith.ps.state import counters as read
-from trilith.ps.state.counters import WindowedCounters, decode_counters, encode_parts
+from trilith.ps.state.counters import WindowedCounters, decode_counters, encode_count_and_sum
 from trilith.worker.kernels.popularity import BINS, score_by_clicks
 
 HOUR = WindowedCounters(2, (3_600,))
@@ -66,7 +66,7 @@ def test_decoded_means_match_the_added_numbers() -> None:
     for value, row in zip(numbers, (0, 0, 0, 1), strict=True):
         single = np.zeros((1, counter.layout.width), np.uint32)
         single[0, counters.LAST] = 1
-        single[0, at : at + 2 * counters.PARTS : 2] = encode_parts(np.array([value]))[0]
+        single[0, at : at + 2 * counters.PARTS : 2] = encode_count_and_sum(np.array([value]))[0]
         counters.add_counters(rows[row], single[0], counter.layout, counter.window_ticks)
     found = decode_counters(counter, rows.view(np.float32), None, 0)
     assert found.means[:, 0, 0].tolist() == [numbers[:3].mean(), 4.0]

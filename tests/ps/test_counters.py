@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.ps.counter_reference import Event, Events
 from trilith.base.errors import SpecError
 from trilith.ps.kernels.counters import add_counters
-from trilith.ps.state.counters import LARGEST_NUMBER, WindowedCounters, encode_parts
+from trilith.ps.state.counters import LARGEST_NUMBER, WindowedCounters, encode_count_and_sum
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U32
@@ -92,7 +92,7 @@ def test_zero_row_is_the_identity_for_addition(
     assert whole.tolist() == row_of(counter, [event for part in parts for event in part]).tolist()
 
 
-def test_counts_saturate_at_the_push_limit() -> None:
+def test_counts_saturate_at_2_to_the_30() -> None:
     counter = WindowedCounters(2, (10, 60))
     row = row_of(counter, [Event(7, (True,), 5)] * 3)
     for _ in range(40):
@@ -104,7 +104,7 @@ def test_counts_saturate_at_the_push_limit() -> None:
 @given(st.lists(numbers | st.just(math.nan), min_size=1))
 def test_number_encoding_matches_a_single_event_row(given: list[float]) -> None:
     counter = WindowedCounters(1, (10,), ("rating",))
-    for number, parts in zip(given, encode_parts(np.array(given)), strict=True):
+    for number, parts in zip(given, encode_count_and_sum(np.array(given)), strict=True):
         event = Event(1, numbers=(None if math.isnan(number) else number,))
         assert (
             row_of(counter, [event])[

@@ -15,7 +15,7 @@ from trilith.ps.messages import Origin, Push, RowGradients
 from trilith.ps.net import messages
 from trilith.ps.optimizers import AdaGrad, Adam, FtrlProximal, Kalman, RunningMean, Sgd
 from trilith.ps.optimizers.initializers import Initializer
-from trilith.ps.shard.delay import compensate_stale, row_dot_products
+from trilith.ps.shard.delay import correct_stale_gradients, row_dot_products
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
@@ -34,26 +34,28 @@ def test_correction_matches_the_outer_product_hessian():
     expected = [
         g + FIELDS * np.outer(g, g) @ move for g, move in zip(grads, now - pulled, strict=True)
     ]
-    np.testing.assert_allclose(compensate_stale(given, now, FIELDS).grads, expected, atol=1e-5)
-    assert compensate_stale(given, pulled, FIELDS).grads.tobytes() == grads.tobytes()
+    np.testing.assert_allclose(
+        correct_stale_gradients(given, now, FIELDS).grads, expected, atol=1e-5
+    )
+    assert correct_stale_gradients(given, pulled, FIELDS).grads.tobytes() == grads.tobytes()
 
 
-def test_the_correction_limits_the_curvature_and_the_factor():
+def test_delay_compensation_clips_the_curvature_and_the_gradient_scale():
     grads, counts = np.full((3, 1), 2, np.float32), np.full(3, 4, np.uint32)
     given = RowGradients(np.arange(3, dtype=np.uint64), grads, counts, np.zeros(3, np.float32))
     # Four examples have a curvature of at most 1, although the squared gradient is 4.
-    found = compensate_stale(given, np.array([[0.5], [9], [-9]], np.float32), 1)
+    found = correct_stale_gradients(given, np.array([[0.5], [9], [-9]], np.float32), 1)
     assert found.grads.tolist() == [[2.5], [4], [-2]]
 
 
 @pytest.mark.parametrize("gradient", [0.0, 1e-30, 1e15])
 @pytest.mark.parametrize("move", [-1e30, 1e30])
-def test_the_correction_is_bounded(gradient, move):
+def test_compensated_gradient_is_at_most_twice_the_original(gradient, move):
     grads = np.full((1, 3), gradient, np.float32)
     given = RowGradients(
         np.ones(1, np.uint64), grads, np.ones(1, np.uint32), np.zeros(1, np.float32)
     )
-    found = compensate_stale(given, np.full((1, 3), move, np.float32), FIELDS).grads
+    found = correct_stale_gradients(given, np.full((1, 3), move, np.float32), FIELDS).grads
     assert (np.abs(found) <= 2 * grads).all()
 
 

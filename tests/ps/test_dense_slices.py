@@ -14,7 +14,7 @@ from trilith.ps.dense.slices import (
     MIN_SLICED_SIZE,
     Slice,
     join_deltas,
-    join_lazily,
+    join_weights_lazily,
     parse_slice_key,
 )
 from trilith.ps.dense.spec import DenseSpec
@@ -133,15 +133,15 @@ def test_a_replica_joins_slices_again_only_if_one_was_replaced() -> None:
     first, second = (Slice("w", (2, 2), shard, 2).key for shard in range(2))
     old = {"w": np.zeros((2, 2), np.float32)}
     held = {first: np.array([1, 2], np.float32)}
-    assert "w" not in join_lazily(held, {})
-    migrating = join_lazily(held, old)
+    assert "w" not in join_weights_lazily(held, {})
+    migrating = join_weights_lazily(held, old)
     assert migrating["w"] is old["w"]
 
     held[second] = np.array([3, 4], np.float32)
-    joined = join_lazily(held, migrating)
+    joined = join_weights_lazily(held, migrating)
     assert joined["w"].tolist() == [[1, 2], [3, 4]]
-    assert join_lazily(held, joined)["w"] is joined["w"]
+    assert join_weights_lazily(held, joined)["w"] is joined["w"]
 
     held[first] = np.array([5, 6], np.float32)
-    assert join_lazily(held, joined)["w"].tolist() == [[5, 6], [3, 4]]
+    assert join_weights_lazily(held, joined)["w"].tolist() == [[5, 6], [3, 4]]
     assert joined["w"].tolist() == [[1, 2], [3, 4]]

@@ -93,12 +93,12 @@ def test_regression_training_matches_the_reference(loss: int, scale: float) -> N
 
 @pytest.mark.parametrize("admit_after", [1, 3])
 @pytest.mark.parametrize("dim", [0, 4])
-def test_a_run_of_steps_equals_one_push_for_each_example(dim: int, admit_after: int) -> None:
+def test_stepwise_training_equals_one_push_per_example(dim: int, admit_after: int) -> None:
     log = Log(7, 200, ragged=False, weighted=False)
     slots = tuple(SlotPolicy(f + 1, admission=AdmitAfter(admit_after)) for f in range(FIELDS))
     pushed, stepped = shard_of(dim, slots), shard_of(dim, slots)
     example = copy.deepcopy(log.examples(0, 1))
-    steps, n_predicted = stepped.begin_steps(example), 0
+    steps, n_predicted = stepped.begin_per_example_steps(example), 0
     for at in range(log.size):
         single = replace(log.examples(at, at + 1), event_ts_us=at * 400_000)
         example.fids[:], example.inputs[:], example.labels[:] = (

@@ -50,7 +50,7 @@ def test_reference_hash_matches_the_kernel_hash() -> None:
 
 
 @pytest.mark.parametrize("batch", [1, 31, 32, 33, 129, 5_000])
-def test_keys_are_found_through_every_split(batch: int) -> None:
+def test_keys_are_found_after_every_incremental_index_resize(batch: int) -> None:
     """From sixteen lines on, one split at a time; lookups of any number of groups."""
     table = make_table()
     fids = fids_of(range(batch * max(1, 2_000 // batch)))
@@ -122,7 +122,7 @@ def test_colliding_keys_can_all_be_found_and_removed(name: str) -> None:
     check_contents(table, others, chosen)
 
 
-def test_forced_splits_stay_within_reserved_memory() -> None:
+def test_index_growth_from_hash_collisions_stays_within_reserved_memory() -> None:
     capacity_rows = 1_000
     table = make_table(capacity_rows)
     table.push(gradients(fids_of(same_line_and_tag(capacity_rows))), now_s=0)

@@ -130,7 +130,7 @@ def test_scale_only_multiplies_the_values() -> None:
     )
 
 
-def test_leading_zeros_do_not_shift_the_rest() -> None:
+def test_leading_zeros_leave_the_other_columns_unchanged() -> None:
     with_zeros = rows(Initializer("uniform", 1.0, leading_zeros=2), range(10), 8)
     assert not with_zeros[:, :2].any()
     assert np.array_equal(with_zeros[:, 2:], rows(UNIFORM, range(10), 8)[:, 2:])

@@ -136,7 +136,7 @@ def test_load_accepts_read_only_strided_and_unaligned_arrays() -> None:
         np.testing.assert_array_equal(table.pull(change.fids), original.pull(change.fids))
 
 
-def test_forgotten_changes_are_not_sealed_but_later_ones_are() -> None:
+def test_delta_omits_cleared_changes_but_includes_later_ones() -> None:
     table = make_trained_table(fids_of(range(100)))
     table.remove(fids_of([7]))
     table.clear_changes()

@@ -13,12 +13,15 @@ from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.label_counts import LabelCounts
-from trilith.ps.state.tables import state_spec
+from trilith.ps.state.tables import state_table_spec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec, memory
 from trilith.serving.replica.row_store import ServingTable
 
-ROWS, STATE = TableSpec("rows", 1, Sgd(learning_rate=1.0)), state_spec("@s", 1, Overwrite(), {})
+ROWS, STATE = (
+    TableSpec("rows", 1, Sgd(learning_rate=1.0)),
+    state_table_spec("@s", 1, Overwrite(), {}),
+)
 # Each table has room for 1,000 rows of 32 bytes.
 SPEC = ShardSpec("m", (ROWS, STATE), memory_bytes=64_000)
 HOT = fids_of(range(10))
@@ -98,10 +101,10 @@ def test_the_limit_of_the_job_overrides_that_of_the_process(own, is_shared, limi
 def test_table_can_use_all_memory_unless_address_space_is_limited(monkeypatch):
     monkeypatch.setattr(memory, "physical_memory_bytes", lambda: 96 << 30)
     monkeypatch.setattr(memory, "mapped_bytes", lambda: 0)
-    assert memory.reserved_rows(ROWS) == 3 << 30
+    assert memory.rows_to_reserve(ROWS) == 3 << 30
     assert ServingTable(ROWS, 0).capacity_rows == 2**32 - 3
     monkeypatch.setattr(memory, "mapped_bytes", lambda: 1 << 46)
-    assert memory.reserved_rows(ROWS) == 1 << 28
+    assert memory.rows_to_reserve(ROWS) == 1 << 28
 
 
 def train_in_one_second(shard, seal_every=None):
@@ -136,8 +139,8 @@ def push_counts(shard, step, fids):
 
 
 @pytest.mark.parametrize("is_limited", [False, True])
-def test_pair_counts_keep_active_ids_at_max_rows_and_old_ids_at_the_limit(is_limited):
-    pairs = state_spec("@pairs", 3, LabelCounts(2_000 if is_limited else 1_000), {})
+def test_label_counts_keep_active_ids_at_max_rows_and_old_ids_at_memory_limit(is_limited):
+    pairs = state_table_spec("@pairs", 3, LabelCounts(2_000 if is_limited else 1_000), {})
     limit = 1_000 * memory.row_bytes(pairs) if is_limited else None
     shard = Shard(ShardSpec("m", (pairs,), memory_bytes=limit))
     for step in range(600):
@@ -169,7 +172,7 @@ def test_a_restored_table_keeps_its_most_trained_ids_among_equal_times(optimizer
     assert standby.digest() == shard.digest()
 
 
-def test_changes_are_tracked_after_row_stamps_are_exhausted():
+def test_changes_are_tracked_after_the_row_version_counter_overflows():
     spec = replace(SPEC, evicts=True)
     shard, standby = Shard(spec), Shard(spec)
     shard.table("rows").rows.epoch = np.uint32(2**32 - 130)

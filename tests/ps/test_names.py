@@ -74,7 +74,7 @@ def rows_of(shard: Shard, slot: int) -> set[int]:
     return {fid for fid in shard.table("rows").export().fids.tolist() if fid >> 48 == slot}
 
 
-def test_names_of_any_length_round_trip_through_rows() -> None:
+def test_original_ids_of_any_length_round_trip_through_rows() -> None:
     edges = np.cumsum([3 * width for width in _WIDTHS.values()]).tolist()
     texts = [
         "x" * (edge + more - len(end.encode())) + end
@@ -89,7 +89,7 @@ def test_names_of_any_length_round_trip_through_rows() -> None:
         assert name == text if is_whole else name[-1] == "…" and text.startswith(name[:-1])
 
 
-def test_name_truncated_by_an_earlier_release_is_completed_when_seen_again() -> None:
+def test_original_id_truncated_by_an_earlier_release_is_completed_when_seen() -> None:
     fids, texts, shard = np.array([1 << 48], np.uint64), ["abc" * 20], Shard(SPEC)
     row = np.full((1, 16), int.from_bytes(b"abc", "little"), np.float32)
     shard.push(push_of(0, fids, {"@names": StateUpdate(fids, row)}))
@@ -107,7 +107,9 @@ def test_name_truncated_by_an_earlier_release_is_completed_when_seen_again() -> 
         max_size=12,
     )
 )
-def test_name_lives_as_long_as_its_row(steps: list[tuple[list[int], int, bool]]) -> None:
+def test_original_id_is_stored_as_long_as_its_embedding(
+    steps: list[tuple[list[int], int, bool]],
+) -> None:
     """After every epoch, in the shard that writes and in one that applies its blocks."""
     writer, reader = Shard(SPEC), Shard(SPEC)
     blocks: list[Block] = []
@@ -124,7 +126,7 @@ def test_name_lives_as_long_as_its_row(steps: list[tuple[list[int], int, bool]])
             assert reader.digest() == writer.digest()
 
 
-def test_evicting_a_row_removes_its_name() -> None:
+def test_evicting_an_embedding_removes_its_original_id() -> None:
     table = replace(PLAIN, capacity_rows=6, on_full="evict")
     shard = Shard(ShardSpec("m", (table, *name_table_specs({1: None}))))
     for offset in range(40):
@@ -134,20 +136,20 @@ def test_evicting_a_row_removes_its_name() -> None:
     assert stored_names(shard).keys() == rows_of(shard, 1)
 
 
-def test_names_of_ids_without_a_row_are_not_kept() -> None:
+def test_original_id_without_an_embedding_is_not_stored() -> None:
     shard = Shard(SPEC)
     names = encoded(np.array([1 << 48 | 5], dtype=np.uint64), ["x" * 100])
     assert shard.push(Push((Span("p", 0, 1),), 0, state=names)).applied
     assert stored_names(shard) == {}
 
 
-def test_names_are_evicted_with_their_rows_although_no_version_is_published() -> None:
+def test_original_ids_are_evicted_even_if_no_model_version_is_published() -> None:
     shard = Shard(replace(SPEC, memory_bytes=1_000_000, evicts=True))
     for offset in range(100):
         push_named_ids(shard, offset, list(range(10 * offset, 10 * offset + 10)), 0)
         assert stored_names(shard).keys() == rows_of(shard, 1)
         if offset % 7 == 0:
-            shard.clear_removals()
+            shard.clear_removed_fids()
             assert shard.table("rows").rows.removed_fids().size == 0
     assert shard.table("rows").stats().rows_evicted > 1_000
     assert shard.budget.used_fraction < 1.2

@@ -13,7 +13,7 @@ from trilith.base.errors import StaleGenerationError
 from trilith.ps.stream import Span
 
 
-def test_one_partition_of_a_former_owner_is_enough_to_reject_a_push() -> None:
+def test_push_is_rejected_if_any_of_its_partitions_is_fenced() -> None:
     shard = make_trained_shard()
     shard.fence({"q": 4})
     before = shard.digest()

@@ -135,7 +135,7 @@ def shard_of(variable):
     return ShardSpec("model", (TableSpec("t", 1, Sgd()),), (variable,))
 
 
-def test_a_sketch_follows_its_feature_to_another_position():
+def test_sketch_is_preserved_when_features_are_reordered():
     values = np.random.default_rng(7).normal(size=(1_000, 3)) + np.array([0, 10, 20])
     before = DenseStore([spec_of("abc")], 1)
     feed(before, values[:700], 7)

@@ -74,7 +74,7 @@ def test_block_log_releases_the_memory_of_occasional_large_epochs() -> None:
     assert sum(resident_bytes(lent, 5 * SIZE) for lent in log) <= 2 * 4 * SIZE
 
 
-def test_pages_for_the_next_epoch_are_preallocated_before_sealing() -> None:
+def test_memory_for_the_next_delta_is_preallocated_before_sealing() -> None:
     memory = RecycledMemory()
     log = [memory.allocate(SIZE), memory.allocate(SIZE)]
     assert resident_bytes(log[-1], SIZE) == 0
@@ -91,7 +91,7 @@ def test_single_large_epoch_does_not_cause_large_preallocation() -> None:
     assert resident_bytes(log[-1], 4 * SIZE) <= 2 * SIZE
 
 
-def test_unusually_large_epoch_gets_its_pages_before_sealing() -> None:
+def test_memory_for_an_unusually_large_delta_is_committed_before_sealing() -> None:
     table = Table(TableSpec("t", 16, AdaGrad(), capacity_rows=100_000))
     table.seal()
     table.push(gradients(fids_of(list(range(60_000))), 1.0, width=16), now_s=1)

@@ -71,7 +71,7 @@ def test_newer_vector_wins_in_either_merge_order(one: Entry, other: Entry) -> No
     assert latest(a, b).tobytes() == latest(b, a).tobytes() == row([one, other], 1).tobytes()
 
 
-def test_the_layout_is_the_same_with_and_without_kernels() -> None:
+def test_layout_constants_match_the_kernels() -> None:
     for name in ("SEQUENCE_BITS", "RANK_BITS", "ORDER_WORDS"):
         assert getattr(event_order, name) == getattr(kernels, name)
     assert event_order.ENTRY == ENTRY

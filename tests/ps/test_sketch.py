@@ -34,11 +34,11 @@ def test_count_matches_the_reference_and_is_read_only(
             add(admission, fids_of([number]))
         state = admission.export()
         assert state is not None
-        before = [array.tobytes() for array in admission.arrays]
+        before = [array.tobytes() for array in admission.kernel_arrays]
         for number in range(42):
             fid = int(fids_of([number])[0])
             assert admission.estimate_count(fid) == reference(state, fid)
-        assert [array.tobytes() for array in admission.arrays] == before
+        assert [array.tobytes() for array in admission.kernel_arrays] == before
 
 
 @given(
@@ -51,7 +51,7 @@ def test_estimate_never_undercounts_the_current_and_previous_periods(
     numbers: list[int], occurrences: int, lines: int
 ) -> None:
     admission = counting_filter(occurrences, remembered_fids=2 * lines)
-    clock = admission.arrays[5]
+    clock = admission.kernel_arrays[5]
     this: Counter[int] = Counter()
     last: Counter[int] = Counter()
     period = int(clock[PERIOD])
@@ -83,13 +83,13 @@ def test_sketch_never_saturates_on_a_long_stream(occurrences: int) -> None:
     assert admission.allocated_bytes == size == 1024 * 32
 
 
-def test_frequent_fids_do_not_end_a_period() -> None:
+def test_frequent_fids_do_not_flush_other_counts_from_the_sketch() -> None:
     """A period ends by how many fids are new to it, so hot ones cannot flush the rest out."""
     admission = counting_filter(3)
     add(admission, fids_of([1]))
     add(admission, fids_of([2] * 100_000))
-    assert admission.arrays[5][PERIOD] == 1
-    assert admission.arrays[5][KEYS] == 2
+    assert admission.kernel_arrays[5][PERIOD] == 1
+    assert admission.kernel_arrays[5][KEYS] == 2
     assert add(admission, fids_of([1])).tolist() == [2]
 
 

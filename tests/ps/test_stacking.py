@@ -9,7 +9,12 @@ from trilith.base.errors import ShapeError
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers.kernels.stacking import add_terms_holding_gil
-from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression, add_terms, pack_examples
+from trilith.ps.optimizers.stacking import (
+    BUFFERED,
+    StackedRegression,
+    add_terms_to_logits,
+    pack_examples,
+)
 
 SPEC = StackedRegression(inputs=4, linear=(0, 1, 2), stumps=16)
 COLUMNS = np.arange(4)
@@ -43,7 +48,7 @@ def excess_loss(terms, bias=-1.0):
     """Return the expected log loss above that of the true logits, relative to that of the model alone."""
     x, logits, true, _ = stream(20_000, seed=1, bias=bias)
     found, p = logits.copy(), 1 / (1 + np.exp(-true))
-    add_terms(x, COLUMNS, terms, found)
+    add_terms_to_logits(x, COLUMNS, terms, found)
     ours, alone, least = ((np.logaddexp(0, z) - p * z).mean() for z in (found, logits, true))
     return (ours - least) / (alone - least)
 
@@ -86,7 +91,7 @@ def test_stacking_stays_finite_with_extreme_inputs_and_constant_labels(label):
     assert np.abs(found.weights[:, 0]).max() < 20
 
 
-@pytest.mark.parametrize("add", [add_terms, add_terms_holding_gil])
+@pytest.mark.parametrize("add", [add_terms_to_logits, add_terms_holding_gil])
 def test_the_kernel_equals_its_reference(add):
     x, logits, _, labels = stream(5_000)
     terms = fitted(x, logits, labels).weights
@@ -117,7 +122,7 @@ def test_rare_labels_with_unusual_inputs_cause_no_overshoot():
     for at in range(0, n, 1_024):
         spec.merge(terms, state, examples[:, at : at + 1_024])
         found = logits[is_unusual]
-        add_terms(x[is_unusual], columns, terms, found)
+        add_terms_to_logits(x[is_unusual], columns, terms, found)
         assert -8 < found.min() <= found.max() < 3
     assert found.min() > -3
 
@@ -141,10 +146,10 @@ def test_examples_that_an_earlier_release_buffered_are_fitted():
     )  # the curvatures
 
 
-def test_both_kernels_give_bit_identical_results():
+def test_kernels_with_and_without_the_gil_give_bit_identical_results():
     x, logits, _, labels = stream(5_000)
     terms, x[3, 0], x[4, 1] = fitted(x, logits, labels).weights, np.nan, 1e9
     wide, columns, expected = np.hstack([x, x[:, ::-1] + 1]), np.array([7, 1, 5, 3]), logits.copy()
     add_terms_holding_gil(wide, columns, terms, expected)
-    add_terms(wide, columns, terms, logits)
+    add_terms_to_logits(wide, columns, terms, logits)
     np.testing.assert_array_equal(logits, expected)

@@ -16,7 +16,7 @@ from trilith.ps.messages import Push, RowGradients, StateUpdate
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard.buckets import specs_by_shard
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.state.tables import state_spec
+from trilith.ps.state.tables import state_table_spec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 
@@ -39,7 +39,9 @@ class Sum(MergeRule):
         return rows + updates
 
 
-SPEC = ShardSpec("m", (TableSpec("weights", 1, Sgd()), state_spec("sums", 2, Sum(), {0: None})))
+SPEC = ShardSpec(
+    "m", (TableSpec("weights", 1, Sgd()), state_table_spec("sums", 2, Sum(), {0: None}))
+)
 FIDS = np.arange(1, 41, dtype=np.uint64)
 # Larger than any gradient that a shard accepts.
 ROWS = np.arange(80, dtype=np.float32).reshape(40, 2) * 2**60

@@ -60,7 +60,7 @@ def test_a_copy_continues_exactly_like_the_table(copied, spec):
 
 
 @copiers
-def test_a_copy_finds_ids_that_share_their_buckets(copied):
+def test_copy_finds_ids_with_colliding_hashes(copied):
     table, fids = Table(TableSpec("t", 1, Sgd(1.0))), fids_of(same_lines(60, 10))
     table.push(gradients(fids), now_s=1)
     assert (copied(table).pull(fids) == 1).all()

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from tests.ps.shards import SPEC, make_push, make_shard
-from trilith.ps.shard.weights import FrozenWeights, empty_tables
+from trilith.ps.shard.weights import FrozenWeights, create_empty_tables
 
 SLOTS = np.arange(2, dtype=np.uint64) << np.uint64(48)
 # With and without a row, of a slot that expires and one that does not.
@@ -24,7 +24,7 @@ def test_frozen_weights_are_a_point_in_time_copy(batches: int) -> None:
     copy = shard.copy_weights(most_rows=1_000)
     assert copy is not None
     assert shard.digest() == digest
-    frozen = FrozenWeights([copy], empty_tables(SPEC))
+    frozen = FrozenWeights([copy], create_empty_tables(SPEC))
     wanted = dict.fromkeys(("linear", "factors"), EVERY)
     rows, dense = shard.pull(wanted), shard.pull_dense()
     for step in range(batches, batches + 10):

@@ -105,7 +105,7 @@ def test_a_released_snapshot_can_be_read(release: str, tmp_path: Path) -> None:
     assert (found.exit_code, "1 of 1 checkpoints" in found.output) == (0, True), found.output
 
 
-def test_rows_without_event_orders_are_migrated_whole(tmp_path: Path) -> None:
+def test_rows_without_event_order_columns_migrate_without_data_loss(tmp_path: Path) -> None:
     """A restart or a rollback restores the release's checkpoint, and another job's server may follow it."""
     extract_release("499ec90", tmp_path)
     location = open_location(str(tmp_path / "stores" / "stateful"))
@@ -151,7 +151,7 @@ def test_released_loop_store_serves_the_same_predictions_and_resumes(
     assert resumed["examples_before"] == resumed["examples"] == expected["examples"]
 
 
-def test_a_released_loop_with_statistics_and_histories_counts_each_event_once(
+def test_released_loop_with_counters_and_sequences_counts_each_event_once(
     tmp_path: Path,
 ) -> None:
     """The release has already counted the views and clicks of the impressions that still wait in its joiner."""
@@ -210,7 +210,7 @@ def test_pending_labels_in_a_released_store_get_the_served_predictions(tmp_path:
         ("cf08d55", "loop", True, False),
     ],
 )
-def test_a_released_store_resumes_with_its_old_recipe(
+def test_released_store_resumes_with_its_original_training_defaults(
     release, name, has_slates, stacks, tmp_path
 ) -> None:
     extract_release(release, tmp_path)

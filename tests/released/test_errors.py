@@ -26,7 +26,7 @@ def classes():
     return {kind.__name__: kind for kind in (TrilithError, *every_class())}
 
 
-def test_released_classes_catch_the_same_errors(classes):
+def test_exception_hierarchy_matches_the_released_one(classes):
     for name in RELEASED:
         catching = {base.__name__ for base in classes[name].__mro__}
         assert catching & {*RELEASED, "TrilithError"} == released_bases(name)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from trilith.cluster.admin import admin_pb2 as pb
-from trilith.cluster.admin.messages import to_message, to_report
+from trilith.cluster.admin.messages import report_from_proto, report_to_proto
 from trilith.cluster.coordinator import reports
 from trilith.ps import status
 
@@ -21,10 +21,10 @@ LINES = (Path(__file__).parent / "messages.jsonl").read_text(encoding="utf-8").s
 def test_released_messages_decode_and_encode_unchanged(line: str) -> None:
     name, sent, expected = json.loads(line)
     kind: Any = getattr(reports, name, None) or getattr(status, name)
-    report = to_report(kind, getattr(pb, name).FromString(bytes.fromhex(sent)))
+    report = report_from_proto(kind, getattr(pb, name).FromString(bytes.fromhex(sent)))
     found = json.loads(json.dumps(asdict(report)))
     assert _without_new_fields(found, expected) == expected
-    again = to_message(getattr(pb, name), report)
+    again = report_to_proto(getattr(pb, name), report)
     assert again.SerializeToString(deterministic=True).hex() == sent
 
 

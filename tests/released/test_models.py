@@ -24,7 +24,7 @@ def archive(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_a_released_folder_opens_resumes_and_is_saved_again(name, archive, tmp_path):
+def test_released_model_folder_loads_resumes_and_is_saved_again(name, archive, tmp_path):
     expected, records = archive
     folder = tmp_path / "models" / name
     verify(folder / "store")

@@ -20,7 +20,7 @@ from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings, ServingConfig
 from trilith.serving.errors import PredictError, TooLateError
 from trilith.serving.receipts import RECEIPT_KEY, RECEIPT_TIMEOUT_S, AwaitedReceipts
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.server.server import PredictServer
 from trilith.serving.server.service import ReceiptsService
@@ -144,7 +144,7 @@ def test_caller_that_disconnects_during_prediction_needs_no_receipt(how: str) ->
             return 0.0 if how == "timed out" else None
 
     with logging_server() as served:
-        body = named_request(CONTEXT, ITEMS).SerializeToString()
+        body = row_wise_request(CONTEXT, ITEMS).SerializeToString()
         model, request = served.server.router.decode(body)
         with pytest.raises(TooLateError):
             model.predict(request, Leaving())
@@ -154,7 +154,7 @@ def test_caller_that_disconnects_during_prediction_needs_no_receipt(how: str) ->
 @pytest.mark.system
 def test_clients_that_send_no_receipt_keep_their_impressions() -> None:
     with logging_server() as served, grpc.insecure_channel(served.server.target) as channel:
-        stub, request = pb_grpc.PredictStub(channel), named_request(CONTEXT, ITEMS)
+        stub, request = pb_grpc.PredictStub(channel), row_wise_request(CONTEXT, ITEMS)
         request.request_id = "announced"
         stub.Predict(request, timeout=DEADLINE_S, metadata=[(RECEIPT_KEY, "never sent")])
         request.request_id = "old"

@@ -61,7 +61,7 @@ def test_process_follows_leaders_sends_heartbeats_and_serves(leaders: Leaders) -
         assert list(heartbeat.status.epochs) == [at.epoch for at in leaders.cursors()]
 
 
-def test_process_loads_the_evidence_of_each_weight(tmp_path: Path) -> None:
+def test_process_loads_the_uncertainty_statistics_of_each_weight(tmp_path: Path) -> None:
     """From the store, and from blocks."""
 
     def specs(shards: int) -> list[ShardSpec]:
@@ -277,7 +277,7 @@ def test_process_falls_back_to_a_free_port_if_its_port_is_in_use(
         ("::1", "192.0.2.7", "[::1]"),
     ],
 )
-def test_the_address_can_be_used_by_clients(
+def test_process_advertises_an_address_that_clients_can_reach(
     leaders: Leaders, host: str, node_ip: str, shown: str
 ) -> None:
     config = ServingConfig(host=host, anonymous=True)

@@ -34,7 +34,7 @@ class Fleet:
         self._process = cluster.scheduler.current.process
         self._seen = cluster.changes
         self.workers, self.replicas = cluster.size
-        self.shared_cpus = None
+        self.shared_cpu_count = None
         self.stops_at_checkpoints = cluster.setup.is_local
 
     def instances(self, shard: int) -> list[Instance]:

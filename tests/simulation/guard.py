@@ -55,7 +55,7 @@ class ScriptedGuard(PublishingGuard):
             closed=closed, open=lambda _: None, begin_at=lambda _: None, window_index_at=number_at
         )
 
-    def _filter_observation(self, _, seen):
+    def _drop_stale_predictions(self, _, seen):
         return seen
 
     def _save_baseline(self, *, at_once=False):

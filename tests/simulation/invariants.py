@@ -33,7 +33,7 @@ from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import decode_manifest
 from trilith.ps.store.names import MANIFESTS, RETIRED
 from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.retired import load_retired
+from trilith.ps.store.retired import load_retired_offsets
 from trilith.serving import replica_process
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.serving.replica.replica import Replica
@@ -102,7 +102,7 @@ class Checker:
         shards = len(manifest.shards)
         try:
             with self._scheduler.atomic():
-                load_retired(self._cluster.store, manifest.positions)
+                load_retired_offsets(self._cluster.store, manifest.positions)
                 restored = restore_shards(self._cluster.store, manifest, specs_for(shards))
         except StoreError as error:
             self._scheduler.fail(RESTORES, f"checkpoint {manifest.at}: {error}")
@@ -153,7 +153,7 @@ class Checker:
 
     def expanded(self, positions: Positions) -> Positions:
         """Return positions with the offsets of deleted files, even if their file has been pruned."""
-        return load_retired(self._retired, positions)
+        return load_retired_offsets(self._retired, positions)
 
     def has_trained(self, manifest: Manifest, partition: str) -> bool:
         """Return whether all shards of a checkpoint have read a partition to its end."""

@@ -81,7 +81,7 @@ REVERTED = {
     "retired-offsets": [
         Bug(
             "workers take a file with a retired offset for unread",
-            AssignedStream.full_positions.fget,
+            AssignedStream.offsets_with_retired.fget,
             "if retired else",
             "if False else",
         )
@@ -89,7 +89,7 @@ REVERTED = {
     "pruned-target": [
         Bug(
             "a rollback does not pin its checkpoint",
-            rollback._validate.__wrapped__,
+            rollback._validate_rollback.__wrapped__,
             "with store.maintenance.pinned(target.at):",
             "if True:",
         )
@@ -102,7 +102,7 @@ REVERTED = {
             "if False else",
         ),
         Bug("a failed switch is not reported", Replica.describe_fault, "fault is None", "True"),
-        Bug("the versions hide a mix", ShardSet.with_rows_of, "(other or one)", "one"),
+        Bug("the versions hide a mix", ShardSet.with_reloaded_shards, "(other or one)", "one"),
     ],
     "resharded-history": [
         Bug(

@@ -141,7 +141,7 @@ class ServedChecker:
     def _has_challenger(self) -> bool:
         newest = self._checker.newest
         return NAME in self._cluster.coordinator.models.names and bool(
-            newest and newest.holds_model
+            newest and newest.has_trained_model
         )
 
     def _serve_challenger(self, at: Cursor | None) -> bool:

@@ -17,7 +17,7 @@ from tests.e2e.slates import check_self_contained
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
 from trilith.demo.comparison import Comparison
-from trilith.demo.earnings import FrozenCopy, earnings
+from trilith.demo.earnings import FrozenCopy, compute_earnings
 from trilith.demo.findings import exactly_once_tile
 from trilith.demo.page import demo_page
 from trilith.demo.run import DemoResult
@@ -110,7 +110,7 @@ def test_the_demo_learns_serves_and_reports(demo: tuple[Path, dict[str, Any]]) -
 
 
 @pytest.mark.system
-def test_the_demo_filters_expires_syncs_and_survives_a_killed_shard(demo) -> None:
+def test_demo_shows_admission_expiry_sync_and_shard_recovery(demo) -> None:
     out, summary = demo
     assert all(summary[key] > 0 for key in SHOWN)
     assert summary["user_rows_admitted"] < summary["user_ids_seen"]
@@ -126,7 +126,9 @@ def test_the_demo_filters_expires_syncs_and_survives_a_killed_shard(demo) -> Non
     ("applied", "miscounted", "good"),
     [(9, 0, True), (8, 0, False), (10, 0, False), (9, 1, False), (None, 0, True), (None, 2, False)],
 )
-def test_any_difference_from_the_log_fails_the_check(applied, miscounted, good) -> None:
+def test_any_difference_from_the_log_fails_the_exactly_once_check(
+    applied, miscounted, good
+) -> None:
     summary = {"examples_logged": 9, "examples_applied": applied, "views_miscounted": miscounted}
     assert exactly_once_tile(summary).good is good
 
@@ -183,7 +185,7 @@ def test_all_rankings_are_scored_on_the_same_visits() -> None:
     truth = TASTE.probability(np.array([3]), items, np.array([0]))
     visits = [Visit(at_s, 0, 3, items, np.array([1, 0])) for at_s in (1.0, 2.0)]
     highest_id_first: Any = SimpleNamespace(predict=lambda columns: columns["item"])
-    found = earnings(visits, TASTE, FrozenCopy(highest_id_first, 1.5))
+    found = compute_earnings(visits, TASTE, FrozenCopy(highest_id_first, 1.5))
     assert found is not None
     for name, (first, second) in {
         "live": truth[[1, 0]],
@@ -193,7 +195,7 @@ def test_all_rankings_are_scored_on_the_same_visits() -> None:
     }.items():
         assert found.clicks_since_freeze(name) == pytest.approx(first + second / 2**0.5)
     assert found.clicks["frozen"][0] == found.clicks["live"][0]
-    assert earnings(visits, TASTE, FrozenCopy(highest_id_first, 2.5)) is None
+    assert compute_earnings(visits, TASTE, FrozenCopy(highest_id_first, 2.5)) is None
 
 
 def test_last_quarter_covers_the_most_recent_examples() -> None:
@@ -207,7 +209,7 @@ def test_last_quarter_covers_the_most_recent_examples() -> None:
         )
         clock.advance_s(1.0)
     assert [second.at_s for second in comparison.seconds] == [1, 2, 3, 4, 5, 6, 7, 8]
-    quarter = comparison.last_quarter()
+    quarter = comparison.last_quarter_metrics()
     assert quarter.example_count == 2_000
     assert quarter.model.totals() == quarter.oracle.totals()
     totals = comparison.totals()

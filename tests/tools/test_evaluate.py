@@ -248,7 +248,7 @@ def write_joined(path, rows, policy="wait", first_us=None):
 
 @pytest.mark.parametrize("places", [1, 3])
 @pytest.mark.parametrize("policy", [("wait",), ("fake_negatives",), ("two_windows", 20)])
-def test_follow_up_examples_and_count_only_records_are_not_choices(tmp_path, policy, places):
+def test_follow_up_and_count_only_records_are_not_counted_as_decisions(tmp_path, policy, places):
     rows = [
         record(request, item=place, position=place, propensity=0.5, greedy=int(request != "a"))
         for request in "abcd"

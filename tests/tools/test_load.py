@@ -18,7 +18,14 @@ from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import NoReplicaError
-from trilith.tools.load.open_loop import OK, UNSENT, LoadSettings, OpenLoop, Recording, due_times
+from trilith.tools.load.open_loop import (
+    OK,
+    UNSENT,
+    LoadSettings,
+    OpenLoop,
+    Recording,
+    request_send_times,
+)
 from trilith.tools.load.ramp import best_passing_step, find_max_rate
 from trilith.tools.load.request_log import read_requests
 from trilith.tools.load.summary import summarize
@@ -69,7 +76,7 @@ def test_requests_not_sent_in_time_count_as_failed() -> None:
 @pytest.mark.parametrize("arrivals", ["poisson", "even"])
 def test_requests_are_scheduled_at_the_target_rate(arrivals: str) -> None:
     settings = LoadSettings(1_000.0, 20.0, arrivals=arrivals)  # type: ignore[arg-type]
-    due_s = due_times(settings, np.random.default_rng(1))
+    due_s = request_send_times(settings, np.random.default_rng(1))
     assert abs(len(due_s) - 20_000) < 5 * 20_000**0.5
     gaps = np.diff(due_s)
     assert (gaps >= 0.0).all()

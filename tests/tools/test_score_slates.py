@@ -16,11 +16,11 @@ from tests.e2e.test_recommend import SERVE, catch_up
 from tests.seeds import seed_of
 from trilith.base.clock import SystemClock
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.job.schema.job_file import load_job
 from trilith.model.columns.packed import unpack_columns
 from trilith.serving.config import RecommendSettings
-from trilith.serving.recommend.messages import recommend_request
+from trilith.serving.recommend.messages import build_recommend_request
 from trilith.serving.recommend.recommender import Recommender
 from trilith.serving.starting import start_server
 from trilith.tools.scoring import score
@@ -126,7 +126,7 @@ def test_a_file_without_the_slate_column_gets_a_warning(job, predictor, tmp_path
 @pytest.mark.parametrize("limit", [{"max_candidates": 299}, {"max_message_bytes": 1_024}])
 def test_a_slate_is_never_split_into_requests(job, predictor, tmp_path, limit) -> None:
     server = start_server(
-        predictor, SystemClock(), replace(configure(load_job(job)).serve, **limit)
+        predictor, SystemClock(), replace(resolve_job_config(load_job(job)).serve, **limit)
     )
     try:
         lines = [f"7,{FIRST_S},1,i{item},3" for item in range(300)]
@@ -144,7 +144,7 @@ def test_recommended_items_are_scored_as_the_slate_that_they_form(predictor) -> 
     catch_up(recommender.keeper)
     context = {"user": 1, "age": 3}
     best = recommender.recommend(
-        recommend_request(context, 5, {}, None), query(predictor, context, [{}])
+        build_recommend_request(context, 5, {}, None), query(predictor, context, [{}])
     )
     expected = predicted(predictor, *best.items)
     assert len(expected) == 5
@@ -156,7 +156,7 @@ def test_recommended_items_are_scored_as_the_slate_that_they_form(predictor) -> 
 
 def test_an_item_is_explained_within_its_slate(job, predictor, monkeypatch) -> None:
     monkeypatch.setattr(SystemClock, "now_us", lambda _: FIRST_S * 1_000_000)
-    server = start_server(predictor, SystemClock(), configure(load_job(job)).serve)
+    server = start_server(predictor, SystemClock(), resolve_job_config(load_job(job)).serve)
     requested = ("explain", job, "--json", "-x", "user=1,age=3", "-c", "item=i1")
     beside = ("--beside", "item=i2", "--beside", "item=i3")
     try:

@@ -108,7 +108,7 @@ def test_the_report_has_the_metrics_of_the_stream(tmp_path: Path) -> None:
     assert re.search(r"<th scope=row>[^<]*time[^<]*</th><td>1</td>", html)
 
 
-def test_the_frozen_model_is_compared_and_changes_no_byte(tmp_path: Path) -> None:
+def test_frozen_model_comparison_is_reported_and_does_not_affect_training(tmp_path: Path) -> None:
     write_clicks(tmp_path, a_day=1_600)
     found = []
     for frozen in (None, "3h"):

@@ -51,7 +51,7 @@ def test_pull_matches_the_table_and_locates_the_rows(width, n):
 
 @WIDTHS
 @pytest.mark.parametrize(("n", "distinct"), [(0, 1), (1, 1), (9, 1), (500, 40), (500, 5_000)])
-def test_sums_match_a_dict_reference(width, n, distinct):
+def test_gradient_sums_match_a_dict_reference(width, n, distinct):
     keys = np.random.default_rng(0).choice(random_keys(distinct), n)
     grads = gradients(keys, width).grads
     places = {}
@@ -68,7 +68,7 @@ def test_sums_match_a_dict_reference(width, n, distinct):
 
 @WIDTHS
 @pytest.mark.parametrize("since", ["nothing", "expired", "freed", "reused", "sealed", "replaced"])
-def test_push_matches_the_table_even_with_stale_hints(width, since):
+def test_push_matches_the_table_even_with_stale_cached_row_indexes(width, since):
     # A free row holds the number of the next free row in place of its key, so these keys can match it.
     keys = np.arange(300, dtype=np.uint64)
     table = table_of(keys[:200], width)

@@ -78,7 +78,7 @@ def test_weight_decay_matches_pytorch_also_for_ids_outside_the_batch(make):
     pair.check(plain_step)
 
 
-def test_a_gradient_of_all_ids_is_aligned_with_the_parameter():
+def test_gradient_hook_that_reads_the_weights_matches_pytorch():
     pair = Pair(sparse=False)
     pair.ours.assign(IDS, pair.plain.weight)
     for p in (pair.ours.handle, pair.plain.weight):
@@ -121,7 +121,7 @@ def test_copying_weights_keeps_the_optimizer_state():
     Pair(partial(optim.Adagrad, lr=0.1), sparse=False).check(step)
 
 
-def test_ids_expire_under_weight_decay_and_in_an_average():
+def test_ids_expire_under_weight_decay_and_weight_averaging():
     module = Embedding(2, ttl_steps=2, capacity_rows=3, min_count=2, filter_size=256)
     mean, optimizer = copy.deepcopy(module), optim.AdamW(module.parameters())
     for name in "abcdefg":
@@ -148,7 +148,7 @@ REJECTED = {
 
 
 @pytest.mark.parametrize("operation", REJECTED.values(), ids=REJECTED)
-def test_other_operations_are_rejected_and_change_nothing(operation):
+def test_unsupported_tensor_operations_are_rejected_and_change_nothing(operation):
     module = Embedding(2)
     module.assign([1], [[3.0, 4.0]])
     with pytest.raises(SpecError):
@@ -158,7 +158,7 @@ def test_other_operations_are_rejected_and_change_nothing(operation):
     assert module.handle.norm() == module(1).norm() == 5
 
 
-def test_loading_keeps_a_rate_that_was_chosen_for_fine_tuning():
+def test_loading_keeps_a_learning_rate_chosen_for_fine_tuning():
     saved, tuned = Embedding(2, lr=0.5), Embedding(2, lr=0.001)
     for saved.lr in (0.5, 0.25):
         tuned.load_state_dict(state := saved.state_dict())
@@ -171,7 +171,7 @@ def test_loading_keeps_a_rate_that_was_chosen_for_fine_tuning():
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
-def test_the_guide_averages_and_restores_a_distributed_checkpoint(tmp_path, monkeypatch):
+def test_guide_examples_of_weight_averaging_and_distributed_checkpoints_run(tmp_path, monkeypatch):
     guide = (Path(__file__).parents[2] / "docs/guides/pytorch.md").read_text("utf-8")
     monkeypatch.chdir(tmp_path)
     model, resumed = Embedding(2), Embedding(2)

@@ -11,7 +11,7 @@ from tests.worker.elsewhere import TIMEOUT_S
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
-from trilith.ingest.sources.passes import SourcePass, name_in_pass, skips_in_pass
+from trilith.ingest.sources.passes import SourcePass, partition_name_in_pass, skipped_ranges_in_pass
 from trilith.model.models.registry import build_model
 from trilith.worker.heartbeat import Assignment, DesiredWorkerState
 from trilith.worker.heartbeat_thread import WorkerIdentity
@@ -20,7 +20,7 @@ from trilith.worker.loop import WorkerLoop
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest
-from trilith.worker.stream.skip_ranges import drop_skipped
+from trilith.worker.stream.skip_ranges import drop_skipped_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -147,9 +147,9 @@ def make_open_stream(
                 windows=request.windows,
                 pass_number=number,
             )
-            names = [name_in_pass(partition, number) for partition in request.partitions]
+            names = [partition_name_in_pass(partition, number) for partition in request.partitions]
             stream = reader.read(names, request.states, only_uneven=request.only_uneven)
-            left = drop_skipped(stream, skips_in_pass(request.skips, number))
+            left = drop_skipped_records(stream, skipped_ranges_in_pass(request.skips, number))
             yield number, prepare_batches(left, examples, SystemClock(), unique=unique)
 
     return open_stream

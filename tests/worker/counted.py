@@ -181,7 +181,7 @@ class Watched(Statistics):
     def fill(self, examples: Any, *args: Any) -> Any:
         found = super().fill(examples, *args)
         # They stay NaN if nothing is learned from this batch.
-        inputs = self.inputs_view(examples.dense).copy()
+        inputs = self.dense_input_slice(examples.dense).copy()
         self.__dict__.setdefault("seen", []).append(inputs)
         return found
 

@@ -126,7 +126,7 @@ def assert_batch_consistent(batch: MicroBatch) -> None:
     assert batch.columns.num_rows == len(batch.event_ts_us) == len(rows)
     assert sum(span.end - span.begin for span in batch.spans) == batch.end - batch.begin
     for invalid_record in batch.invalid_records:
-        assert batch.source_of(invalid_record.place) == (
+        assert batch.partition_and_offset_at(invalid_record.place) == (
             invalid_record.record.partition,
             invalid_record.record.offset,
         )

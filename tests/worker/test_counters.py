@@ -19,7 +19,7 @@ from trilith.worker.state import WorkerState
 
 
 @pytest.mark.parametrize("name", declared_metrics(TrainingCounters))
-def test_a_counter_goes_from_the_workers_to_every_report(name):
+def test_worker_counters_are_summed_and_appear_in_every_report(name):
     metrics = ProgressiveMetrics()
     states = [
         WorkerState(metrics.to_dict(), counters=TrainingCounters(**{name: count}))

@@ -221,7 +221,7 @@ def test_event_id_is_remembered_for_the_deduplication_window() -> None:
         assert len(shard.table(UNIQUE.table_spec().name)) <= (61 if seconds == 1 else batch_size)
 
 
-def test_examples_of_one_record_are_one_event() -> None:
+def test_examples_of_one_record_are_deduplicated_together() -> None:
     """As where a source gives each record some negatives, at offsets of their own."""
     again = {("a", 4 * n + k): ("a", 4 * (n % 5)) for n in range(10) for k in range(4)}
     source = Delivered({"a": 40}, again=again)

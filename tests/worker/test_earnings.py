@@ -28,16 +28,16 @@ from trilith.job.opening.join import resolve_join_spec
 from trilith.job.schema.document import ErrorLocations
 from trilith.tools.report.outcome import run_results
 from trilith.tools.report.run import Run
-from trilith.tools.report.run_page import run_page
+from trilith.tools.report.run_page import build_run_report
 from trilith.worker.ledger import Ledger
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.earnings import Earnings
 from trilith.worker.metrics.heads import new_metrics
-from trilith.worker.metrics.loop_diagnosis import diagnose_loop, judge_loop
+from trilith.worker.metrics.loop_diagnosis import assess_closed_loop, diagnose_closed_loop
 from trilith.worker.metrics.progress import RunProgress
-from trilith.worker.metrics.progressive import carry_over_state
+from trilith.worker.metrics.progressive import state_kept_after_reset
 from trilith.worker.metrics.spec import LoopSpec, MetricsSpec
-from trilith.worker.metrics.verdict import judge_job
+from trilith.worker.metrics.verdict import assess_job_quality
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.state import WorkerState
 from trilith.worker.step import BatchResult
@@ -97,7 +97,9 @@ def joined(folder, log):
 
 def state_after(plan, partition, records, begin, end, before=None):
     ledger = Ledger(new_metrics(plan.train.metrics), Quarantine(None))
-    ledger.reset_to_state(before and replace(before, metrics=carry_over_state(before.metrics)))
+    ledger.reset_to_state(
+        before and replace(before, metrics=state_kept_after_reset(before.metrics))
+    )
     own = records.slice(begin, end - begin)
     times = own["event_ts_us"].to_numpy()
     raw = MicroBatch(0, len(own), (partition,), (begin,), None, np.arange(len(own)), own, times)
@@ -171,7 +173,7 @@ def test_recent_clicks_leave_out_requests_that_still_await_their_clicks():
     assert earnings_of(log, pending_s=900).recent(complete=True).requests == N
 
 
-def test_a_state_without_earnings_keeps_its_other_metrics():
+def test_state_without_reward_metrics_keeps_its_other_metrics():
     old, new = new_metrics(MetricsSpec()), new_metrics(MetricsSpec(loop=LoopSpec("click")))
     old.update(np.float32([0.5]), np.float32([1]), np.array([START]))
     assert new.restore(old.to_dict()) == []
@@ -233,24 +235,24 @@ def with_lift(items, policy, random, first=0):
 def test_loop_with_perfect_predictions_is_judged_by_its_reward(log, good, words):
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click", logs_all=True)))
     metrics.update(np.float32([0.01, 0.99] * 50), np.float32([0, 1] * 50), np.full(100, START))
-    assert judge_job(metrics).good
+    assert assess_job_quality(metrics).good
     metrics.earnings.update([log])
-    verdict = judge_job(metrics)
+    verdict = assess_job_quality(metrics)
     assert verdict.good is good, verdict.text
     assert all(word in verdict.text for word in words), verdict.text
 
 
-def test_an_old_lift_does_not_hide_a_new_collapse():
+def test_past_lift_does_not_hide_a_recent_collapse_in_item_diversity():
     before = [with_lift(slates(7, 0), 0.8, 0.2, at * N) for at in range(5)]
     after = [with_lift(slates(7, 1), 0.2, 0.2, at * N) for at in (5, 6)]
-    assert judge_loop(earnings_of(*before))[0]
-    assert "collapsed" in diagnose_loop(earnings_of(*before, *after)).text
+    assert assess_closed_loop(earnings_of(*before))[0]
+    assert "collapsed" in diagnose_closed_loop(earnings_of(*before, *after)).text
 
 
 def test_every_display_shows_the_loops_reward_first():
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click")))
     metrics.earnings.update([log_of(slates(7, 1), RANDOM[:, None], served_randomly=RANDOM)])
-    loop, problem = metrics.earnings.metrics(), diagnose_loop(metrics.earnings)
+    loop, problem = metrics.earnings.metrics(), diagnose_closed_loop(metrics.earnings)
     progress = RunProgress(loop=loop, loop_problem=problem)
     job = job_at(900.0, np.random.default_rng(1))
     job = replace(
@@ -272,7 +274,7 @@ def test_every_display_shows_the_loops_reward_first():
     assert samples["trilith_job_problem", "loop", "warning", "yes"] == 1
     found = run_results("shop", progress, metrics, None)
     assert (found["loop_lift"], found["loop_problem"]) == (-1, str(problem))
-    page = run_page(Run("shop", metrics, progress, (), ""), found)
+    page = build_run_report(Run("shop", metrics, progress, (), ""), found)
     assert (page.tiles[0].value, page.plots[0].title) == ("0.334", "Clicks per request")
 
 
@@ -295,10 +297,10 @@ def test_historical_data_is_not_counted_as_the_loops_traffic(tmp_path):
 
 
 @pytest.mark.parametrize(("pending_s", "good"), [(0, None), (600, True)])
-def test_a_loss_that_includes_fake_negatives_does_not_outweigh_a_lift(pending_s, good):
+def test_log_loss_with_fake_negatives_does_not_override_a_positive_lift(pending_s, good):
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click", pending_s)))
     metrics.update(np.float32([0.9, 0.9] * 50), np.float32([0, 1] * 50), np.full(100, START))
     is_random = np.arange(N) % 2
     clicks = np.random.default_rng(1).random(N) < np.where(is_random, 0.2, 0.9)
     metrics.earnings.update([log_of(slates(7, 0.2), clicks[:, None], served_randomly=is_random)])
-    assert judge_job(metrics).good is good
+    assert assess_job_quality(metrics).good is good

@@ -22,7 +22,7 @@ from tests.worker.learning import (
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
-from trilith.serving.replica.row_store import make_factories
+from trilith.serving.replica.row_store import make_store_factories
 from trilith.serving.replica.shard_tables import ShardTables
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.metrics.progressive import MetricsSpec
@@ -39,7 +39,7 @@ STEP = 64
 
 def replica_predictions(kind: str, shard: Shard, base: Block, batch: Batch) -> F32:
     """What a replica predicts that was restored from a base."""
-    tables = ShardTables(make_factories([shard.spec]))
+    tables = ShardTables(make_store_factories([shard.spec]))
     tables.apply(base)
     lookups = LookupBuilder(FEATURES.layout.tables).build(batch)
     rows = {name: tables.read(name, lookup.fids)[0] for name, lookup in lookups.items()}

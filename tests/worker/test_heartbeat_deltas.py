@@ -168,7 +168,7 @@ def test_metrics_merged_from_deltas_match_full_heartbeats_under_any_faults(run: 
             coordinator.members.last_heartbeat(number)
         ) == comparable_heartbeat(worker.heartbeat)
         assert coordinator.members.merged_state().encode() == reference.merged_state().encode()
-        assert coordinator.members.counted_positions == reference.counted_positions
+        assert coordinator.members.metrics_positions == reference.metrics_positions
 
 
 def test_only_changes_are_sent_also_after_a_lost_response() -> None:

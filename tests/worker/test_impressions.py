@@ -70,7 +70,7 @@ sizes = st.lists(st.integers(0, 25), min_size=1, max_size=40)
 
 
 @given(sizes, st.integers(1, 30), st.lists(st.integers(0, 40)), st.none() | st.integers(1, 45))
-def test_a_batch_has_as_many_whole_records_as_fit(
+def test_batch_has_as_many_whole_multi_item_records_as_fit(
     counts: list[int], batch_size: int, cuts: list[int], stop: int | None
 ) -> None:
     records: list[Prices] = [[1.0] * count for count in counts]
@@ -144,7 +144,7 @@ def train_on_stream(
     }, predicted
 
 
-def test_list_records_train_the_same_model_as_a_flat_log() -> None:
+def test_multi_item_records_train_the_same_model_as_a_flat_log() -> None:
     random = np.random.default_rng(7)
     records: list[Prices] = [random.random(4).tolist() for _ in range(60)]
     stream = list(

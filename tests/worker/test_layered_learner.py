@@ -43,7 +43,7 @@ def learner_of(kind: str, seed: int = 3) -> tuple[ExampleLearner, Shard]:
     return create_example_learner(model, FEATURES.layout, RoutingClient([shard]), 0, stages), shard
 
 
-def test_only_a_model_with_layers_needs_lookups() -> None:
+def test_deepfm_needs_embedding_lookups_but_fm_does_not() -> None:
     assert learner_of("deepfm")[0].needs_lookups
     assert not learner_of("fm")[0].needs_lookups
 
@@ -60,7 +60,7 @@ def test_first_batch_predictions_equal_the_factorization_machine_alone() -> None
     assert deep_shard.pull_dense()["mlp.out.weight"].any()
 
 
-def test_layers_learn_patterns_that_the_factorization_machine_cannot() -> None:
+def test_deepfm_learns_patterns_that_fm_cannot() -> None:
     """Whether a number lies within bounds: linear in nothing that the machine is given."""
     losses = {}
     for kind in ("fm", "deepfm"):
@@ -105,7 +105,7 @@ def test_non_finite_values_drop_the_whole_batch(value: float) -> None:
         np.testing.assert_array_equal(weights, dense[name], err_msg=name)
 
 
-def test_layers_need_the_kalman_optimizer() -> None:
+def test_deepfm_requires_the_kalman_optimizer() -> None:
     learner, _ = learner_of("deepfm")
     table = TableSpec(TABLE, 1, AdaGrad())
     shard = Shard(ShardSpec("m", (table,), (DenseSpec("linear", (2,), AdaGrad()),)))

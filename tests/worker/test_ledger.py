@@ -19,8 +19,8 @@ from tests.worker.learning import (
     with_overflowing_inputs,
 )
 from trilith.base.errors import TableFullError
-from trilith.ingest.sources.passes import name_in_pass
-from trilith.worker.assigned_stream import _drop_counted
+from trilith.ingest.sources.passes import partition_name_in_pass
+from trilith.worker.assigned_stream import _drop_already_counted
 from trilith.worker.errors import MetricsError
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -82,10 +82,12 @@ def test_records_rebatched_for_a_restored_shard_are_counted_once(by_example) -> 
     assert shards[0].positions() == {"p": 80}
 
 
-def test_a_partly_counted_batch_keeps_its_predictions_before_the_floor() -> None:
+def test_partly_counted_batch_keeps_its_predictions_from_before_shrinkage() -> None:
     [batch] = prepared(records(30, 80))
     values = np.linspace(0.1, 0.9, 50, dtype=np.float32)
-    batch, result = _drop_counted(batch, BatchResult(values / 2, unshrunk=values), {"p": 50})
+    batch, result = _drop_already_counted(
+        batch, BatchResult(values / 2, unshrunk=values), {"p": 50}
+    )
     np.testing.assert_array_equal(result.unshrunk, values[20:])
     np.testing.assert_array_equal(result.probabilities, values[20:] / 2)
     assert LonelyWorker([make_shard()], by_example=False).ledger.record_outcome(batch, result) == 30
@@ -115,7 +117,7 @@ def test_a_batch_that_is_not_finite_is_counted_and_reported(
     assert worker.ledger.quarantine.dropped_positions == 10
 
 
-def test_retimed_examples_are_counted_once() -> None:
+def test_examples_with_corrected_timestamps_are_counted_once() -> None:
     worker = LonelyWorker([make_shard()])
     [batch] = prepared(records(0, 50))
     for _ in range(2):
@@ -230,11 +232,11 @@ def test_second_pass_is_trained_on_but_does_not_inflate_metrics() -> None:
     shard = make_shard()
     worker = LonelyWorker([shard], passes=2)
     first = prepared(records(0, 50))
-    again = prepared(records(0, 50, partition=name_in_pass("p", 1)))
+    again = prepared(records(0, 50, partition=partition_name_in_pass("p", 1)))
     assert worker.read(lambda *_: iter([(0, iter(first)), (1, iter(again))]))
     assert worker.ledger.examples == 100
     assert worker.ledger.metrics.totals().examples == 50
-    assert shard.positions() == {"p": 50, name_in_pass("p", 1): 50}
+    assert shard.positions() == {"p": 50, partition_name_in_pass("p", 1): 50}
 
 
 def test_metrics_do_not_depend_on_how_often_they_are_read() -> None:

@@ -30,7 +30,9 @@ STALENESS = (0, 1, 3)
         *extra_cases((seed, STALENESS[(seed + by) % 3]) for seed in range(6) for by in (1, 2)),
     ],
 )
-def test_counts_are_exact_after_any_schedule(seed: int, staleness: int) -> None:
+def test_counts_are_exact_under_random_failures_and_reassignments(
+    seed: int, staleness: int
+) -> None:
     """Shards fail, die and are replaced, younger or not; workers are held, moved, cut off."""
     print("seed", seed)
     rng = np.random.default_rng((seed, staleness))

@@ -144,7 +144,7 @@ def test_finished_worker_replays_missing_records_to_a_reverted_shard() -> None:
     assert reported_examples(command) == 500
 
 
-def test_unresponsive_shard_is_suspected_until_it_responds() -> None:
+def test_unresponsive_shard_is_reported_until_it_responds() -> None:
     shards = shards_of(2)
     command = Command(shards)
     command.assign({0: "ab"})

@@ -116,7 +116,9 @@ def numeric_label_stream(seed: int, scale: float) -> tuple[MicroBatch, F64]:
         for j, scale in enumerate([0.01, 1.0, 1e5])
     ],
 )
-def test_expected_amounts_are_learned_at_any_scale(loss: str, scale: float, grain: str) -> None:
+def test_expected_label_values_are_learned_at_any_scale(
+    loss: str, scale: float, grain: str
+) -> None:
     stream, means = numeric_label_stream(7, scale)
     found = predicted(loss, grain, stream)
     np.testing.assert_allclose(found, means, rtol=0.2, atol=0.1 * scale)

@@ -124,7 +124,7 @@ def test_malformed_metrics_cannot_be_merged() -> None:
             merge_states([state_of(1), WorkerState(metrics)])
 
 
-def test_merged_passes_come_from_the_latest_assignment() -> None:
+def test_merged_pass_progress_comes_from_the_latest_assignment() -> None:
     ended = PassProgress(60_000, "a", 3, 60_000, 6_000, generation=2)
     latest = PassProgress(31_000, "a", 3, 30_000, 3_000, made=1.3, generation=3)
     states = [replace(state_of(0), passes=passes) for passes in (ended, latest)]

@@ -328,7 +328,7 @@ def test_any_failure_is_raised_and_acknowledged_pushes_are_tracked(
     shards.close()
 
 
-def test_a_pipeline_is_at_least_one_batch_ahead() -> None:
+def test_pipeline_rejects_a_staleness_of_zero() -> None:
     client = RoutingClient([Shard(counting_specs(1)[0])])
     with pytest.raises(ValueError, match="at least 1"):
         PipelinedLearner(

@@ -46,7 +46,7 @@ def test_records_are_written_with_position_and_reason(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=6))
-def test_replaying_any_span_counts_nothing_twice(rewinds: list[int]) -> None:
+def test_replaying_any_offset_range_counts_nothing_twice(rewinds: list[int]) -> None:
     quarantine = Quarantine()
     for rewind in [0, *rewinds]:
         for offset in range(rewind, 30, 3):
@@ -78,7 +78,7 @@ def test_partitions_are_counted_separately() -> None:
     assert quarantine.add([rejected_record(5), rejected_record(4, partition="q")]) == 0
 
 
-def test_a_restart_continues_the_file(tmp_path: Path) -> None:
+def test_restart_recovers_counts_from_the_file_and_appends_to_it(tmp_path: Path) -> None:
     path = tmp_path / "dead.jsonl"
     first = Quarantine(path)
     first.add([rejected_record(1), rejected_record(2, "worse")])
@@ -168,7 +168,7 @@ def test_every_record_is_counted_and_written_once_despite_any_crash(
         assert [line["offset"] for line in lines(path)] == sorted(offsets)
 
 
-def test_a_restored_state_overrides_the_file(tmp_path: Path) -> None:
+def test_restored_counts_override_those_read_from_the_file(tmp_path: Path) -> None:
     path = tmp_path / "dead.jsonl"
     Quarantine(path).add([rejected_record(1), rejected_record(2), rejected_record(3)])
     fresh = Quarantine(path)

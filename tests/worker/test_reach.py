@@ -33,7 +33,7 @@ from trilith.ingest.joiner.outputs import choose_output_partitions
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
 from trilith.tools.report.outcome import run_results
 from trilith.tools.report.run import Run
-from trilith.tools.report.run_page import run_page
+from trilith.tools.report.run_page import build_run_report
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.progress import RunProgress
@@ -174,7 +174,7 @@ def test_unusual_values_give_finite_metrics(name, values):
     assert json.dumps(earnings_of(log).metrics(), allow_nan=False)
 
 
-def test_every_display_shows_the_metrics():
+def test_every_report_shows_the_catalog_coverage_metrics():
     metrics, job = small_metrics(), job_at(900.0, np.random.default_rng(1))
     progress = RunProgress(loop=metrics.earnings.metrics())
     job = replace(job, status=replace(job.status, metrics=summarize_metrics(metrics)))
@@ -198,13 +198,13 @@ def test_every_display_shows_the_metrics():
     assert samples["new_item_wait_seconds", "0.5"] == 30
     assert samples["source_impressions_total", "own_items"] == 3
     assert samples["source_clicks_total", "trial"] == 1
-    page = run_page(Run("shop", metrics, progress, (), ""), found)
+    page = build_run_report(Run("shop", metrics, progress, (), ""), found)
     assert ("Catalog coverage", "75.0%") in [(tile.name, tile.value) for tile in page.tiles]
     assert page.tables[0].rows == (("trial", "5", "1", "0.2000"), ("own items", "3", "2", "0.6667"))
 
 
 @pytest.mark.system
-def test_a_running_loop_reads_the_columns_from_its_impressions(tmp_path):
+def test_running_loop_computes_exposure_metrics_from_its_impressions(tmp_path):
     plan = plan_of(
         tmp_path,
         join={"labels": {"click": {"window": "100ms"}}, "lateness": "100ms", "idle": "100ms"},

@@ -25,7 +25,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.preparation import prepare_batches
-from trilith.worker.stream.skip_ranges import drop_skipped
+from trilith.worker.stream.skip_ranges import drop_skipped_records
 
 if TYPE_CHECKING:
     from trilith.ingest.stream.events import Source
@@ -198,7 +198,9 @@ def test_fully_skipped_batch_only_advances_the_position(kind: str) -> None:
     )
     stream = [records(0, 20), records(20, 40), records(40, 60)]
     learned = []
-    for batch in prepare_batches(drop_skipped(stream, {"p": ((20, 40),)}), EXAMPLES, ManualClock()):
+    for batch in prepare_batches(
+        drop_skipped_records(stream, {"p": ((20, 40),)}), EXAMPLES, ManualClock()
+    ):
         before = shard.export(0)
         learned.append(worker.learn(batch))
         end = 20 * len(learned)

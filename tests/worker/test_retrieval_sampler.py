@@ -19,13 +19,13 @@ def popular(items, *excluded):
     return items.most_popular(items.fids(), [np.array(ids, np.uint64) for ids in excluded]).tolist()
 
 
-def test_the_baseline_counts_positives_and_skips_excluded_items():
+def test_popularity_baseline_counts_positives_and_skips_excluded_items():
     items = make_seen_items(([1, 1, 1, 2, 2, 3], True), ([4] * 9, False))
     assert items.fids().tolist() == [101, 102, 103, 104]
     assert popular(items, [], [101], [101, 102]) == [[101, 102], [102, 103], [103, 0]]
 
 
-def test_the_baseline_follows_a_trend_but_not_a_burst():
+def test_popularity_baseline_follows_a_trend_but_not_a_burst():
     trend = [([n, n + 1] * 500, True) for n in range(0, 20, 2) for _ in range(2)]
     assert sorted(*popular(make_seen_items(*[([50, 51] * 2_000, True)], *trend), [])) == [118, 119]
     bursts = [([50, 51] * 1_000 + [n] * 600, True) for n in range(10)]

@@ -13,12 +13,12 @@ from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.stream_state import summarize_metrics
 from trilith.job import load_job
-from trilith.job.opening.served import served_scores
+from trilith.job.opening.served import served_scores_reader
 from trilith.job.planner import resolve_plan
 from trilith.ps.stream import Span
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics
-from trilith.worker.metrics.verdict import describe_served
+from trilith.worker.metrics.verdict import served_predictions_note
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.step import BatchResult
 from trilith.worker.stream.micro_batch import MicroBatch
@@ -81,7 +81,7 @@ def test_only_valid_scores_of_the_jobs_own_model_count(tmp_path, logged, expecte
     np.testing.assert_allclose(batch.served, expected + [NAN] * (4 - len(expected)))
 
 
-def test_a_score_counts_only_at_the_position_that_it_assumes(tmp_path):
+def test_logged_score_counts_only_at_the_position_assumed_in_requests(tmp_path):
     position = {"name": "position", "kind": "categorical", "in_requests": 0}
     plan = plan_of(tmp_path, features=[ITEM, position], serve={"impressions": {"item": "item"}})
     records = records_of(score=[0.5] * 4, position=[0, 1, 0, 2])
@@ -102,15 +102,15 @@ def test_scores_in_historical_data_are_ignored(tmp_path):
         {"features": [ITEM, {"name": "score", "kind": "numeric"}]},
     ],
 )
-def test_other_runs_ignore_a_column_named_score(tmp_path, keys):
+def test_score_column_is_ignored_unless_it_holds_served_predictions(tmp_path, keys):
     metrics = metrics_of(plan_of(tmp_path, **keys), records_of(score=[0.1] * 4))
     assert metrics.totals().log_loss == pytest.approx(np.log(2))
-    assert describe_served(metrics) is None
+    assert served_predictions_note(metrics) is None
 
 
-def test_a_run_to_the_end_of_the_examples_measures_its_own_model(tmp_path):
+def test_finite_run_ignores_logged_serving_scores(tmp_path):
     metrics = plan_of(tmp_path).train.metrics
-    assert served_scores(load_job(tmp_path / "job.yaml"), metrics, follow=False) is None
+    assert served_scores_reader(load_job(tmp_path / "job.yaml"), metrics, follow=False) is None
 
 
 class FrozenModel:
@@ -123,7 +123,7 @@ def test_model_comparisons_use_training_time_predictions(tmp_path):
     metrics = metrics_of(plan_of(tmp_path), records, FrozenModel())
     assert metrics.totals().log_loss == pytest.approx(-np.log([0.1, 0.1, 0.1, 0.5]).mean())
     assert summarize_metrics(metrics)["served_share"] == 0.75
-    assert "3 of 4 examples" in describe_served(metrics)
+    assert "3 of 4 examples" in served_predictions_note(metrics)
     assert metrics.freshness().gain == 0
     [window] = metrics.windows_at_training()
     assert window.metrics.log_loss == pytest.approx(np.log(2))
@@ -135,7 +135,7 @@ def test_the_logged_score_is_for_the_first_label(tmp_path):
     metrics = metrics_of(plan, records_of(score=[0.1, 0.9, 0.1, 0.9]))
     losses = [head.totals().log_loss for head in metrics_by_label(metrics).values()]
     assert losses == pytest.approx([np.log(10), np.log(2)])
-    assert "The metrics of buy" in describe_served(metrics)
+    assert "The metrics of buy" in served_predictions_note(metrics)
 
 
 @pytest.mark.system

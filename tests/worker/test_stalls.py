@@ -12,7 +12,7 @@ from tests.worker.command import Command, make_open_stream, running_workers, wor
 from tests.worker.counts import BATCH, shards_of
 from tests.worker.record_ids import ONE_ID, Ids
 from trilith.base.clock import ManualClock
-from trilith.ingest.stream.events import quiet_chunk
+from trilith.ingest.stream.events import idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,7 +38,7 @@ class LiveIds(Ids):
             if not self.answers.is_set():
                 self.is_asked.set()
                 self.answers.wait()
-            yield quiet_chunk(partition, self.sizes[partition])
+            yield idle_marker_chunk(partition, self.sizes[partition])
 
     def wait(self, timeout_s: float) -> None:
         threading.Event().wait(timeout_s)

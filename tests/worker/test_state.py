@@ -34,7 +34,7 @@ from trilith.worker.quarantine import Quarantine, QuarantineState
 from trilith.worker.state import _HEADER, WorkerState
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader
-from trilith.worker.stream.skip_ranges import drop_skipped
+from trilith.worker.stream.skip_ranges import drop_skipped_records
 
 if TYPE_CHECKING:
     from trilith.ps.shard.shard import Shard
@@ -88,7 +88,7 @@ def run(worker: LonelyWorker, begin: int, batch: int, batches: int) -> None:
         batch_size=batch,
         max_jump_us=100 * SECOND_US,
     )
-    stream = drop_skipped(reader.read(["p"], [{"p": begin}], place=begin), SKIPS)
+    stream = drop_skipped_records(reader.read(["p"], [{"p": begin}], place=begin), SKIPS)
     ahead = [
         with_overflowing_inputs(batch) if (batch.records.places % 29 == 0).any() else batch
         for batch in prepare_batches(stream, EXAMPLES, ManualClock())
@@ -182,7 +182,7 @@ def test_state_round_trips_through_bytes() -> None:
     assert WorkerState.decode(full_state().encode()) == full_state()
 
 
-def test_a_state_of_an_older_version_lacks_the_event_clock() -> None:
+def test_legacy_state_loads_with_zero_event_time_and_late_counts() -> None:
     old = {
         name: value
         for name, value in fields(guard=None).items()

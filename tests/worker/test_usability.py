@@ -12,7 +12,7 @@ from trilith.ingest.errors import UnusableDataError
 from trilith.ingest.stream.events import RejectedRecord
 from trilith.model.features.rows import NOT_TEXT
 from trilith.worker.ledger import SPOILER
-from trilith.worker.usability import WINDOW_RECORDS, UsabilityMonitor, advice_for
+from trilith.worker.usability import WINDOW_RECORDS, UsabilityMonitor, advice_for_rejection
 
 LABEL = "label 'click' is not 0 and 1, -1 and 1, or true and false"
 
@@ -90,7 +90,7 @@ def test_rejection_reports_the_most_common_reason_its_value_and_the_setting() ->
     assert str(copy.copy(caught.value)) == reported
 
 
-def test_nothing_is_rejected_without_a_limit() -> None:
+def test_no_stream_is_rejected_without_an_invalid_record_limit() -> None:
     usability = UsabilityMonitor(None)
     usability.record(1_000, rejected(1_000))
     assert not fails_usability_check(usability, has_ended=True, has_learned=False)
@@ -115,5 +115,5 @@ def test_nothing_is_rejected_without_a_limit() -> None:
         ("something new", "train.quarantine"),
     ],
 )
-def test_every_kind_of_reason_has_a_setting(reason: str, setting: str) -> None:
-    assert setting in advice_for(reason)
+def test_advice_for_each_rejection_reason_names_a_setting(reason: str, setting: str) -> None:
+    assert setting in advice_for_rejection(reason)

@@ -22,7 +22,7 @@ RECORDS, BATCH = 20_000, 1_000
 
 @pytest.mark.parametrize("kind", ["logistic", "fm"])
 @pytest.mark.parametrize("keep", [0.3, 0.1])
-def test_a_young_model_predicts_the_true_click_rate(kind, keep):
+def test_newly_started_model_predicts_the_true_click_rate(kind, keep):
     shown = synthetic(ClickStreamSpec(RECORDS, 1, effects=ClickEffects(bias=-4.5, item=0.8)))
     model = OnlineModel(
         model={"kind": kind},

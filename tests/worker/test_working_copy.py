@@ -149,7 +149,7 @@ def test_batch_may_exceed_the_id_limit_of_one_lookup():
     np.testing.assert_array_equal(two.predictions(stream), one.predictions(stream))
 
 
-def test_floor_without_numeric_features_matches_on_local_and_remote_shards():
+def test_shrinkage_without_numeric_features_matches_on_local_and_remote_shards():
     features = [{"name": "user", "kind": "categorical", "column": "user_id"}]
     job = job_text(features=features, model={"kind": "logistic"}, train={"shards": 2})
     plan, digests = resolve_plan(parse_job(job)), []
@@ -178,7 +178,7 @@ def test_a_full_table_rejects_the_batch():
 def test_batch_is_rejected_if_its_ids_and_catalog_items_do_not_fit_together(shards, far):
     setup, fids = Setup(shards, far=far, capacity_rows=200), np.arange(1, 1_000, dtype=np.uint64)
     of_first_shard = fids[fid_buckets(fids) < 512][:190]
-    state = BatchState({TABLE: StateUpdate.for_renewal(of_first_shard)})
+    state = BatchState({TABLE: StateUpdate.for_ttl_renewal(of_first_shard)})
     stages = StageTimer(ManualClock())
     learner = create_example_learner(
         setup.model, LAYOUT, setup.client, 0, stages, None, setup.specs
@@ -222,7 +222,7 @@ def test_no_shard_is_trained_in_place_if_one_is_not_the_leader():
 
 
 @pytest.mark.parametrize("fields", [2, 3])
-def test_flat_places_map_unique_ids_back_to_example_ids(fields):
+def test_flat_lookup_indices_map_unique_ids_back_to_example_ids(fields):
     batch, chosen = STREAM[0].batch, LAYOUT.fields[:fields]
     [lookup] = LookupBuilder(LAYOUT.tables).build(batch).values()
     found = lookup.fids[flat_lookup_indices(batch, chosen, lookup)]
@@ -285,7 +285,7 @@ def test_malformed_rows_are_rejected(width, retentions):
 
 
 @pytest.mark.parametrize("width", [1, 5, 17])
-def test_merged_rows_equal_the_offset_plus_the_retained_share(width):
+def test_kalman_push_sets_a_row_to_offset_plus_retention_times_old_value(width):
     spec = TableSpec(TABLE, width, Kalman(fields=4), Initializer("normal", 0.05))
     table, rng = Table(spec), np.random.default_rng(0)
     for size in (1, 33, 500, 300):
@@ -298,7 +298,7 @@ def test_merged_rows_equal_the_offset_plus_the_retained_share(width):
         np.testing.assert_array_equal(found, offsets + retentions[:, None] * before)
 
 
-def test_retentions_change_nothing_if_no_other_worker_pushes():
+def test_delay_compensation_changes_nothing_if_no_other_worker_pushes():
     shared = Setup(2).predictions(STREAM, Compensation(4))
     np.testing.assert_allclose(shared, Setup(1).predictions(), atol=1e-5)
 
@@ -318,7 +318,7 @@ class LateClient(RoutingClient):
 
 
 @pytest.mark.parametrize("loss", ["logistic", "squared", "poisson", "weighted_logistic"])
-def test_eight_workers_do_not_overshoot(loss):
+def test_eight_delayed_workers_converge_with_delay_compensation(loss):
     [batch], rng = prepared(records(0, 256)), np.random.default_rng(1)
     rates = np.where(batch.batch.columns["user"].fids % np.uint64(2), 0.8, 0.2)
     stream = [

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.api.inferred_features import infer_kinds
 from trilith.api.model_keys import job_from_keys, require_keys
-from trilith.api.table_data import required_columns, with_window
+from trilith.api.table_data import required_columns, with_metrics_window
 from trilith.ingest.errors import SourceSpecError
 from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.opening.file import FORMATS, JobDataFile
@@ -42,7 +42,7 @@ class FileData:
         self._section = {**inferred, **given, "path": path}
         self._keys, self._folder = keys, folder
 
-    def keys_with_kinds(self, varies: Keys) -> Keys:
+    def keys_with_feature_kinds(self, varies: Keys) -> Keys:
         first = self._first
         if first is None:
             job = self._load_job(
@@ -61,7 +61,7 @@ class FileData:
         # Some formats imply the time.
         time = model_definition(self._load_job(keys)).get("event_time")
         keys = keys if time is None else {**keys, "event_time": time}
-        return with_window(keys, self._folder, first, first.num_rows)
+        return with_metrics_window(keys, self._folder, first, first.num_rows)
 
     def plan(self, job: LoadedJob) -> Plan:
         """Return the plan of a job that reads these files. Raises JobFileError or SourceError."""

@@ -13,10 +13,10 @@ import pyarrow as pa
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
-from trilith.api.inferred_features import InferenceChecker, undecided_columns
-from trilith.api.model_keys import job_from_keys, with_tables_as_source
+from trilith.api.inferred_features import InferenceChecker, unassigned_bandit_columns
+from trilith.api.model_keys import job_from_keys, with_in_memory_source
 from trilith.api.progress_line import progress_line
-from trilith.api.table_data import FEW_ROWS, TableData, stream_offsets
+from trilith.api.table_data import FEW_ROWS, TableData, stream_offset_count
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
@@ -27,8 +27,8 @@ from trilith.job.data_notes.ids import check_rounded_ids
 from trilith.job.opening.runtime import resolve_init_section
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import url_or_path
-from trilith.model.columns.arrow import simplify
-from trilith.model.columns.packed import packed_name
+from trilith.model.columns.arrow import to_simplest_type
+from trilith.model.columns.packed import packed_column_name
 from trilith.model.labeling.labels import FROM_ONE
 from trilith.model.recommender.events import EventWeights
 from trilith.worker.metrics.verdict import OVERFITTED, unreliable_reason
@@ -68,14 +68,14 @@ class Fitted:
         self.keys, self.job, self.engine = keys, job, engine
         # Whether a column of choose() varied among the candidates, or else was in the context.
         self.varies: Keys = {}
-        self._undecided = undecided_columns(given, keys["features"])
+        self._undecided = unassigned_bandit_columns(given, keys["features"])
         label, reader = engine.spec.examples.label, engine.spec.examples.impressions
         self.label = (getattr(label, "click", None) or label).columns[0]
         self._served: ServedInputs | None = None
         if reader is not None and reader.inputs:
             from trilith.api.inline.served_inputs import ServedInputs
 
-            self._served = ServedInputs(packed_name(reader.inputs), len(reader.inputs))
+            self._served = ServedInputs(packed_column_name(reader.inputs), len(reader.inputs))
         self._single: SingleRecords | None = None
         engine.ledger.warn = warn
         self.single_calls, self._warned = 0, set[str]()
@@ -84,7 +84,7 @@ class Fitted:
         self._unfinished: tuple[str, str, int] | None = None
 
     @classmethod
-    def untrained(
+    def create_untrained(
         cls, opened: TableData | FileData, given: Keys, folder: Path, varies: Keys
     ) -> Fitted:
         """Return an untrained model. The kinds that the `given` keys lack are inferred from the data."""
@@ -100,17 +100,17 @@ class Fitted:
         for entry in earlier["features"] if bandit else ():
             is_attribute = entry["name"] in (bandit.get("attributes") or ())
             varies = {**varies, entry.get("column") or entry["name"]: is_attribute}
-        keys = opened.keys_with_kinds(varies)
+        keys = opened.keys_with_feature_kinds(varies)
         init_from = None
         if keys.get("init_from"):
-            init_from = resolve_init_section(job_from_keys(with_tables_as_source(keys), folder))
+            init_from = resolve_init_section(job_from_keys(with_in_memory_source(keys), folder))
         keys = {key: value for key, value in keys.items() if key != "init_from"}
         if (pairs := earlier.get("pairs")) and given.get("pairs", "auto") == "auto":
             # If the earlier model's pairs do not suit this one, planning reports the difference.
             with suppress(TrilithError):
-                opened.plan(job_from_keys(with_tables_as_source(keys | {"pairs": pairs}), folder))
+                opened.plan(job_from_keys(with_in_memory_source(keys | {"pairs": pairs}), folder))
                 keys = keys | {"pairs": pairs}
-        job = job_from_keys(with_tables_as_source(keys), folder)
+        job = job_from_keys(with_in_memory_source(keys), folder)
         plan = opened.plan(job)
         if FROM_ONE in plan.examples.encodings.values():
             warn("the label 2 is read as positive, and 1 as negative; to choose, pass positive_if")
@@ -125,7 +125,7 @@ class Fitted:
         return fitted
 
     @property
-    def single_records(self) -> SingleRecords:
+    def single_record_runner(self) -> SingleRecords:
         if self._single is None:
             from trilith.api.inline.single_records import SingleRecords
 
@@ -189,9 +189,9 @@ class Fitted:
         if self._served:
             record |= {
                 name: column[0].as_py()
-                for name, column in self._served_inputs(Frame([record])).items()
+                for name, column in self._served_inputs_column(Frame([record])).items()
             }
-        fitted.single_records.train_one(record)
+        fitted.single_record_runner.train_one(record)
         if records is not None:
             records.append(deepcopy(record))
             fitted._first_records = None if is_last else records  # noqa: SLF001
@@ -201,13 +201,13 @@ class Fitted:
         """Return a model that has trained on `trained`, with features that also suit the next record."""
         fitted, folder = self, self.job.document.folder
         data = TableData([*trained, record], self._given, folder)
-        keys = data.keys_with_kinds(self.varies)
+        keys = data.keys_with_feature_kinds(self.varies)
         if is_new or any(keys.get(name) != self.keys.get(name) for name in _INFERRED):
-            fitted = Fitted.untrained(data, self._given, folder, self.varies)
+            fitted = Fitted.create_untrained(data, self._given, folder, self.varies)
             fitted.guesses.revisions = self.guesses.revisions
             fitted.engine.stored = self.engine.stored
             for earlier in trained:
-                fitted.single_records.train_one(earlier)
+                fitted.single_record_runner.train_one(earlier)
         fitted.guesses.names |= {*data.frame.names}
         return fitted
 
@@ -222,7 +222,7 @@ class Fitted:
                     role = "describing the item" if is_attribute else "context"
                     warn(f"{name} was inferred as {role}; list the bandit's `attributes` instead")
 
-    def _served_inputs(self, frame: Frame) -> dict[str, Column]:
+    def _served_inputs_column(self, frame: Frame) -> dict[str, Column]:
         """Return the column with the inputs that a feed has served for some records, if they have request IDs."""
         names = REQUEST, self.engine.spec.examples.label.columns[0]
         if not self._served or not {*names} <= {*frame.names} or self._served.column in frame.names:
@@ -230,7 +230,7 @@ class Fitted:
         table = frame.table(names)
         return {
             self._served.column: self._served.lookup(
-                *(simplify(table[name].combine_chunks()) for name in names)
+                *(to_simplest_type(table[name].combine_chunks()) for name in names)
             )
         }
 
@@ -288,8 +288,8 @@ class Fitted:
         source = data.source(self.job, engine.spec, its_suffix) if earlier else None
         if source is None or source.partitions()[0] != earlier:
             source, its_suffix, its_passes = data.source(self.job, engine.spec, suffix), suffix, 0
-        [name], length = source.partitions(), stream_offsets(self.job, data.frame.rows)
-        passes = engine.tables.reopen(name, length, engine.spec.train.passes)
+        [name], length = source.partitions(), stream_offset_count(self.job, data.frame.rows)
+        passes = engine.tables.restore_offsets(name, length, engine.spec.train.passes)
         self._unfinished = name, its_suffix, its_passes or passes
         return source, its_passes or passes
 
@@ -313,7 +313,7 @@ class Fitted:
             self.guesses.warn_contradicted(
                 self.guesses.contradicted_columns(data.fractional_parts(self.guesses.ids))
             )
-            for name, column in self._served_inputs(data.frame).items():
+            for name, column in self._served_inputs_column(data.frame).items():
                 data.frame.add(name, column)
             source, passes = self._table_as_source(data, f"-{records}" if is_few else "")
             is_resumed = self._unfinished == unfinished

@@ -19,7 +19,11 @@ _PLAIN = frozenset({int, str, bool, type(None)})
 
 def is_table(data: object) -> bool:
     """Return whether `data` holds columns, as opposed to a path or an iterable of records."""
-    return isinstance(data, Mapping) or _is_instance(data, "pandas", "DataFrame") or _is_arrow(data)
+    return (
+        isinstance(data, Mapping)
+        or _is_instance_if_imported(data, "pandas", "DataFrame")
+        or _is_arrow(data)
+    )
 
 
 def to_plain_value(value: Any) -> Any:
@@ -37,7 +41,7 @@ def to_plain_value(value: Any) -> Any:
         return sorted(value, key=str)
     if kind.__name__ in ("NAType", "NaTType"):
         return None
-    if isinstance(value, time) or _is_instance(value, "pandas", "Period", "Interval"):
+    if isinstance(value, time) or _is_instance_if_imported(value, "pandas", "Period", "Interval"):
         return str(value)
     return value
 
@@ -57,7 +61,7 @@ class Frame:
                 f"column {name} has {lengths[name]:,} values, but the first column has {self.rows:,}"
             )
         self.names = [*self._columns]
-        if _is_instance(data, "pandas", "DataFrame"):
+        if _is_instance_if_imported(data, "pandas", "DataFrame"):
             # A named index, such as the time, can be used as a column but is no feature by default.
             for name in filter(None, data.index.names):
                 self._columns.setdefault(str(name), data.index.get_level_values(name))
@@ -91,18 +95,18 @@ class Frame:
 
 
 def _named_columns(data: Any) -> Iterable[tuple[Any, Any]]:
-    if _is_instance(data, "polars", "LazyFrame"):
+    if _is_instance_if_imported(data, "polars", "LazyFrame"):
         data = data.collect()
-    if isinstance(data, Mapping) or _is_instance(data, "pandas", "DataFrame"):
+    if isinstance(data, Mapping) or _is_instance_if_imported(data, "pandas", "DataFrame"):
         return list(data.items())
-    if _is_instance(data, "polars", "DataFrame"):
+    if _is_instance_if_imported(data, "polars", "DataFrame"):
         return list(data.to_dict().items())
     if isinstance(data, np.ndarray) and data.dtype.names:
         return [(name, data[name]) for name in data.dtype.names]
     if (
         _is_arrow(data)
-        and not _is_instance(data, "pandas", "Series")
-        and not _is_instance(data, "polars", "Series")
+        and not _is_instance_if_imported(data, "pandas", "Series")
+        and not _is_instance_if_imported(data, "polars", "Series")
     ):
         table = pa.table(data)
         return list(zip(table.column_names, table.columns, strict=True))
@@ -142,7 +146,7 @@ def _try_arrow_conversion(column: Any) -> Any:
     """Return a column as an Arrow array, or None if Arrow cannot convert it faithfully."""
     if isinstance(column, pa.Array | pa.ChunkedArray):
         return column
-    if _is_instance(column, "polars", "Series"):
+    if _is_instance_if_imported(column, "polars", "Series"):
         return None if str(column.dtype) in ("Object", "Int128", "UInt128") else column.to_arrow()
     if isinstance(column, np.ndarray) and column.ndim == 2:
         column = column[:, 0] if column.shape[1] == 1 else list(column)
@@ -157,8 +161,10 @@ def _try_arrow_conversion(column: Any) -> Any:
 
 
 def _is_arrow(data: object) -> bool:
-    return hasattr(data, "__arrow_c_stream__") or _is_instance(data, "polars", "LazyFrame")
+    return hasattr(data, "__arrow_c_stream__") or _is_instance_if_imported(
+        data, "polars", "LazyFrame"
+    )
 
 
-def _is_instance(data: object, module: str, *names: str) -> bool:
+def _is_instance_if_imported(data: object, module: str, *names: str) -> bool:
     return isinstance(data, tuple(getattr(sys.modules.get(module), name, ()) for name in names))

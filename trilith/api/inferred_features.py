@@ -13,7 +13,7 @@ from trilith.api.model_keys import IN_ORDER, as_section, is_recommender
 from trilith.base.errors import SpecError
 from trilith.job.recipe.intercept import intercept_feature
 from trilith.job.schema.job_file import escape_ranges
-from trilith.model.columns.arrow import is_list, simplify
+from trilith.model.columns.arrow import is_list, to_simplest_type
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.labeling.labels import binary_labels
@@ -26,7 +26,7 @@ from trilith.tools.init.features import (
     infer_feature,
     kind_from_type,
 )
-from trilith.tools.init.pairs import select_pairs
+from trilith.tools.init.pairs import select_feature_crosses
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -95,7 +95,7 @@ def infer_kinds(
             guess, note = _infer_kind(name, column, target, are_texts, is_fixed)
             if name not in counted:
                 notes.setdefault(note, []).append(name)
-            if guess["kind"] == "numeric" and pt.is_string(simplify(column).type):
+            if guess["kind"] == "numeric" and pt.is_string(to_simplest_type(column).type):
                 blanks.update(ColumnProfile(name, column).missing_markers)
         if keys.get("bandit") and name == "position" and column is not None:
             guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
@@ -108,7 +108,7 @@ def infer_kinds(
         raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
     if any("kind" not in entry for entry in entries) and (intercept := intercept_feature(found)):
         found.append(intercept)
-    if undecided := undecided_columns(keys, found):
+    if undecided := unassigned_bandit_columns(keys, found):
         from trilith.tools.init.exploration import is_item_attribute
 
         columns = {entry["name"]: entry.get("column") or entry["name"] for entry in found}
@@ -124,11 +124,11 @@ def infer_kinds(
     if keys.get("pairs") == "auto":
         if target is not None and not LOSSES[label.get("loss", "logistic")].of_numbers:
             target = binary_labels(labels, label.get("positive_if"))[0]
-        keys = {**keys, "pairs": select_pairs(found, column_of, target)}
+        keys = {**keys, "pairs": select_feature_crosses(found, column_of, target)}
     return {**({"missing": [*sorted(blanks), *USUAL]} if blanks else {}), **keys, "features": found}
 
 
-def undecided_columns(given: Keys, features: list[Keys]) -> dict[str, str]:
+def unassigned_bandit_columns(given: Keys, features: list[Keys]) -> dict[str, str]:
     """Return the columns, by feature, that a bandit without `attributes` can take as context or attributes."""
     bandit = given.get("bandit") or {}
     return {
@@ -188,7 +188,9 @@ def _exclusion_reason(name: str, column: Any, is_needed: bool) -> str | None:
         times = parse_times(
             ColumnProfile(name, pa.array(head.values[:1], pa.string()))
         ) and parse_times(head)
-        is_time = bool(times and not head.is_id and (times.is_calendar or head.numbers is None))
+        is_time = bool(
+            times and not head.is_id and (times.has_calendar_dates or head.numbers is None)
+        )
     if is_time:
         return f"it holds times; if they are the event times, pass time={name!r}"
     return None if is_needed else exclusion_reason_by_name(name)

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from trilith.api.model_keys import job_from_keys, with_tables_as_source
-from trilith.api.table_data import TableData, stream_offsets
+from trilith.api.model_keys import job_from_keys, with_in_memory_source
+from trilith.api.table_data import TableData, stream_offset_count
 from trilith.ingest.sources.passes import passes_done
 from trilith.job.recipe.definition import model_definition
 
@@ -43,7 +43,7 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
     keys = {**keys, "source": {key: value for key, value in own.items() if is_same or key in kept}}
     opened, job = (
         as_input_data(data, keys, folder),
-        job_from_keys(with_tables_as_source(keys), folder, "job"),
+        job_from_keys(with_in_memory_source(keys), folder, "job"),
     )
     plan = opened.plan(job)
     if not isinstance(opened, TableData):
@@ -55,13 +55,15 @@ def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
     """Return the plan with more passes if its store has trained on its only partition, which has `rows` records."""
     from trilith.ps.store.catalog import CheckpointCatalog
     from trilith.ps.store.opening import open_location
-    from trilith.ps.store.retired import load_retired
+    from trilith.ps.store.retired import load_retired_offsets
 
     location = None if plan.store is None else open_location(plan.store.url)
     stored = (
         None if location is None else CheckpointCatalog(location).take_inventory().newest_manifest
     )
-    positions = load_retired(location, stored.positions) if location and stored else {}
+    positions = load_retired_offsets(location, stored.positions) if location and stored else {}
     [name] = plan.source.partitions()
-    passes = job.settings.train.passes + passes_done(positions, name, stream_offsets(job, rows))
+    passes = job.settings.train.passes + passes_done(
+        positions, name, stream_offset_count(job, rows)
+    )
     return replace(plan, train=replace(plan.train, passes=passes))

@@ -82,4 +82,6 @@ class _RenamedSource:
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         for own in self._source.partitions():
-            yield from (chunk.renamed(partition) for chunk in self._source.read(own, begin))
+            yield from (
+                chunk.with_partition_name(partition) for chunk in self._source.read(own, begin)
+            )

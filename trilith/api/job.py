@@ -18,7 +18,7 @@ from trilith.api.frames import is_table
 from trilith.api.inline.saving import EngineCopy
 from trilith.api.input_data import plan_for_data, with_another_pass
 from trilith.api.iterable_events import IterableEvents
-from trilith.api.loading import load, model_from_copy
+from trilith.api.loading import load, model_from_state_copy
 from trilith.api.loop import Loop
 from trilith.api.model_keys import job_from_keys, to_json_types
 from trilith.api.progress_line import progress_line
@@ -150,9 +150,9 @@ class Job:
             plan = resolve_plan(job)
             plan = replace(plan, source=given.with_stable_name(plan.source), open_source=None)
             return with_another_pass(plan, job, given.records)
-        return plan_for_data(events, *self._read_keys())
+        return plan_for_data(events, *self._read_job_keys())
 
-    def _read_keys(self) -> tuple[dict[str, Any], Path]:
+    def _read_job_keys(self) -> tuple[dict[str, Any], Path]:
         if isinstance(self._job, str | Path):
             document = read_document(Path(self._job), os.environ)
         else:
@@ -164,7 +164,7 @@ class Job:
         """Load and validate the job. If given, `log` replaces the job's source."""
         if log is None and isinstance(self._job, str | Path):
             return load_job(self._job)
-        keys, folder = self._read_keys()
+        keys, folder = self._read_job_keys()
         source = {} if log is None else {"source": {"format": "log", "path": str(log)}}
         return job_from_keys(keys | source, folder, "job")
 
@@ -181,7 +181,7 @@ def _model_factory(run: LocalRun) -> Callable[[], Model]:
     state = job.members.merged_state() or WorkerState({})
     copy = EngineCopy(describe_model(plan.shards), blocks, state.encode())
     assert plan.definition is not None  # noqa: S101  # it comes from a job
-    return partial(model_from_copy, plan.definition, copy)
+    return partial(model_from_state_copy, plan.definition, copy)
 
 
 @contextmanager

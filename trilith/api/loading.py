@@ -41,7 +41,7 @@ def load(
     found = saved_model.find_model(os.fspath(path), None if job is None else os.fspath(job))
     loaded = job_from_keys(found.keys, found.folder, os.fspath(path))
     if not allow_code:
-        saved_model.reject_code(loaded)
+        saved_model.reject_custom_code(loaded)
     which = None if checkpoint is None else str(checkpoint)
     stored = open_checkpoint(build_spec(loaded), found.store, which, warn)
     engine = restore_engine(stored, SystemClock())
@@ -55,7 +55,7 @@ def load(
     return model
 
 
-def model_from_copy(definition: Definition, copy: EngineCopy) -> Model:
+def model_from_state_copy(definition: Definition, copy: EngineCopy) -> Model:
     """Return a Model with the state of a job that has no store."""
     keys, model = _keys_without_source(json.loads(definition.text)), Model.__new__(Model)
     model.__setstate__({"given": keys, "folder": Path(definition.folder), "model": (keys, copy)})

@@ -25,8 +25,8 @@ from trilith.api.model_keys import (
     job_from_keys,
     model_kind,
     require_keys,
-    with_default_pairs,
-    with_tables_as_source,
+    with_default_pair_counts,
+    with_in_memory_source,
 )
 from trilith.api.progress_line import progress_line
 from trilith.api.table_data import TableData
@@ -36,7 +36,7 @@ from trilith.ingest.errors import RecordsError
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.spec_builder import build_spec
-from trilith.worker.metrics.verdict import judge_job
+from trilith.worker.metrics.verdict import assess_job_quality
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -109,7 +109,7 @@ class Model:
         self._given, self._folder = build_job_keys(kind, label, time, features, keys), Path.cwd()
         check_keys(self._given, self._folder)
         if kind is None and "kind" not in keys.get("model", ()):
-            self._given = with_default_pairs(self._given)
+            self._given = with_default_pair_counts(self._given)
         self._fitted: Fitted | None = None
         self._varies: Keys = {}  # see Fitted.varies
         # The keys of a loaded job that concern its services, as YAML.
@@ -129,7 +129,7 @@ class Model:
             UnusableDataError: If too many records are invalid.
         """
         opened = self._open_data(data, y, self._given, shuffle)
-        fitted = Fitted.untrained(opened, self._given, self._folder, self._varies)
+        fitted = Fitted.create_untrained(opened, self._given, self._folder, self._varies)
         fitted.train(opened, is_first=True)
         self._fitted, self._untrained = fitted, None
         return self
@@ -150,7 +150,7 @@ class Model:
         shuffle = not self._given.get("bandit") if shuffle is None else shuffle
         if self._fitted is None:
             return self.fit(data, y, shuffle=shuffle)
-        self._fitted.train(self._open_data(data, y, self._keys, shuffle), is_first=False)
+        self._fitted.train(self._open_data(data, y, self._job_keys, shuffle), is_first=False)
         return self
 
     @_with_lock
@@ -165,7 +165,7 @@ class Model:
 
         self._check_can_predict()
         engine = self._require_engine("predict")
-        opened = as_input_data(data, self._keys, self._folder)
+        opened = as_input_data(data, self._job_keys, self._folder)
         reader, chunks = opened.open_for_prediction(
             engine.spec.examples, engine.clock.now_us(), engine.event_ts_us
         )
@@ -187,7 +187,7 @@ class Model:
         self._check_can_predict()
         with self._lock:  # @_with_lock would add a measurable call
             fitted = self._fitted or self._new_model([_to_record(x)])
-            found = fitted.single_records.predict(_to_record(x))
+            found = fitted.single_record_runner.predict(_to_record(x))
         return dict(zip(fitted.heads, found, strict=True)) if fitted.heads else found[0]
 
     @_with_lock
@@ -279,7 +279,7 @@ class Model:
             >>> best.items, best.reasons
             (('stove',), ('after tent',))
         """
-        from trilith.serving.recommend.messages import recommend_request
+        from trilith.serving.recommend.messages import build_recommend_request
 
         recommender = self._require_recommender("recommend")
         if hasattr(user, "items") and all(isinstance(name, str) for name, _ in user.items()):
@@ -288,7 +288,7 @@ class Model:
             raise SpecError("recommend takes one user; call it once for each user")
         else:
             context = {} if user is None else {recommender.user_column(): to_plain_value(user)}
-        request = recommend_request(
+        request = build_recommend_request(
             context,
             k,
             where,
@@ -317,10 +317,10 @@ class Model:
         page: str = "",
     ) -> Recommendation:
         """Return the k items most similar to one item or several. See recommend() and PredictClient.similar."""
-        from trilith.serving.recommend.messages import recommend_request, similar_to_strings
+        from trilith.serving.recommend.messages import build_recommend_request, encode_similar_to
 
         recommender = self._require_recommender("similar")
-        request = recommend_request(
+        request = build_recommend_request(
             None if context is None else _to_record(context),
             k,
             where,
@@ -328,7 +328,7 @@ class Model:
             max_per=max_per,
             page=page,
         )
-        request.similar_to.extend(similar_to_strings(items))
+        request.similar_to.extend(encode_similar_to(items))
         with one_blas_thread():
             return recommender.recommend(request)
 
@@ -354,7 +354,7 @@ class Model:
 
         The keys are those of `trilith train --json`, such as auc, log_loss, rmse, hr@10 and verdict.
         """
-        return self._report("metrics").metrics()
+        return self._build_report("metrics").metrics()
 
     @property
     @_with_lock
@@ -364,7 +364,7 @@ class Model:
         `begin` and `end` are times, or record numbers if the model has no time. The window's length suits the
         first data, unless you pass `metrics={"window": "1d"}`. The latest 1,000 windows are kept.
         """
-        return self._report("history").history()
+        return self._build_report("history").history()
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -373,13 +373,13 @@ class Model:
         If all inferred kinds are numeric, they also include the feature `_intercept`. It is a constant ID that
         lets the model train per example, and needs no column of its own.
         """
-        return deepcopy({key: value for key, value in self._keys.items() if value != {}})
+        return deepcopy({key: value for key, value in self._job_keys.items() if value != {}})
 
     @_with_lock
     def embeddings(self, feature: str) -> pa.Table:
         """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
         engine = self._require_engine("embeddings")
-        require_keys(self._keys, "Model.embeddings")
+        require_keys(self._job_keys, "Model.embeddings")
         known = {feature.name: feature for feature in engine.spec.examples.features.fid_features}
         if feature not in known:
             raise SpecError(
@@ -423,17 +423,19 @@ class Model:
     @_with_lock
     def report(self) -> str:
         """Return the model's report as an HTML page. A notebook shows it in place of the model."""
-        return self._report("report").page(self.settings)
+        return self._build_report("report").page(self.settings)
 
     @_with_lock
     def __repr__(self) -> str:
-        kind, fitted = model_kind(self._keys), self._fitted
+        kind, fitted = model_kind(self._job_keys), self._fitted
         if fitted is None:
             return f"<trilith.Model {kind}, not trained>"
         ledger = fitted.flushed_engine().ledger
-        features = (feature for feature in self._keys["features"] if feature["name"] != INTERCEPT)
+        features = (
+            feature for feature in self._job_keys["features"] if feature["name"] != INTERCEPT
+        )
         kinds = ", ".join(f"{feature['name']} ({feature['kind']})" for feature in features)
-        verdict = judge_job(ledger.metrics).text
+        verdict = assess_job_quality(ledger.metrics).text
         return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
 
     @_with_lock
@@ -466,19 +468,19 @@ class Model:
             from trilith.api.inline import saving
 
             keys, copy = state["model"]
-            job = job_from_keys(with_tables_as_source(keys), self._folder)
+            job = job_from_keys(with_in_memory_source(keys), self._folder)
             engine = saving.engine_from_copy(build_spec(job), copy, SystemClock())
             self._fitted = Fitted(keys, job, engine, self._given)
 
     @property
-    def _keys(self) -> Keys:
+    def _job_keys(self) -> Keys:
         return self._given if self._fitted is None else self._fitted.keys
 
     def _train_another_pass(self, data: Any) -> None:
         """Make another pass over the table of fit(). partial_fit() would count a tiny table as new."""
         if self._fitted is not None:
             self._fitted.train(
-                self._open_data(data, None, self._keys, shuffle=False), is_first=True
+                self._open_data(data, None, self._job_keys, shuffle=False), is_first=True
             )
 
     def _require_engine(self, wanted: str) -> Engine:
@@ -501,7 +503,7 @@ class Model:
         if y is not None and is_recommender(self._given):
             require_keys(self._given, "argument y")
 
-    def _report(self, wanted: str) -> ModelReport:
+    def _build_report(self, wanted: str) -> ModelReport:
         from trilith.api.model_report import ModelReport
 
         engine = self._require_engine(wanted)
@@ -532,7 +534,7 @@ class Model:
     def _new_model(self, records: list[dict[str, Any]]) -> Fitted:
         """Return an untrained model whose feature kinds come from these records."""
         data = TableData(records, self._given, self._folder)
-        return Fitted.untrained(data, self._given, self._folder, self._varies)
+        return Fitted.create_untrained(data, self._given, self._folder, self._varies)
 
 
 def _to_record(x: Any) -> dict[str, Any]:

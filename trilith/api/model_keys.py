@@ -157,10 +157,10 @@ def check_keys(keys: Keys, folder: Path) -> None:
     features = entries or [{"name": "item", "kind": "categorical"}]
     # A bandit refers to features, so it is checked once all of them are known.
     unknown = {} if entries == keys.get("features") else {"bandit": None}
-    job_from_keys(with_tables_as_source({**keys, "features": features, **unknown}), folder)
+    job_from_keys(with_in_memory_source({**keys, "features": features, **unknown}), folder)
 
 
-def with_default_pairs(keys: Keys) -> Keys:
+def with_default_pair_counts(keys: Keys) -> Keys:
     """Return the valid keys of a model without a given kind, with pair counts if its settings allow them."""
     # Weighted rows are often aggregates, whose first label reveals the second. An earlier model brings its own pairs.
     if "pairs" in keys or any(map(keys.get, ("weight", "base", "init_from"))):
@@ -172,7 +172,7 @@ def with_default_pairs(keys: Keys) -> Keys:
     return keys | {"pairs": "auto"}
 
 
-def with_tables_as_source(keys: Keys) -> Keys:
+def with_in_memory_source(keys: Keys) -> Keys:
     """Return the keys with the source of a model's definition, and without the settings for reading files."""
     kept = {key: value for key, value in keys["source"].items() if key in ("lateness", "unique")}
     return {**keys, "source": {"format": "parquet", "path": DATA_FOLDER, **kept}}

@@ -12,7 +12,7 @@ from trilith.model.assembly.event_time import OffsetClock
 from trilith.tools.report.outcome import run_results
 from trilith.tools.report.page import render_page
 from trilith.tools.report.run import Run
-from trilith.tools.report.run_page import run_page
+from trilith.tools.report.run_page import build_run_report
 
 if TYPE_CHECKING:
     from trilith.api.model_keys import Keys
@@ -65,4 +65,4 @@ class ModelReport:
         )
         shown = {key: found[key] for key in found if key not in _OF_WORKERS}
         subtitle = f"{model_kind(settings)}, trained on {found['examples']:,} examples"
-        return render_page(run_page(run, shown, subtitle=subtitle))
+        return render_page(build_run_report(run, shown, subtitle=subtitle))

@@ -73,7 +73,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
             if earlier:
                 shutil.copymode(file, stage / JOB)
             new |= _hash_files(stage, [JOB])
-        _write_file_record(folder, stage, [*own.items(), *new.items()])
+        _write_file_manifest(folder, stage, [*own.items(), *new.items()])
         definition = Definition(json.dumps(model_definition(job)), str(folder.absolute()))
         with save_engine_to_store(
             engine, str(folder / STORE), definition, warn, overwrite=overwrite
@@ -92,7 +92,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
                     (folder / name).unlink()
                 del own[name]
             (folder / IDS).mkdir(exist_ok=True)
-            _write_file_record(folder, stage, (own | new).items())
+            _write_file_manifest(folder, stage, (own | new).items())
     if source != DATA_FOLDER and not previous:
         warn(
             f"{folder / DATA_FOLDER} has other files, so the saved job trains on those that you add to "
@@ -139,7 +139,7 @@ def _hash_files(folder: Path, names: Iterable[str]) -> dict[str, str]:
     return {name: xxhash.xxh3_64_hexdigest((folder / name).read_bytes()) for name in present}
 
 
-def _write_file_record(folder: Path, stage: Path, files: Iterable[tuple[str, str]]) -> None:
+def _write_file_manifest(folder: Path, stage: Path, files: Iterable[tuple[str, str]]) -> None:
     (stage / _RECORD).write_text(json.dumps(sorted(files)))
     (stage / _RECORD).replace(folder / _RECORD)
 
@@ -153,7 +153,7 @@ def _saved_job_keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
     keys["source"]["path"] = source
     keys |= {name: root[name] for name in ("serve", "guard", "cluster") if name in root}
     keys["features"] = [
-        _with_absolute_encoder(feature, job.code_folder) for feature in keys["features"]
+        _resolve_encoder_path(feature, job.code_folder) for feature in keys["features"]
     ]
     keys["train"] = {**keys.get("train", {}), "shards": len(engine.shards)}
     if keys["train"] == {"shards": 1}:
@@ -198,6 +198,6 @@ def _module_files(name: str, folder: Path) -> list[Path]:
     return [path.relative_to(folder) for path in files if path.is_file() and path.suffix != ".pyc"]
 
 
-def _with_absolute_encoder(entry: Keys, folder: Path) -> Keys:
+def _resolve_encoder_path(entry: Keys, folder: Path) -> Keys:
     is_local = "encoder" in entry and (folder / entry["encoder"]).exists()
     return {**entry, "encoder": str(folder / entry["encoder"])} if is_local else entry

@@ -75,7 +75,7 @@ def _job_file_header(source: str) -> str:
     return HEADER.replace(f"{DATA_FOLDER}/", f"{source}/")
 
 
-def read_services(file: Path) -> str:
+def read_service_sections(file: Path) -> str:
     """Return the sections of a job file that render_job_file() should keep for its model in any folder."""
     old = _parse_sections(file.read_text(encoding="utf-8"))
     kept = {name: old[name] for name in _SERVICES if isinstance(old.get(name), dict)}

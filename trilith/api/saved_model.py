@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.api.saved_folder import IDS, JOB
-from trilith.api.saved_job import read_services
+from trilith.api.saved_job import read_service_sections
 from trilith.base.errors import FileMissingError, NoStoreError, SpecError, TrilithError
 from trilith.job import load_job
 from trilith.job.recipe.definition import imported_names, model_definition
@@ -54,7 +54,7 @@ def find_model(path: str, job: str | None) -> Found:
         return Found(
             json.loads(stored.text), Path(url).parent if is_saved else Path(stored.folder), url
         )
-    for file in _job_files_naming_store(url):
+    for file in _job_files_using_store(url):
         return _model_from_job(load_job(file), url)
     raise SpecError(
         f"{path} is not a saved model, or is a store that does not record its model's settings; pass "
@@ -62,7 +62,7 @@ def find_model(path: str, job: str | None) -> Found:
     )
 
 
-def reject_code(job: LoadedJob) -> None:
+def reject_custom_code(job: LoadedJob) -> None:
     """Raise SpecError if a model or its base model names Python code."""
     names, base = imported_names(job.document.root), job.settings.base
     if base is not None:
@@ -78,11 +78,14 @@ def _model_from_job(job: LoadedJob, store: str | None) -> Found:
         raise NoStoreError("loading a model")
     store = store or url_or_path(job.settings.store.url, job.document.folder)  # type: ignore[union-attr]
     return Found(
-        model_definition(job), job.code_folder, store, read_services(Path(job.document.file))
+        model_definition(job),
+        job.code_folder,
+        store,
+        read_service_sections(Path(job.document.file)),
     )
 
 
-def _job_files_naming_store(store: str) -> Iterator[Path]:
+def _job_files_using_store(store: str) -> Iterator[Path]:
     """Yield the job files near a store, or in the working directory, that name it."""
     above = () if "://" in store else Path(store).resolve().parents[:_FOLDERS_ABOVE]
     for file in (path for folder in (*above, Path.cwd()) for path in sorted(folder.glob("*.y*ml"))):

@@ -10,7 +10,7 @@ import pyarrow as pa
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
 from trilith.api.inferred_features import infer_kinds
-from trilith.api.model_keys import job_from_keys, with_tables_as_source
+from trilith.api.model_keys import job_from_keys, with_in_memory_source
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.drawn_negatives import with_negatives
@@ -23,12 +23,12 @@ from trilith.job.data_notes.slates import slate_warnings
 from trilith.job.model_spec import ModelSpec, source_columns
 from trilith.job.planner import resolve_plan
 from trilith.job.recipe.examples import resolve_event_time
-from trilith.job.schema.columns import named_columns
+from trilith.job.schema.columns import used_columns
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.assembly.explode import LABEL
-from trilith.model.columns.arrow import simplify
+from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.values import to_identifiers
 from trilith.model.features.rows import InputRows
@@ -56,7 +56,7 @@ _MOST_WINDOWS = 500
 FEW_ROWS = 32
 
 
-def stream_offsets(job: LoadedJob, rows: int) -> int:
+def stream_offset_count(job: LoadedJob, rows: int) -> int:
     """Return the number of stream offsets that a table takes, with the negatives that are drawn for it."""
     draw = job.settings.negatives and job.settings.negatives.draw
     return rows * (1 + draw.per_record if draw else 1)
@@ -72,18 +72,18 @@ class TableData:
         self._keys, self._folder = keys, folder
         self._order: Any = None
 
-    def keys_with_kinds(self, varies: Keys) -> Keys:
+    def keys_with_feature_kinds(self, varies: Keys) -> Keys:
         keys = infer_kinds(
             self._keys, self.frame.names, self._sample_column, varies, are_texts=False
         )
         name = keys.get("event_time", {}).get("column")
         times = self._read_column(name) if name and self._has_column(name) else None
-        return with_window(keys, self._folder, times, self.frame.rows)
+        return with_metrics_window(keys, self._folder, times, self.frame.rows)
 
     def plan(self, job: LoadedJob) -> Plan:
         """Return the plan of a job that reads this table. Raises JobFileError or SourceSpecError."""
         slate = job.settings.slate_column
-        first = self._build_source(job, [*named_columns(job), *filter(None, [slate])])
+        first = self._build_source(job, [*used_columns(job), *filter(None, [slate])])
         return resolve_plan(job, source=self._with_negatives(job, first))
 
     def source(self, job: LoadedJob, spec: ModelSpec, suffix: str = "") -> Source:
@@ -98,7 +98,7 @@ class TableData:
         for note in check_rounded_ids(spec.examples.features, source.table):
             warn(note)
         if self.shuffles and job.settings.event_time is None:
-            source.name = _order_independent_name(source.table) or source.name
+            source.name = _order_free_partition_name(source.table) or source.name
         source.name += suffix
         return self._with_negatives(job, source)
 
@@ -221,9 +221,11 @@ class TableData:
             )
 
 
-def with_window(keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: int) -> Keys:
+def with_metrics_window(
+    keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: int
+) -> Keys:
     """Return the keys with a metrics window that suits the time span of the data, unless they have one."""
-    job, train = job_from_keys(with_tables_as_source(keys), folder), keys.get("train", {})
+    job, train = job_from_keys(with_in_memory_source(keys), folder), keys.get("train", {})
     time = resolve_event_time(job, ErrorLocations(job.document))
     if not isinstance(time, EventTimeSpec):
         span_s = rows * time.step_us / 1e6
@@ -255,10 +257,10 @@ def required_columns(reader: ExampleReader, examples: ExampleSpec) -> list[str]:
     return [name for name in reader.columns if name not in optional]
 
 
-def _order_independent_name(table: pa.Table) -> str | None:
+def _order_free_partition_name(table: pa.Table) -> str | None:
     """Return a partition name that a reshuffled table shares, or None for lists or very few distinct rows."""
     hashes = np.zeros(table.num_rows, np.uint64)
-    for column in map(simplify, table_to_batch(table).columns):
+    for column in map(to_simplest_type, table_to_batch(table).columns):
         if pa.types.is_nested(column.type):
             return None
         if pa.types.is_floating(column.type):

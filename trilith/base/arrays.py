@@ -22,7 +22,7 @@ Int = int | np.int64
 _Array = TypeVar("_Array", bound=npt.NDArray[Any])
 
 
-def for_kernel(array: _Array) -> _Array:
+def as_kernel_input(array: _Array) -> _Array:
     """Prepare an array for kernels that only read it, copying it if it is strided or unaligned.
 
     Numba compiles each kernel again for strided, unaligned and read-only arrays. A read-only array is

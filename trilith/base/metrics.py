@@ -76,23 +76,23 @@ def declared_metrics(record_type: Any) -> Mapping[str, MetricSpec]:
     return {member.name: member.metadata[MetricSpec] for member in declared}
 
 
-def values_of(record_type: type, record: object) -> dict[str, Any]:
+def metric_values(record_type: type, record: object) -> dict[str, Any]:
     """Return a record's values of the metrics that a dataclass declares, by their names in JSON."""
     return {name: getattr(record, name) for name in declared_metrics(record_type)}
 
 
-def summed(record_type: type[_Record], records: Iterable[_Record]) -> _Record:
+def sum_records(record_type: type[_Record], records: Iterable[_Record]) -> _Record:
     """Add up records field by field. Mappings add up by key, and tuples by position."""
     addends = [record_type(), *records]
     return record_type(
         **{
-            member.name: reduce(_add, (getattr(record, member.name) for record in addends))
+            member.name: reduce(_add_values, (getattr(record, member.name) for record in addends))
             for member in fields(record_type)
         }
     )
 
 
-def _add(left: Any, right: Any) -> Any:
+def _add_values(left: Any, right: Any) -> Any:
     if isinstance(left, Mapping):
         return {key: left.get(key, 0) + right.get(key, 0) for key in {**left, **right}}
     if isinstance(left, tuple):

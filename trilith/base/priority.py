@@ -24,7 +24,7 @@ _own_process: list[None] = []
 _exempt: list[ThreadPoolExecutor] = []
 
 
-def run_below_training() -> None:
+def deprioritize_below_training() -> None:
     """Give this thread, and any threads that it starts, a lower CPU priority than training.
 
     Checkpoint writers use this, because they wake up often and would preempt training each time.

@@ -112,7 +112,7 @@ def start_writeback(fd: int, offset: int, size: int) -> None:
         os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)
 
 
-def has_writer(fd: int) -> bool:
+def is_open_for_writing(fd: int) -> bool:
     """Return whether a local process is known to have this file open for writing."""
     # Linux grants a read lease only if there is no writer. A new writer causes SIGURG, which is ignored.
     try:

@@ -80,7 +80,7 @@ def backtest(
         from trilith.cli.reporter import open_reporter
         from trilith.cli.signals import StopOnSignal
         from trilith.cli.terminal.console import make_console
-        from trilith.job.model_recipe import recipe_facts
+        from trilith.job.model_recipe import explained_decisions
         from trilith.job.warmup import warm_up
         from trilith.tools.backtest import run
         from trilith.tools.backtest.findings import summarize_backtest
@@ -114,7 +114,7 @@ def backtest(
             notes.append("the log is too short for daily retraining; --every sets the period")
         found = summarize_backtest(result, notes)
         title, table = backtest_title(plan.name, found), backtest_table(found)
-        recipe = recipe_facts(plan.recipe, plan.mode)
+        recipe = explained_decisions(plan.recipe, plan.mode)
         show_recipe(make_console(), recipe)
         print_table(title, table)
         make_console().print(table.caption, style="dim", soft_wrap=True)

@@ -168,12 +168,12 @@ def run_comparison(
     from trilith.tools.compare.comparison import training_only_plan
     from trilith.tools.compare.learner_processes import LearnerProcesses
     from trilith.tools.compare.progress import ComparisonProgress
-    from trilith.tools.compare.sent_stream import can_be_sent
+    from trilith.tools.compare.sent_stream import is_shareable_source
 
     reporter.show_step("preparing the models")
     plans = [training_only_plan(setting.plan) for setting in settings]
     learners = None
-    if server is not None and all(can_be_sent(plan.source) for plan in plans):
+    if server is not None and all(is_shareable_source(plan.source) for plan in plans):
         learners = LearnerProcesses(server)
         warm_up_reading(plans[0])
         learners.compile(plans)

@@ -117,18 +117,18 @@ class _SkippedRecords:
 
 
 def _read_stdin(left_out: _SkippedRecords) -> Iterator[dict[str, Any]]:
-    from trilith.ingest.sources.json_records import parse_object
+    from trilith.ingest.sources.json_records import parse_object_leniently
     from trilith.ingest.sources.object_lines import iter_json_records
-    from trilith.ingest.sources.records import printable
+    from trilith.ingest.sources.records import printable_text
 
     stream = typer.get_binary_stream("stdin")
     for number, record in enumerate(iter_json_records(iter(stream.readline, b""))):
-        value = parse_object(record)
+        value = parse_object_leniently(record)
         if isinstance(value, dict) and value:
             yield value
         else:
             reason = value if isinstance(value, str) else "an empty JSON object"
-            left_out.add(number, reason, printable(record))
+            left_out.add(number, reason, printable_text(record))
 
 
 def _read_batches(

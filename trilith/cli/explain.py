@@ -108,17 +108,17 @@ def explain(
         on_first_compile(lambda line: typer.echo(line, err=True)),
     ):
         from trilith.job import load_job
-        from trilith.job.planner import configure
+        from trilith.job.planner import resolve_job_config
         from trilith.job.schema.compatibility import require_compatible
 
         job = load_job(job_file)
         require_compatible(job.document, "explain")
-        plan = configure(job, store=store)
+        plan = resolve_job_config(job, store=store)
         if slot is not None:
-            _show_largest(plan, slot, rows, epoch, as_json=as_json)
+            _show_largest_weights(plan, slot, rows, epoch, as_json=as_json)
             return
         slate = _parse_slate(plan, context or [], candidate or [], beside or [])
-        _show_prediction(plan, slate, epoch, target, label, as_json=as_json, access=access)
+        _explain_prediction(plan, slate, epoch, target, label, as_json=as_json, access=access)
 
 
 class _Slate(NamedTuple):
@@ -139,7 +139,7 @@ def _parse_slate(
     features = plan.examples.features
     fields = input_fields(features)
     others = [candidate for given in beside for candidate in parse_candidates(given, fields)]
-    if features.statistics is None or not features.statistics.depend_on_slate:
+    if features.statistics is None or not features.statistics.has_slate_statistics:
         others = []
     elif not others:
         typer.echo(
@@ -150,7 +150,7 @@ def _parse_slate(
     return _Slate(parse_features(context, fields), parse_features(candidate, fields), others)
 
 
-def _show_prediction(
+def _explain_prediction(
     plan: JobConfig,
     slate: _Slate,
     epoch: str | None,
@@ -192,14 +192,14 @@ def _explain_from_store(
     from trilith.base.clock import SystemClock
     from trilith.job.opening.checkpoint import open_checkpoint
     from trilith.serving.predict.query import QueryRules, read_query
-    from trilith.serving.requests import named_request
+    from trilith.serving.requests import row_wise_request
 
     clock = SystemClock()
     model = open_checkpoint(plan, plan.store_url, epoch, lambda line: typer.echo(line, err=True))
     predictor = model.predictor(clock)
     candidates = [slate.candidate, *slate.beside]
     rules = QueryRules(predictor.fields, len(candidates))
-    query = read_query(named_request(slate.context, candidates), rules, clock.now_us())
+    query = read_query(row_wise_request(slate.context, candidates), rules, clock.now_us())
     return predictor.explain(query, label)
 
 
@@ -231,15 +231,17 @@ def _computed_features(
     from trilith.model.columns.values import python_value
     from trilith.serving.predict.inputs import input_fields
     from trilith.serving.predict.query import QueryRules, read_query
-    from trilith.serving.requests import named_request
+    from trilith.serving.requests import row_wise_request
 
     spec = plan.examples.features
     if not spec.computed:
         return {}
     rules = QueryRules(input_fields(spec), max_candidates=1)
-    query = read_query(named_request({}, [example]), rules, now_us=0)
+    query = read_query(row_wise_request({}, [example]), rules, now_us=0)
     found = [
-        batch for batch in spec.with_computed(query.candidates, query.context) if batch is not None
+        batch
+        for batch in spec.with_computed_columns(query.candidates, query.context)
+        if batch is not None
     ]
     return {
         column.name: python_value(batch.column(column.name)[0])
@@ -338,14 +340,14 @@ def _contributions_table(
     return table
 
 
-def _show_largest(
+def _show_largest_weights(
     plan: JobConfig, slot: str, rows: int, epoch: str | None, *, as_json: bool
 ) -> None:
     from trilith.base.errors import NoStoreError
     from trilith.cli.admin.inspection import slots_to_json
     from trilith.cli.terminal.console import make_console
     from trilith.cluster.admin.offline.store import OfflineStore
-    from trilith.serving.exploration.uncertainty import core_estimator
+    from trilith.serving.exploration.uncertainty import core_uncertainty_fn
 
     if plan.store is None:
         raise NoStoreError("listing a feature's top IDs")
@@ -357,7 +359,9 @@ def _show_largest(
         typer.echo(json.dumps(slots_to_json(found), indent=2))
         return
     # A model with its own uncertainty stores sums of evidence instead of weights.
-    has_weight = (model := plan.make_model()).leading_zeros > 0 and core_estimator(model) is None
+    has_weight = (model := plan.make_model()).leading_zeros > 0 and core_uncertainty_fn(
+        model
+    ) is None
     for inspected in found:
         make_console().print(_largest_weights_table(inspected, has_weight=has_weight))
 

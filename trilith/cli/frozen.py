@@ -70,10 +70,10 @@ def serve_frozen(
     # With --listen or --part, do not open the job file's ports for predictions.
     replicas = int(options.listen is None and options.part is None)
     with load_job_for_serving(job_file, http=options.http, replicas=replicas) as job:
-        from trilith.job.planner import configure
+        from trilith.job.planner import resolve_job_config
         from trilith.job.schema.compatibility import require_compatible
 
-        plan = configure(job, store=store)
+        plan = resolve_job_config(job, store=store)
         if options.part or options.parts:
             require_compatible(job.document, "--parts", typer.BadParameter)
         _serve(plan, options, plain=plain, quiet=quiet)
@@ -86,14 +86,14 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     from trilith.cli.reporter import open_reporter
     from trilith.cli.run_setup import exit_if_compiling, run_unless_stopped
     from trilith.cli.signals import StopOnSignal
-    from trilith.cluster.fleet.job_processes import with_events
+    from trilith.cluster.fleet.job_processes import with_events_endpoint
     from trilith.job.opening.checkpoint import open_checkpoint
     from trilith.serving.errors import ConfigError
     from trilith.serving.sharded.part import NO_BUCKETS, Part
     from trilith.serving.starting import http_url
 
     clock = SystemClock()
-    config = with_events(plan.serve, plan)
+    config = with_events_endpoint(plan.serve, plan)
     if options.listen is not None and options.http is None:
         config = replace(config, http_port=None)  # that port belongs to the job's own server
     part = None
@@ -126,7 +126,9 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
                 server = _serve_rows(replica, part, config, options.listen)
                 what = f"holding part {part} of {plan.name}, {replica.stats().rows:,} rows,"
             else:
-                others = _connect_to_parts(replica, addresses, config) if addresses else None
+                others = (
+                    _connect_embedding_shards(replica, addresses, config) if addresses else None
+                )
                 predictor = checkpoint.spec.predictor(replica, clock, others)
                 if others is not None:
                     # Threads that wait for embeddings leave the CPU free for other predictions.
@@ -157,7 +159,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
                 )
             )
             server.mark_not_ready()
-            threading.Event().wait(signals.notice_s(config.notice_s))
+            threading.Event().wait(signals.shutdown_delay_s(config.notice_s))
 
 
 def _start_server(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
@@ -167,7 +169,7 @@ def _start_server(predictor: Predictor, config: ServingConfig, listen: str | Non
 
     if listen is None:
         return start_with_port_fallback(predictor, SystemClock(), config)
-    return start_server(predictor, SystemClock(), _with_address(config, listen))
+    return start_server(predictor, SystemClock(), _with_listen_address(config, listen))
 
 
 def _serve_rows(
@@ -176,12 +178,14 @@ def _serve_rows(
     """Start an embedding server at exactly the configured address. Raises ServerStartError."""
     from trilith.serving.sharded.rows_service import RowsServer
 
-    server = RowsServer(replica, part, config if listen is None else _with_address(config, listen))
+    server = RowsServer(
+        replica, part, config if listen is None else _with_listen_address(config, listen)
+    )
     server.start()
     return server
 
 
-def _with_address(config: ServingConfig, listen: str) -> ServingConfig:
+def _with_listen_address(config: ServingConfig, listen: str) -> ServingConfig:
     host, _, port = listen.rpartition(":")
     if not host or not port.isdecimal():
         raise typer.BadParameter(f"--listen {listen} is not HOST:PORT; for instance 127.0.0.1:8501")
@@ -200,7 +204,7 @@ def _parse_addresses(given: str) -> list[str]:
     return found
 
 
-def _connect_to_parts(
+def _connect_embedding_shards(
     replica: Replica, addresses: Sequence[Sequence[str]], config: ServingConfig
 ) -> OtherParts:
     """Connect a replica to the embedding servers, using the job's own token and TLS settings."""

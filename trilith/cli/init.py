@@ -154,7 +154,7 @@ def init(
     from trilith.base.clock import SystemClock
     from trilith.base.redaction import redact_url
     from trilith.cli.terminal.console import make_console
-    from trilith.job.planner import configure
+    from trilith.job.planner import resolve_job_config
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
     from trilith.tools.init.draft import add_pair_counts, draft_job
@@ -211,7 +211,7 @@ def init(
             draft = add_pair_counts(draft)
         text = job_text.render_job_file(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
-        configure(job)
+        resolve_job_config(job)
         write_output(output, text)
     notes = list(draft.notes)
     store = job_text.store_path(name)
@@ -240,8 +240,8 @@ def _print_draft(draft: Draft, output: Path, notes: list[str], command: str) -> 
     from trilith.cli.terminal.console import make_console
     from trilith.tools.init.job_text import (
         example_commands,
+        excluded_column_lines,
         group_numbered_features,
-        left_out_lines,
     )
 
     screen = make_console()
@@ -282,7 +282,7 @@ def _print_draft(draft: Draft, output: Path, notes: list[str], command: str) -> 
         print_line(
             "" if at else "features", f"{entry['name']:{width}}  {entry['kind']:12}  {reason}"
         )
-    for at, text in enumerate(left_out_lines(draft)):
+    for at, text in enumerate(excluded_column_lines(draft)):
         print_line("" if at else "left out", text)
     print_line("model", f"{sections['model']['kind']}: {reasons['model']}")
     for key in ("repeats", "weights"):

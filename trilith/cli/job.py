@@ -65,7 +65,7 @@ def validate(
     from trilith.job.opening.feedback import check_feedback_path
     from trilith.job.opening.join import is_awaiting_first_events
     from trilith.job.plan import Plan
-    from trilith.job.planner import configure, resolve_plan
+    from trilith.job.planner import resolve_job_config, resolve_plan
     from trilith.job.replica_memory import check_replica_memory
     from trilith.job.schema.document import ErrorLocations
     from trilith.ps.store.resume import ResumeSpec
@@ -75,9 +75,9 @@ def validate(
         has_data = data and not is_awaiting_first_events(job)
         missing = None
         try:
-            plan = (resolve_plan if has_data else configure)(job, store=store)
+            plan = (resolve_plan if has_data else resolve_job_config)(job, store=store)
         except SourceError as error:  # describe the job before reporting this
-            plan, missing = configure(job, store=store), error
+            plan, missing = resolve_job_config(job, store=store), error
         fitted = check_plan(plan, ResumeSpec(None, tuple(reset or ())))
         check_feedback_path(job, ErrorLocations(job.document))
         check_replica_memory(fitted.plan, fitted.rows or {}, ErrorLocations(job.document))
@@ -141,7 +141,7 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     from trilith.base import formatting
     from trilith.cli.outcome import show_recipe
     from trilith.job import facts
-    from trilith.job.model_recipe import recipe_facts
+    from trilith.job.model_recipe import explained_decisions
 
     def print_line(heading: str, text: str) -> None:
         screen.print(Text.assemble((heading, "bold"), "  ", text), soft_wrap=True)
@@ -155,7 +155,7 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
     for heading in ("slot", "table", "ttl", "admission"):
         features.add_column(heading, justify="right" if heading == "slot" else "left")
-    for feature in facts.feature_facts(plan):
+    for feature in facts.summarize_features(plan):
         slot = "dense" if feature.slot is None else str(feature.slot)
         features.add_row(
             feature.name,
@@ -168,10 +168,10 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
         )
     screen.print(features)
     print_line("model", facts.describe_model(plan, model))
-    show_recipe(screen, recipe_facts(plan.recipe, plan.mode))
+    show_recipe(screen, explained_decisions(plan.recipe, plan.mode))
     if counted := facts.describe_statistics(plan):
         print_line("statistics", counted)
-    for table in facts.table_facts(plan):
+    for table in facts.summarize_tables(plan):
         print_line(
             f"table {table.name}",
             f"{table.weights} weights + {table.state} floats of state, {table.row_bytes} bytes per row, "
@@ -181,13 +181,13 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     if state := facts.describe_recommender(plan):
         print_line("state", state)
     if plan.examples.named:
-        print_line("names", facts.describe_stored_names(plan))
+        print_line("names", facts.describe_id_name_table(plan))
     if train.unique is not None:
         print_line("unique", facts.describe_deduplication(plan))
     dense = Table(box=SIMPLE_HEAD)
     for heading in ("dense variable", "shape", "floats", "shard"):
         dense.add_column(heading, justify="left" if heading == "dense variable" else "right")
-    variables = facts.dense_facts(plan)
+    variables = facts.summarize_dense_vars(plan)
     for variable in variables:
         shape = " × ".join(map(str, variable.shape))
         owner = str(variable.shard) if variable.slices == 1 else f"all {variable.slices}"
@@ -273,16 +273,16 @@ def _validation_to_json(fitted: FittedPlan[JobConfig], found: DataFacts | None) 
     from dataclasses import asdict, replace
 
     from trilith.job import facts
-    from trilith.job.model_recipe import recipe_facts
+    from trilith.job.model_recipe import explained_decisions
 
     plan, rejection = fitted.plan, None if found is None else found.rejection
     return {
         "job": plan.name,
-        "recipe": recipe_facts(plan.recipe, plan.mode),
-        "features": [asdict(feature) for feature in facts.feature_facts(plan)],
-        "tables": [asdict(table) for table in facts.table_facts(plan)],
+        "recipe": explained_decisions(plan.recipe, plan.mode),
+        "features": [asdict(feature) for feature in facts.summarize_features(plan)],
+        "tables": [asdict(table) for table in facts.summarize_tables(plan)],
         "names": [feature.name for feature in plan.examples.named],
-        "dense": [asdict(variable) for variable in facts.dense_facts(plan)],
+        "dense": [asdict(variable) for variable in facts.summarize_dense_vars(plan)],
         "store": facts.describe_store(plan),
         "changes": list(fitted.changes),
         "warnings": list(plan.warnings),

@@ -13,7 +13,7 @@ from trilith.base import formatting
 from trilith.cli.output_files import write_output
 from trilith.cli.terminal.console import make_console
 from trilith.tools.load.open_loop import OK
-from trilith.tools.load.page import format_milliseconds, load_page
+from trilith.tools.load.page import build_load_test_report, format_milliseconds
 from trilith.tools.report.page import render_page
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def format_progress(settings: LoadSettings, now_s: float, recording: Recording) 
 
 def write_report(file: Path, step: RampStep, target: Sequence[str]) -> None:
     title = f"{formatting.format_count(step.load.requests, 'request')} to {', '.join(target)}"
-    write_output(file, render_page(load_page(step.recording, step.load, title)))
+    write_output(file, render_page(build_load_test_report(step.recording, step.load, title)))
 
 
 def print_load_results(

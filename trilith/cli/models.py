@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from trilith.cli.admin.long_operations import run_operation
-from trilith.cli.admin.options import on_target, parse_seconds
+from trilith.cli.admin.options import parse_seconds, session_command
 from trilith.cli.admin.progress import show_progress
-from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
+from trilith.cli.admin.session import Session  # noqa: TC001  # session_command reads it
 from trilith.cli.exit_codes import exit_on_error
 from trilith.cluster.admin import operation_names
 
@@ -37,7 +37,7 @@ Examples:
 models_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
 
-_on_job = partial(on_target, codes=partial(exit_on_error, "models"))
+_on_job = partial(session_command, codes=partial(exit_on_error, "models"))
 
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="A name from trilith models list.")]
@@ -112,7 +112,7 @@ def add(
     running, wanted = session.job_client(), _parse_share(share)
     change = partial(running.add_model, source, wanted, new_columns=new_columns)
     _change_models(
-        session, operation_names.add_model(source.file, wanted), f"adding {job.name}", change
+        session, operation_names.add_model_label(source.file, wanted), f"adding {job.name}", change
     )
 
 
@@ -133,7 +133,10 @@ def share_(
     job, wanted = session.job_client(), _parse_share(share)
     change = partial(job.share_model, name, wanted)
     _change_models(
-        session, operation_names.share_model(name, wanted), f"changing the share of {name}", change
+        session,
+        operation_names.share_model_label(name, wanted),
+        f"changing the share of {name}",
+        change,
     )
 
 
@@ -148,7 +151,7 @@ def remove(session: Session, name: Name) -> None:
       trilith models remove candidate -t 127.0.0.1:8600
     """
     change = partial(session.job_client().remove_model, name)
-    _change_models(session, operation_names.remove_model(name), f"removing {name}", change)
+    _change_models(session, operation_names.remove_model_label(name), f"removing {name}", change)
 
 
 @_on_job
@@ -178,7 +181,7 @@ def promote(
     """
     job, max_behind_s = session.job_client(), parse_seconds(max_behind)
     change = partial(job.promote, name, max_behind_s=max_behind_s)
-    _change_models(session, operation_names.promote(name), f"switching to {name}", change)
+    _change_models(session, operation_names.promote_label(name), f"switching to {name}", change)
 
 
 def _change_models(

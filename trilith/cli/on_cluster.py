@@ -91,7 +91,7 @@ def train_on_cluster(
     digest: bool,
 ) -> int:
     """Train on a cluster until the stream ends or a signal arrives, and return the exit code."""
-    from trilith.cli.outcome import show_outcome
+    from trilith.cli.outcome import show_run_results
     from trilith.tools.report.outcome import run_results as found_of
     from trilith.worker.metrics.heads import new_metrics
 
@@ -121,7 +121,7 @@ def train_on_cluster(
     metrics = new_metrics(plan.train.metrics)
     metrics.restore(outcome.metrics)
     found = found_of(plan.name, outcome.progress, metrics, outcome.digest)
-    show_outcome(found, json_file)
+    show_run_results(found, json_file)
     report.write(plan, outcome.progress, metrics, found)
     _raise_if_failed(failure, outcome)
     return signals.exit_code

@@ -14,10 +14,10 @@ from trilith.cli.output_files import write_output
 from trilith.cli.terminal.console import make_console
 from trilith.job.model_recipe import format_recipe
 from trilith.worker.counters import TrainingCounters
-from trilith.worker.metrics.loop_figures import loop_metrics, source_rows
+from trilith.worker.metrics.loop_figures import candidate_source_rows, format_loop_metrics
 from trilith.worker.metrics.verdict import (
     HEADINGS,
-    label_row,
+    format_label_row,
 )
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
@@ -38,11 +38,11 @@ _NUMBER_METRICS = (
 )
 
 
-def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
+def show_run_results(found: dict[str, Any], json_file: Path | None) -> None:
     """Print a run's results, and write them to `json_file` if given. Raises RunError."""
     screen = make_console()
     show_recipe(screen, found["recipe"])
-    for table in (outcome_table(found), *group_tables(found)):
+    for table in (outcome_table(found), *group_metric_tables(found)):
         screen.print(table)
     style = {True: "green", False: "bold red", None: ""}[found["verdict_good"]]
     screen.print(Text(found["verdict"], style=style), soft_wrap=True)
@@ -65,9 +65,9 @@ def outcome_table(found: dict[str, Any]) -> Table:
     table = Table(title=str(found["job"]), title_justify="left", show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")
-    for name, value, note in loop_metrics(found):
+    for name, value, note in format_loop_metrics(found):
         table.add_row(name, f"{value} {note}")
-    for name, impressions, clicks, _ in source_rows(found):
+    for name, impressions, clicks, _ in candidate_source_rows(found):
         table.add_row(f"clicks from {name}", f"{clicks} of {impressions} impressions")
     table.add_row("examples", f"{found['examples']:,}")
     if found["examples_before"]:
@@ -135,7 +135,7 @@ def _add_baseline_row(table: Table, found: dict[str, Any], name: str) -> None:
         table.add_row(f"  by {found['recent_clicks']}", formatting.format_metric(value))
 
 
-def group_tables(found: dict[str, Any]) -> list[Table]:
+def group_metric_tables(found: dict[str, Any]) -> list[Table]:
     """Render tables of metrics per label and per value of each group_by column."""
     tables = []
     if "labels" in found:
@@ -143,7 +143,7 @@ def group_tables(found: dict[str, Any]) -> list[Table]:
         for heading in HEADINGS:
             table.add_column(heading, justify="right")
         for name, label in found["labels"].items():
-            table.add_row(name, *label_row(label))
+            table.add_row(name, *format_label_row(label))
         tables.append(table)
     for column, groups in found["groups"].items():
         table = Table(title=f"by {column}", title_justify="left")

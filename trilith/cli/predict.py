@@ -107,7 +107,7 @@ def parse_candidates(given: str, columns: Mapping[str, Any]) -> list[dict[str, F
 
 
 def _parse_json_objects(data: bytes, where: str) -> list[dict[str, FeatureValue]]:
-    from trilith.ingest.sources.json_records import parse_object
+    from trilith.ingest.sources.json_records import parse_object_leniently
     from trilith.ingest.sources.object_lines import ObjectLines
 
     found: list[dict[str, FeatureValue]] = []
@@ -117,7 +117,7 @@ def _parse_json_objects(data: bytes, where: str) -> list[dict[str, FeatureValue]
     for number, line in enumerate(text.split(b"\n"), start=1):
         if not line.strip():
             continue
-        value = parse_object(line)
+        value = parse_object_leniently(line)
         if isinstance(value, str):
             raise typer.BadParameter(f"{where}, {what} {number}: {value}")
         found.append(value)

@@ -27,7 +27,7 @@ _FILTER = re.compile(r"\s*([^=!<>]+?)\s*(!=|<=|>=|=)\s*(.+)")
 _CAP = re.compile(r"\s*([^=]+?)\s*=\s*([1-9][0-9]{0,8})\s*")
 
 
-def _repeatable(*flags: str, metavar: str, what: str) -> Any:
+def _repeatable_option(*flags: str, metavar: str, what: str) -> Any:
     return typer.Option(*flags, metavar=metavar, help=f"{what}. Repeatable.")
 
 
@@ -36,12 +36,14 @@ def recommend(
     target: Targets,
     context: Annotated[
         list[str] | None,
-        _repeatable("--context", "-x", metavar="K=V,K=V", what="The user's features"),
+        _repeatable_option("--context", "-x", metavar="K=V,K=V", what="The user's features"),
     ] = None,
     top: Annotated[int, typer.Option("--top", "-k", min=1, help="Number of items to return.")] = 10,
     session: Annotated[
         list[str] | None,
-        _repeatable("--session", metavar="ITEM", what="An item of the current visit, oldest first"),
+        _repeatable_option(
+            "--session", metavar="ITEM", what="An item of the current visit, oldest first"
+        ),
     ] = None,
     guest: Annotated[
         str | None,
@@ -49,23 +51,23 @@ def recommend(
     ] = None,
     similar_to: Annotated[
         list[str] | None,
-        _repeatable(
+        _repeatable_option(
             "--similar-to", metavar="ITEM", what="Return items similar to this item instead"
         ),
     ] = None,
     where: Annotated[
         list[str] | None,
-        _repeatable(
+        _repeatable_option(
             "--where", "-w", metavar="FILTER", what="Item filter: K=V|V, K!=V|V, K>=N or K<=N"
         ),
     ] = None,
     exclude: Annotated[
         list[str] | None,
-        _repeatable("--exclude", metavar="ITEM", what="Exclude this item from the results"),
+        _repeatable_option("--exclude", metavar="ITEM", what="Exclude this item from the results"),
     ] = None,
     max_per: Annotated[
         list[str] | None,
-        _repeatable(
+        _repeatable_option(
             "--max-per", metavar="K=N", what="At most N items per value of the attribute K"
         ),
     ] = None,

@@ -44,7 +44,7 @@ def reference(
     from trilith.job.schema.reference import build_reference as parts_of
 
     parts = parts_of(job_schema())
-    lines = [*_lookup_lines(parts, key or "")]
+    lines = [*_matching_reference_lines(parts, key or "")]
     if not lines:
         names = {key.name for part in parts for keys in part.keys.values() for key in keys}
         hint = did_you_mean(str(key).rpartition(".")[2], names)
@@ -52,7 +52,7 @@ def reference(
     typer.echo("\n".join(lines))
 
 
-def _lookup_lines(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[str]:
+def _matching_reference_lines(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[str]:
     for part in parts:
         if _matches_path(part.place, wanted):
             yield from _section_lines(part)

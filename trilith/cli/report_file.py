@@ -67,7 +67,7 @@ class ReportFile:
 
         from trilith.model.assembly.event_time import OffsetClock
         from trilith.tools.report.run import Run
-        from trilith.tools.report.run_page import run_page
+        from trilith.tools.report.run_page import build_run_report
 
         if self._document is None or metrics.is_empty:
             return
@@ -81,7 +81,7 @@ class ReportFile:
             job_text=yaml.safe_dump(settings, sort_keys=False, default_flow_style=None, width=100),
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
-        page = run_page(run, found)
+        page = build_run_report(run, found)
         write_report_page(page, self._requested, Path("runs", plan.name, "report.html"))
 
 

@@ -24,7 +24,7 @@ from trilith.base.metrics import declared_metrics
 from trilith.base.units import RoutineMessage
 from trilith.cli.terminal.console import make_console
 from trilith.worker.counters import TrainingCounters
-from trilith.worker.metrics.loop_figures import loop_metrics
+from trilith.worker.metrics.loop_figures import format_loop_metrics
 from trilith.worker.metrics.progress import LABEL_METRICS
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ class LineReporter:
     def show_progress(self, progress: RunProgress) -> None:
         """Print a progress line if the state changed, a line is due, or the run's timer restarted."""
         before = self._state
-        self._state = _TRAINING if progress.history is not None else state_text(progress)
+        self._state = _TRAINING if progress.history is not None else format_run_state(progress)
         went_back = progress.elapsed_s < self._next_report_s - _LINE_EVERY_S
         is_due = went_back or progress.elapsed_s >= self._next_report_s
         if self._state != before or (is_due and progress.state == _TRAINING):
@@ -202,7 +202,7 @@ class JsonReporter:
 
 
 def progress_line(progress: RunProgress) -> str:
-    figures = loop_metrics(progress.loop)
+    figures = format_loop_metrics(progress.loop)
     parts = [f"{progress.elapsed_s:7.1f} s", f"{progress.examples:,} examples"]
     if progress.state == _TRAINING:
         parts.append(formatting.format_rate(progress.examples_per_s))
@@ -227,10 +227,10 @@ def progress_line(progress: RunProgress) -> str:
         parts.append(f"staleness p99 {formatting.format_seconds(progress.staleness_p99_s)}")
     parts.append(f"quarantined {sum(progress.quarantined.values()):,}")
     if progress.store is not None:
-        parts.append(f"store {_store_text(progress)}")
-    parts += _count_texts(progress)
-    if state_text(progress) != _TRAINING:
-        parts.append(state_text(progress))
+        parts.append(f"store {_format_store_status(progress)}")
+    parts += _format_nonzero_counts(progress)
+    if format_run_state(progress) != _TRAINING:
+        parts.append(format_run_state(progress))
     if progress.stall:
         parts.append(progress.stall)
     if progress.underperformance is not None:
@@ -284,11 +284,14 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         grid.add_column()
     for row in zip_longest(stream.items(), quality.items(), model.items(), fillvalue=("", "")):
         grid.add_row(*(text for pair in row for text in (*pair, "")))
-    foot = [f"quarantined {sum(progress.quarantined.values()):,}", *_count_texts(progress)]
+    foot = [
+        f"quarantined {sum(progress.quarantined.values()):,}",
+        *_format_nonzero_counts(progress),
+    ]
     if progress.store is not None:
-        foot.append(f"store {_store_text(progress)}")
+        foot.append(f"store {_format_store_status(progress)}")
     title = Text.assemble(
-        name, " · ", (state_text(progress), _STYLES.get(progress.state, "yellow"))
+        name, " · ", (format_run_state(progress), _STYLES.get(progress.state, "yellow"))
     )
     lines = [Text("   ".join(foot))]
     if progress.stall:
@@ -298,7 +301,7 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     if progress.loop_problem is not None:
         lines.append(Text(str(progress.loop_problem), "yellow"))
     panel = Panel(
-        Group(*closed_loop_lines(progress.loop), grid, *lines),
+        Group(*render_reward_lines(progress.loop), grid, *lines),
         title=title,
         title_align="left",
         expand=False,
@@ -306,15 +309,15 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     return Constrain(panel, _PANEL_COLUMNS)
 
 
-def closed_loop_lines(metrics: Mapping[str, float | None]) -> list[Text]:
+def render_reward_lines(metrics: Mapping[str, float | None]) -> list[Text]:
     """Render what a closed loop earns. Other jobs get no lines."""
     return [
         Text.assemble((f"{name:<19}", "dim"), (f"{value:>6} ", "bold"), (note, "dim"))
-        for name, value, note in loop_metrics(metrics)
+        for name, value, note in format_loop_metrics(metrics)
     ]
 
 
-def state_text(progress: RunProgress) -> str:
+def format_run_state(progress: RunProgress) -> str:
     state = "end of stream" if progress.state == "finished" else progress.state
     if progress.history is not None:
         state = str(progress.history)
@@ -323,7 +326,7 @@ def state_text(progress: RunProgress) -> str:
     return state if progress.is_publishing else f"{state}, publishing paused"
 
 
-def _count_texts(progress: RunProgress) -> list[str]:
+def _format_nonzero_counts(progress: RunProgress) -> list[str]:
     """Format the nonzero counts that are monitored during a run, which are those that Prometheus gets."""
     return [
         f"{name.replace('_', ' ')} {count:,}"
@@ -332,7 +335,7 @@ def _count_texts(progress: RunProgress) -> list[str]:
     ]
 
 
-def _store_text(progress: RunProgress) -> str:
+def _format_store_status(progress: RunProgress) -> str:
     if progress.saved_epoch is None:
         return str(progress.store)
     return f"{progress.store}, saved epoch {progress.saved_epoch:,}"

@@ -88,13 +88,13 @@ def load_job_for_serving(
     with ExitStack() as stack:
         if config.is_multiprocess or (trains and not threaded_serving_reason(job.settings)):
             from trilith.serving.multiprocess.early_fork import (
-                start_server_early,
+                start_fork_server_early,
                 stop_fork_servers,
             )
 
             stack.callback(stop_fork_servers)
             for _ in range(max(1, config.replicas)):
-                start_server_early()
+                start_fork_server_early()
         stack.enter_context(
             serve_startup_health(replace(config, shares_port=shares_ports).replica_configs)
         )

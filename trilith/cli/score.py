@@ -163,12 +163,12 @@ def _score_file(
     from trilith.base.clock import SystemClock
     from trilith.cli.terminal.console import make_console
     from trilith.job.opening.file import JobDataFile
-    from trilith.job.planner import configure
+    from trilith.job.planner import resolve_job_config
     from trilith.tools.scoring.prediction_file import open_predictions
     from trilith.tools.scoring.records import ExampleReader
     from trilith.tools.scoring.score import REJECTED, output_columns, score_records
 
-    plan = configure(job, store=store)
+    plan = resolve_job_config(job, store=store)
     records = JobDataFile(job, path, kind)
     clock = SystemClock()
     screen = make_console(stderr=True)

@@ -15,13 +15,13 @@ from trilith.base.units import RoutineMessage
 from trilith.cli.reporter import open_reporter
 from trilith.cli.run_setup import compile_kernels, create_local_run, exit_if_compiling, start_run
 from trilith.cli.signals import StopOnSignal
-from trilith.cluster.fleet.job_ports import share_ports
+from trilith.cluster.fleet.job_ports import claim_shared_ports
 from trilith.cluster.fleet.job_processes import stop_replicas
 from trilith.cluster.fleet.local.waiting import WaitingProcess
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.serving.multiprocess.child import ServingProcessSpec
 from trilith.serving.multiprocess.early_fork import warm_up_fork_servers
-from trilith.serving.replica.row_store import make_factories
+from trilith.serving.replica.row_store import make_store_factories
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,7 +47,7 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
         if not wait:
             run = create_local_run(plan, reporter, wanted, serve=True, stop=signals.stop)
         else:
-            share_ports(plan, stack)
+            claim_shared_ports(plan, stack)
             plan = replace(plan, serve=replace(plan.serve, shares_port=True))
             start_tracing(plan.tracing, plan.name)
             waiting = WaitingProcess(plan, SystemClock(), reporter.notify)
@@ -60,7 +60,7 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
             run = waiting.wait(take, signals.stop, report)
             if run is None:
                 _report_stopped(signals, reporter)
-                stop_replicas(waiting.replicas, signals.notice_s(plan.serve.notice_s))
+                stop_replicas(waiting.replicas, signals.shutdown_delay_s(plan.serve.notice_s))
                 return
         with start_run(run, reporter):
             _report_addresses(plan, run.fleet.replica_processes, reporter)
@@ -71,7 +71,7 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
 
 def _warm_up_fork_server(plan: Plan) -> None:
     """Let the fork server of the serving process load the model's kernels in the background."""
-    features, tables = plan.examples.features, make_factories(plan.shards)
+    features, tables = plan.examples.features, make_store_factories(plan.shards)
     warm_up_fork_servers(
         ServingProcessSpec(
             features, plan.make_model, plan.name, plan.name, tables, plan.serve, None, None
@@ -86,7 +86,7 @@ def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
         try:
             signals.stop.wait()
             _report_stopped(signals, reporter)
-            run.stop_serving(signals.notice_s(run.coordinator.plan.serve.notice_s))
+            run.stop_serving(signals.shutdown_delay_s(run.coordinator.plan.serve.notice_s))
         finally:
             has_left.set()
 

@@ -42,7 +42,7 @@ class StopOnSignal:
             return ""
         return "Ctrl-C" if self.signal == signal.SIGINT else self.signal.name
 
-    def notice_s(self, usual_s: float) -> float:
+    def shutdown_delay_s(self, usual_s: float) -> float:
         """Return how long servers keep serving before shutdown: `usual_s` after SIGTERM, else 0."""
         return usual_s if self.signal == signal.SIGTERM else 0.0
 

@@ -149,7 +149,7 @@ def _train(
     quiet: bool,
 ) -> int:
     from trilith.base.units import RoutineMessage
-    from trilith.cli.outcome import show_outcome
+    from trilith.cli.outcome import show_run_results
     from trilith.cli.reporter import open_reporter
     from trilith.cli.run_setup import create_local_run, exit_if_compiling, start_run
     from trilith.cli.signals import StopOnSignal
@@ -188,7 +188,7 @@ def _train(
                 )
             metrics = run.metrics
             found = run_results(plan.name, progress, metrics, run.digest() if digest else None)
-        show_outcome(found, json_file)
+        show_run_results(found, json_file)
         report.write(plan, progress, metrics, found)
         predictions.write(progress)
         if failure is not None:

@@ -101,7 +101,7 @@ def tune(
         fixed = {searched.path for searched in dimensions if len(searched.choices) == 1}
 
         def compare(tried: Sequence[Mapping[KeyPath, Any]]) -> Sequence[TrialResult] | None:
-            variants = [_variant(job_file, changes, fixed) for changes in tried]
+            variants = [_make_job_variant(job_file, changes, fixed) for changes in tried]
             settings = trial_configs(variants, max_examples=max_examples, keep_going=keep_going)
             results = run_comparison(settings, reporter, signals.stop, server, keep_all=False)
             if signals.stop.is_set():
@@ -142,7 +142,9 @@ def _check_output_path(job_file: Path, target: Path) -> None:
         raise RunError(f"the output {target} is the job file itself; change --out")
 
 
-def _variant(job_file: Path, changes: Mapping[KeyPath, Any], fixed: set[KeyPath]) -> JobVariant:
+def _make_job_variant(
+    job_file: Path, changes: Mapping[KeyPath, Any], fixed: set[KeyPath]
+) -> JobVariant:
     """Return the job with these changes, named after those that differ between trials."""
     from trilith.tools.compare.configurations import JobVariant, variant_name
 

@@ -109,10 +109,10 @@ def _prepare_kernel_folder(out: Path, stack: ExitStack, *, native: bool) -> Writ
 
 
 def _compile_kernels(job_file: Path | None, folder: WritableKernelFolder | None) -> None:
-    from trilith.job.ahead.compiling import compile_ahead
+    from trilith.job.ahead.compiling import precompile_kernels
     from trilith.job.ahead.standalone_plan import load_standalone_plan
 
-    compile_ahead(None if job_file is None else load_standalone_plan(job_file))
+    precompile_kernels(None if job_file is None else load_standalone_plan(job_file))
     if folder is not None:
         folder.save()
 

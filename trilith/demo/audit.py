@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import COUNTER, NOT, SHOWN, counting_mask
+from trilith.ingest.stream.events import COUNTER, NOT, SHOWN, counting_mode_mask
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.fids import make_fid
 from trilith.ps.optimizers import BASE_RATE, RunningMean
@@ -87,7 +87,7 @@ def _count_ids(examples: Path, ends: Positions) -> tuple[Counter[int], Counter[i
         for chunk in source.read(partition, 0):
             is_due = chunk.offsets < ends.get(partition, 0)
             for counts, column, kind in ((users, "user", NOT), (views, "item", SHOWN)):
-                if (rows := is_due & counting_mask(chunk.columns, kind)).any():
+                if (rows := is_due & counting_mode_mask(chunk.columns, kind)).any():
                     ids = parse_numbers(chunk.columns.column(column)).values[rows]
                     counts.update(ids.astype(np.int64).tolist())
     return users, views

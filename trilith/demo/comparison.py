@@ -73,7 +73,7 @@ class Comparison:
     def totals(self) -> SecondMetrics:
         return merge_seconds(self.seconds)
 
-    def last_quarter(self) -> SecondMetrics:
+    def last_quarter_metrics(self) -> SecondMetrics:
         """Return the metrics over the most recent quarter of the examples, rounded up to whole seconds."""
         wanted = sum(second.example_count for second in self.seconds) / 4
         first = len(self.seconds)

@@ -37,7 +37,7 @@ class Earnings:
         return float(self.clicks[ranking][self.at_s >= self.frozen_s].mean())
 
 
-def earnings(
+def compute_earnings(
     visits: Sequence[Visit], taste: ClickModel, frozen: FrozenCopy | None
 ) -> Earnings | None:
     """Score each ranking with the true click probabilities. Returns None if no visit followed the freeze."""

@@ -44,7 +44,7 @@ class DemoLoop(Loop):
 
     def has_unsaved_examples(self) -> bool:
         """Return whether the shard has a checkpoint, and has trained on more records since."""
-        return 0 < self._saved_count() < self._applied_record_count()
+        return 0 < self._saved_record_count() < self._applied_record_count()
 
     def kill_shard(
         self,
@@ -65,7 +65,9 @@ class DemoLoop(Loop):
         killed_s = clock.monotonic_s()
         had = sum(instance.kill().values())
         stop.wait(down_s)
-        lost = had - self._saved_count()  # no checkpoint can be taken while the shard is down
+        lost = (
+            had - self._saved_record_count()
+        )  # no checkpoint can be taken while the shard is down
         self._run.fleet.restart(instance)
         while self._applied_record_count() < had:
             self._raise_if_failed()
@@ -84,6 +86,6 @@ class DemoLoop(Loop):
         except PsError:
             return -1
 
-    def _saved_count(self) -> int:
+    def _saved_record_count(self) -> int:
         newest = self._run.coordinator.job.store.newest
         return 0 if newest is None else sum(newest.positions.values())

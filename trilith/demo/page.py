@@ -10,7 +10,7 @@ from trilith.demo.job import JOB_TEXT
 from trilith.demo.plots import STALENESS_BAR_S, demo_plots
 from trilith.tools.report.page import DataTable, Tile
 from trilith.tools.report.run import Run
-from trilith.tools.report.run_page import format_by_unit, freshness_tile, run_page
+from trilith.tools.report.run_page import build_run_report, format_by_unit, freshness_tile
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -26,7 +26,7 @@ AUC_GAP_BAR = 0.01
 def demo_page(seen: DemoResult, summary: Mapping[str, Number], machine: str) -> Page:
     """Build the report of a demo run. `machine` briefly describes the hardware."""
     run = Run("demo", seen.metrics, seen.final, seen.history, JOB_TEXT)
-    page = run_page(
+    page = build_run_report(
         run,
         summary,
         title="Trilith demo",

@@ -13,7 +13,12 @@ from trilith.demo.site import SHOWN
 from trilith.demo.summary import percentile
 from trilith.tools.report.charts import LineChart, ReferenceLine, Series, ShadedBand, latency_chart
 from trilith.tools.report.page import Plot
-from trilith.tools.report.run_plots import SINCE_START, freshness_plot, rows_plot, speed_plot
+from trilith.tools.report.run_plots import (
+    SINCE_START,
+    embedding_count_plot,
+    freshness_plot,
+    throughput_plot,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -35,24 +40,30 @@ def demo_plots(seen: DemoResult, run: Run) -> tuple[Plot, ...]:
         *([_earnings_plot(seen.earnings)] if seen.earnings else []),
         _recovery_plot(seen),
         _staleness_plot(seen),
-        rows_plot(seen.history),
+        embedding_count_plot(seen.history),
         _sync_plot(seen),
         *freshness_plot(run),
         _auc_plot(seen),
         _log_loss_plot(seen),
         _latency_plot(seen.answers),
         _latency_over_time_plot(seen.answers),
-        speed_plot(seen.history),
+        throughput_plot(seen.history),
         _calibration_plot(seen),
     )
 
 
 def _earnings_plot(found: Earnings) -> Plot:
-    def means(values: F64) -> list[float]:
+    def bucket_means(values: F64) -> list[float]:
         return [float(part.mean()) for part in np.array_split(values, min(len(values), 20))]
 
     lines = tuple(
-        Series(name, means(found.at_s), means(found.clicks[name]), color, dashed=name != "live")
+        Series(
+            name,
+            bucket_means(found.at_s),
+            bucket_means(found.clicks[name]),
+            color,
+            dashed=name != "live",
+        )
         for color, name in enumerate(RANKINGS)
     )
     bands = (ShadedBand(found.frozen_s, lines[0].xs[-1], "after the freeze"),)
@@ -120,7 +131,7 @@ def _auc_plot(seen: DemoResult) -> Plot:
         "AUC of each second's examples, predicted before training on them. The oracle knows the true "
         "click probability, so no model can beat it for long."
     )
-    chart = _against_oracle(seen, "auc", "AUC", "AUC")
+    chart = _model_vs_oracle_plot(seen, "auc", "AUC", "AUC")
     return Plot.from_chart(
         "Progressive AUC against the oracle's", caption, chart, legend=chart.series
     )
@@ -128,11 +139,11 @@ def _auc_plot(seen: DemoResult) -> Plot:
 
 def _log_loss_plot(seen: DemoResult) -> Plot:
     caption = "Mean over each second's examples, natural logarithm; lower is better."
-    chart = _against_oracle(seen, "log_loss", "Log loss", "log loss")
+    chart = _model_vs_oracle_plot(seen, "log_loss", "Log loss", "log loss")
     return Plot.from_chart("Progressive log loss", caption, chart, legend=chart.series)
 
 
-def _against_oracle(seen: DemoResult, metric: str, name: str, y_label: str) -> LineChart:
+def _model_vs_oracle_plot(seen: DemoResult, metric: str, name: str, y_label: str) -> LineChart:
     label, lines = (
         f"{name} by second, of the model and the oracle",
         _per_second_series(seen, metric),
@@ -230,7 +241,7 @@ def _last_quarter_band(seen: DemoResult) -> tuple[ShadedBand, ...]:
     seconds = seen.comparison.seconds
     if not seconds:
         return ()
-    wanted = seen.comparison.last_quarter().example_count
+    wanted = seen.comparison.last_quarter_metrics().example_count
     found = 0
     for second in reversed(seconds):
         found += second.example_count

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.api.loading import load
 from trilith.demo.audit import audit_checkpoint
 from trilith.demo.comparison import Comparison
-from trilith.demo.earnings import Earnings, FrozenCopy, earnings
+from trilith.demo.earnings import Earnings, FrozenCopy, compute_earnings
 from trilith.demo.loop import DemoLoop
 from trilith.demo.site import ClickModel, Site
 
@@ -124,5 +124,5 @@ def run_demo(
         syncs=tuple(syncs),
         outage=outage,
         audit=audit_checkpoint(plan, folder / "events" / "examples"),
-        earnings=earnings(site.visits, taste, frozen),
+        earnings=compute_earnings(site.visits, taste, frozen),
     )

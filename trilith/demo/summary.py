@@ -20,7 +20,7 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
     final = seen.final
     totals = seen.comparison.totals()
     model, oracle = totals.model.totals(), totals.oracle.totals()
-    quarter = seen.comparison.last_quarter()
+    quarter = seen.comparison.last_quarter_metrics()
     late, late_oracle = quarter.model.totals(), quarter.oracle.totals()
     gap = None if late_oracle.auc is None or late.auc is None else late_oracle.auc - late.auc
     latencies = np.array([response.latency_ms for response in seen.answers])

@@ -222,7 +222,7 @@ class CheckpointStore:
     def without_damage(self, manifest: Manifest, damaged: set[str]) -> Manifest | None:
         """Return an equivalent manifest that avoids the damaged files, or None. Raises StoreUnavailableError."""
         with self._read_lock:
-            return self._catalog.manifest_without(manifest, damaged)
+            return self._catalog.manifest_avoiding_damage(manifest, damaged)
 
     def resume_from(self, manifest: Manifest | None) -> None:
         self.newest = manifest
@@ -237,7 +237,7 @@ class CheckpointStore:
         with self._read_lock:
             return self._catalog.read_epoch(epoch)
 
-    def require_newest(self) -> Manifest:
+    def require_checkpoint(self) -> Manifest:
         """Return the newest checkpoint. Raises NoCheckpointError."""
         if self.newest is None:
             raise NoCheckpointError(f"store {self.url} has no checkpoint yet")
@@ -253,7 +253,7 @@ class CheckpointStore:
 
     def compaction_canceled(self) -> AbstractContextManager[None]:
         """Cancel compaction, for an operation that replaces all base snapshots."""
-        return self.maintenance.compaction_canceled()
+        return self.maintenance.suspend_compaction()
 
     def maintenance_paused(self) -> AbstractContextManager[None]:
         """Pause compaction and pruning. Raises StoreUnavailableError if a running task takes too long to end."""

@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Self
 
 import xxhash
 
-from trilith.base.metrics import summed
+from trilith.base.metrics import sum_records
 from trilith.engine.original_ids import OriginalIds
 from trilith.engine.past_tables import PastTables
 from trilith.engine.worker_settings import worker_settings
 from trilith.ingest.sources.parts import resume_source
 from trilith.ingest.sources.passes import pass_number, positions_in_all_passes
 from trilith.ingest.stream.events import match_partitions
-from trilith.job.model_recipe import recipe_facts
+from trilith.job.model_recipe import explained_decisions
 from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
-from trilith.ps.stream import min_positions, split_stage
+from trilith.ps.stream import min_positions, parse_stage_partition
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.frozen_model import FrozenModel
@@ -105,12 +105,12 @@ class Engine:
         self._reading: _TrainingInput | None = None
 
     @classmethod
-    def adopt(
+    def from_restored_shards(
         cls, spec: ModelSpec, clock: Clock, shards: Sequence[Shard], state: WorkerState | None
     ) -> Self:
         """Return an engine for restored shards, without the workers' fencing tokens and the stages of their job."""
         positions = {
-            name if split_stage(name) is None else name.replace("@", "-", 1): offset
+            name if parse_stage_partition(name) is None else name.replace("@", "-", 1): offset
             for name, offset in min_positions(shard.positions() for shard in shards).items()
         }
         for shard in shards:
@@ -156,11 +156,11 @@ class Engine:
         train = replace(self.spec.train, passes=passes)
         plan = Plan(**vars(replace(self.spec, train=train)), source=source)
         self._reading = _TrainingInput(plan, between_batches, checks_first)
-        self.ledger.reset_usability()
+        self.ledger.reset_unusable_counts()
 
         def after_batch() -> None:
             for shard in self.shards:
-                shard.clear_removals()
+                shard.clear_removed_fids()
             between_batches()
 
         try:
@@ -171,14 +171,14 @@ class Engine:
         finally:
             self._reading = None
             self.ledger.validating = True
-            self.ledger.drop_partitions(self.tables.detach_all())
-            self.forget_changes()
+            self.ledger.drop_partitions(self.tables.detach_offsets())
+            self.clear_removal_log()
 
     def export(self, shard: Shard, now_us: int) -> Block:
         """Return the whole state of one of the shards."""
         return replace(shard.export(now_us), positions=self.tables.checkpoint_positions(shard))
 
-    def forget_changes(self) -> None:
+    def clear_removal_log(self) -> None:
         """Clear the log of removed rows, which would grow because no model updates are published."""
         for shard in self.shards:
             for table in shard.spec.tables:
@@ -201,10 +201,10 @@ class Engine:
         total = ledger.metrics.totals()
         names = [table.name for table in self.shards[0].spec.tables if not table.is_state_table]
         stats = (shard.table(name).stats() for shard in self.shards for name in names)
-        tables = summed(TableStats, stats)
+        tables = sum_records(TableStats, stats)
         return RunProgress(
             examples=ledger.examples,
-            recipe=recipe_facts(spec.recipe, spec.mode),
+            recipe=explained_decisions(spec.recipe, spec.mode),
             event_ts_us=self.event_ts_us,
             auc=total.auc,
             log_loss=total.log_loss,
@@ -214,7 +214,7 @@ class Engine:
             rows_admitted=tables.rows_admitted,
             rows_expired=tables.rows_expired,
             **ledger.counters.counts(),
-            passes=ledger.passes.facts() if ledger.passes else None,
+            passes=ledger.passes.pass_count_summary() if ledger.passes else None,
             quarantined=ledger.quarantine.reasons,
             state="finished",
             underperformance=diagnose_underperformance(
@@ -228,12 +228,12 @@ class Engine:
         for number, batches in open_stream(reading.plan, self.clock, *arguments):
             if reading.checks_first and not number:
                 reading.checks_first = False  # early stopping opens the stream again
-                kept = self._checked(batches, reading.between_batches)
+                kept = self._validate_batches(batches, reading.between_batches)
                 again = open_stream(reading.plan, self.clock, *arguments)
                 batches = next(again)[1] if kept is None else iter(kept)
             yield number, batches
 
-    def _checked(
+    def _validate_batches(
         self, batches: Iterable[PreparedBatch], between_batches: Callable[[], None]
     ) -> list[PreparedBatch] | None:
         """Return all batches, or None if they are too large to keep. Raises an error if the data is unusable."""

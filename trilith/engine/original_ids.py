@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.arrow import arrow_array
-from trilith.model.columns.arrow import is_list, simplify
+from trilith.model.columns.arrow import is_list, to_simplest_type
 from trilith.model.columns.values import unify_types
 from trilith.model.features import ValueFeature
 from trilith.model.features.rows import InputRows
@@ -121,10 +121,12 @@ class OriginalIds:
     def _flush_buffer(self) -> None:
         buffered, self._buffered, self._rows = self._buffered, [], 0
         if self._features.computed:
-            buffered = [self._features.with_computed(batch)[0] for batch in buffered]
+            buffered = [self._features.with_computed_columns(batch)[0] for batch in buffered]
         for feature in self._own if buffered else ():
             parts = [batch.column(feature.column) for batch in buffered]
-            if any(part.type != parts[0].type for part in parts) or not _is_flat(feature, parts[0]):
+            if any(part.type != parts[0].type for part in parts) or not _is_flat_column(
+                feature, parts[0]
+            ):
                 parts = _unify_types([self._fids_and_values(feature, part)[1] for part in parts])
             whole: Any = pa.chunked_array(parts)
             if pt.is_integer(whole.type):
@@ -153,14 +155,14 @@ class OriginalIds:
         records = pa.RecordBatch.from_arrays([column], names=[feature.column])
         rows = InputRows(records, np.zeros(len(column), np.int64), self._features.missing)
         fids, values = feature.fids_and_values(rows)
-        return fids, simplify(values)
+        return fids, to_simplest_type(values)
 
     def _hash_to_fids(self, feature: ValueFeature, values: Any) -> U64:
         prefix = slot_prefix(feature.name, feature.slot)
         return column_fids(prefix, values, self._features.missing)
 
 
-def _is_flat(feature: ValueFeature, column: Any) -> bool:
+def _is_flat_column(feature: ValueFeature, column: Any) -> bool:
     kind = column.type
     is_encoded = isinstance(kind, pa.DictionaryType | pa.RunEndEncodedType | pa.BaseExtensionType)
     return not (feature.has_many or is_list(kind) or is_encoded)

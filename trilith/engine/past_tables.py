@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ingest.sources.memory import TABLE_PREFIX
-from trilith.ingest.sources.passes import name_in_pass, pass_number, strip_pass_suffix
+from trilith.ingest.sources.passes import partition_name_in_pass, pass_number, strip_pass_suffix
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -35,7 +35,7 @@ class PastTables:
         # Each table's offsets by pass. The least recently used table comes first.
         self._offsets: OrderedDict[str, dict[int, int]] = OrderedDict()
 
-    def detach_all(self) -> list[str]:
+    def detach_offsets(self) -> list[str]:
         """Take the offsets of all tables out of the shards, and return their partition names."""
         first, *others = (shard.positions() for shard in self._shards)
         if any(other != first for other in others):
@@ -43,27 +43,29 @@ class PastTables:
         names, positions = [name for name in first if name.startswith(TABLE_PREFIX)], Counter(first)
         for name in names:
             self._offsets.setdefault(strip_pass_suffix(name), {})[pass_number(name)] = first[name]
-            positions[name_in_pass(SUM, pass_number(name))] += positions.pop(name)
+            positions[partition_name_in_pass(SUM, pass_number(name))] += positions.pop(name)
         while len(self._offsets) > _MOST_TABLES:
             self._offsets.popitem(last=False)
         for shard in self._shards if names else ():
             _set_positions(shard, positions)
         return names
 
-    def reopen(self, table: str, length: int, passes: int) -> int:
+    def restore_offsets(self, table: str, length: int, passes: int) -> int:
         """Restore a table's offsets in the shards, and return the total number of passes after this call.
 
         length: The table's last offset. passes: The passes of one call. An unfinished call is completed.
         """
         offsets, done = self._offsets.pop(table, {}), 0
         per_shard = [_with_offsets(shard.positions(), {table: offsets}) for shard in self._shards]
-        while all(positions[name_in_pass(table, done)] >= length for positions in per_shard):
+        while all(
+            positions[partition_name_in_pass(table, done)] >= length for positions in per_shard
+        ):
             done += 1
         calls = min(done // passes, _MOST_CALLS)
         for shard, positions in zip(self._shards, per_shard, strict=True):
             for number in range(calls * passes, done + 1) if calls < done // passes else ():
-                reused = positions.pop(name_in_pass(table, number), 0)
-                positions[name_in_pass(SUM, _UNUSED_PASS)] += reused
+                reused = positions.pop(partition_name_in_pass(table, number), 0)
+                positions[partition_name_in_pass(SUM, _UNUSED_PASS)] += reused
             _set_positions(shard, positions)
         return (calls + 1) * passes
 
@@ -76,8 +78,8 @@ def _with_offsets(positions: Positions, tables: Mapping[str, Mapping[int, int]])
     found = Counter(positions)
     for table, offsets in tables.items():
         for number, offset in offsets.items():
-            found[name_in_pass(table, number)] = offset
-            found[total := name_in_pass(SUM, number)] -= offset
+            found[partition_name_in_pass(table, number)] = offset
+            found[total := partition_name_in_pass(SUM, number)] -= offset
             if not found[total]:
                 del found[total]
     return found

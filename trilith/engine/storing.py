@@ -20,7 +20,7 @@ from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.retention import prune
-from trilith.ps.store.retired import load_retired
+from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
 from trilith.ps.store.snapshots import create_snapshot
 from trilith.ps.store.writer import WrittenEpoch
@@ -46,9 +46,9 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     spec = checkpoint.spec if manifest.aligned else replace(checkpoint.spec, shards=as_stored)
     shards = _build_restorer(location, checkpoint.notify).restore(manifest, spec.shards)
     for shard in shards:  # the model may be saved to another store
-        positions = load_retired(location, shard.positions())
+        positions = load_retired_offsets(location, shard.positions())
         shard.finish_restore(replace(shard.current_header(), positions=positions))
-    engine = Engine.adopt(spec, clock, shards, read_worker_state(manifest))
+    engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
     engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
     return engine
 
@@ -64,7 +64,7 @@ def warm_start_engine(
         location, memory_bytes = open_location(folder), CompactSection().memory_bytes
         manifest = write_warm_start(start, location, Cursor(1, 1), lambda _: None, memory_bytes)
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
-    return Engine.adopt(spec.with_pinned_encoders(), clock, shards, None)
+    return Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
 
 
 @contextmanager
@@ -95,7 +95,7 @@ def save_engine_to_store(
         if (
             not overwrite
             and found.newest_manifest
-            and _is_ahead(found.newest_manifest, engine, url, saves.values())
+            and _is_checkpoint_ahead(found.newest_manifest, engine, url, saves.values())
         ):
             snapshot = f"replaced-{found.newest_manifest.at.epoch}"
             create_snapshot(catalog, snapshot, found.newest_manifest.at, now_us=clock.now_us())
@@ -139,12 +139,14 @@ def _is_saved_model(manifest: Manifest) -> bool:
     return all(chain.base is None and len(chain.blocks) == 1 for chain in manifest.shards)
 
 
-def _is_ahead(newest: Manifest, engine: Engine, url: str, saves: Collection[int]) -> bool:
+def _is_checkpoint_ahead(
+    newest: Manifest, engine: Engine, url: str, saves: Collection[int]
+) -> bool:
     """Return whether a checkpoint has training that the engine lacks, unless it is a save of an unrelated model."""
     if (known := engine.stored.get(os.path.realpath(url))) is not None:
         return known != _record_count(newest)
     own = engine.tables.checkpoint_positions(engine.shards[0])
-    stored = load_retired(open_location(url), newest.positions)
+    stored = load_retired_offsets(open_location(url), newest.positions)
     has_more = any(offset > own.get(name, 0) for name, offset in stored.items())
     is_related = any(own.get(name) for name in stored)
     return has_more and (is_related or _record_count(newest) not in saves)

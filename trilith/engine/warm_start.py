@@ -53,10 +53,10 @@ def plan_warm_start(
     manifest = (
         catalog.newest_intact()
         if wanted.checkpoint is None
-        else catalog.read_named(wanted.checkpoint)
+        else catalog.read_by_name_or_epoch(wanted.checkpoint)
     )
     where = redact_url(location.url)
-    if manifest is None or not manifest.holds_model:
+    if manifest is None or not manifest.has_trained_model:
         raise NoCheckpointError(
             f"store {where} holds no model to start from; init_from needs the store of a job that has "
             "trained"
@@ -66,9 +66,9 @@ def plan_warm_start(
         # Dropping a feature frees its slot and changes the variables that read it, so repeat.
         fitted = spec.with_stored_model(TrainedModel(stored, tuple(dropped), is_other=True))
         found = transfer_differences(stored, describe_model(fitted.shards), dropped)
-        if not found.reset_parts:
+        if not found.reset_model_parts:
             break
-        dropped |= found.reset_parts
+        dropped |= found.reset_model_parts
     named = transfer_differences(stored, describe_model(fitted.shards), frozenset(reset))
     reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.messages())
     return fitted, WarmStart(wanted.url, fitted.shards, manifest, dropped, reported)
@@ -106,7 +106,7 @@ def write_warm_start(
             )
         except (CorruptFileError, FileMissingError) as error:
             damaged.add(error.name)
-            way = CheckpointCatalog(source).manifest_without(manifest, damaged)
+            way = CheckpointCatalog(source).manifest_avoiding_damage(manifest, damaged)
             if way is None:
                 raise
             notify(f"{error}; restoring from other files")

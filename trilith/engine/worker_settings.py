@@ -10,7 +10,7 @@ from trilith.model.recommender.events import EventWeights
 from trilith.model.recommender.exposure import Exposure
 from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.worker.learner_factory import WorkerSettings
-from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.batching import batches_per_read
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +24,7 @@ def worker_settings(spec: ModelSpec) -> WorkerSettings:
     train = spec.train
     can_stop = train.early_stopping and train.passes > 1 and train.predicts
     # The number of prefetched batches is fixed, so it must also suit them after they have grown.
-    at_once = batches_at_once(max(train.batch_size, train.full_batch_size // 4))
+    at_once = batches_per_read(max(train.batch_size, train.full_batch_size // 4))
     return WorkerSettings(
         metrics=train.metrics,
         quarantine=train.quarantine,

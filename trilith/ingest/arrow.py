@@ -6,7 +6,7 @@ from typing import IO, TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 
-from trilith.model.columns.arrow import simplify
+from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.values import unify_types
 
 if TYPE_CHECKING:
@@ -58,15 +58,15 @@ def filter_rows(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
     try:
         return batch.filter(chosen)
     except pa.ArrowNotImplementedError:
-        columns = [simplify(column) for column in batch.columns]
+        columns = [to_simplest_type(column) for column in batch.columns]
         return pa.RecordBatch.from_arrays(columns, names=batch.schema.names).filter(chosen)
 
 
-def without_views(batch: pa.RecordBatch) -> pa.RecordBatch:
+def without_view_types(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Convert string and binary views, from which Arrow cannot take rows, to ordinary columns."""
     for at, kind in enumerate(batch.schema.types):
         if pa.types.is_string_view(kind) or pa.types.is_binary_view(kind):
-            batch = batch.set_column(at, batch.schema.names[at], simplify(batch.column(at)))
+            batch = batch.set_column(at, batch.schema.names[at], to_simplest_type(batch.column(at)))
     return batch
 
 

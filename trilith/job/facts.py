@@ -70,7 +70,7 @@ class DenseFacts:
     slices: int
 
 
-def feature_facts(plan: ModelSpec) -> list[FeatureFacts]:
+def summarize_features(plan: ModelSpec) -> list[FeatureFacts]:
     policies = {
         (table.name, policy.slot): policy
         for table in plan.shards[0].tables
@@ -79,31 +79,31 @@ def feature_facts(plan: ModelSpec) -> list[FeatureFacts]:
     features = [
         feature for feature in plan.examples.features.features if not isinstance(feature, Statistic)
     ]
-    return [_feature_facts(feature, policies) for feature in features]
+    return [_summarize_feature(feature, policies) for feature in features]
 
 
-def table_facts(plan: ModelSpec) -> list[TableFacts]:
+def summarize_tables(plan: ModelSpec) -> list[TableFacts]:
     """Summarize the embedding tables of one shard."""
     members = plan.examples.features.tables
     tables = [table for table in plan.shards[0].tables if not table.is_state_table]
-    return [_table_facts(table, members[table.name]) for table in tables]
+    return [_summarize_table(table, members[table.name]) for table in tables]
 
 
-def describe_stored_names(plan: ModelSpec) -> str:
+def describe_id_name_table(plan: ModelSpec) -> str:
     table = next(
         (table for table in plan.shards[0].tables if filter_name_tables([table.name])), None
     )
     if table is None:
         return "none are kept (keep_names)"
     named = ", ".join(feature.name for feature in plan.examples.named)
-    size = _table_facts(table, ()).bytes_per_million / 1e6
+    size = _summarize_table(table, ()).bytes_per_million / 1e6
     return f"kept for {named}: {size:.0f} bytes per ID with the index, in each replica as well"
 
 
 def describe_recommender(plan: ModelSpec) -> str:
     """Describe the memory of a recommender's state tables, or return "" for another model."""
     sizes = {
-        table.name: _table_facts(table, ()).bytes_per_million / 1e6
+        table.name: _summarize_table(table, ()).bytes_per_million / 1e6
         for table in plan.shards[0].tables
     }
     if NEIGHBORS not in sizes:
@@ -124,7 +124,7 @@ def describe_deduplication(plan: ModelSpec) -> str:
     if unique is None:
         return "records are not deduplicated (source.unique)"
     within = "forever" if unique.within_s is None else format_duration(unique.within_s)
-    size = _table_facts(unique.table_spec(), ()).bytes_per_million / 1e6
+    size = _summarize_table(unique.table_spec(), ()).bytes_per_million / 1e6
     return f"{unique.column}, remembered {within}: {size:.0f} bytes per event with the index"
 
 
@@ -154,7 +154,7 @@ def describe_statistics(plan: ModelSpec) -> str:
     return ""
 
 
-def dense_facts(plan: ModelSpec) -> list[DenseFacts]:
+def summarize_dense_vars(plan: ModelSpec) -> list[DenseFacts]:
     return [
         DenseFacts(
             variable.name,
@@ -220,7 +220,9 @@ def describe_cluster(plan: JobConfig) -> str:
     return ", ".join(parts)
 
 
-def _feature_facts(feature: Feature, policies: dict[tuple[str, int], SlotPolicy]) -> FeatureFacts:
+def _summarize_feature(
+    feature: Feature, policies: dict[tuple[str, int], SlotPolicy]
+) -> FeatureFacts:
     reads = " × ".join(feature.member_names or feature.columns) or "event time"
     if not isinstance(feature, FidFeature):
         return FeatureFacts(feature.name, feature.kind, reads, None, None, "", "")
@@ -255,7 +257,7 @@ def _sparse_index_bytes(table: TableSpec) -> float:
     return min(_SPARSE_INDEX_BYTES, reserved / min(table.capacity_rows, 1e6))
 
 
-def _table_facts(table: TableSpec, features: tuple[str, ...]) -> TableFacts:
+def _summarize_table(table: TableSpec, features: tuple[str, ...]) -> TableFacts:
     row_bytes = row_layout(table.width, table.state_width).stride * _WORD_BYTES
     initializer = table.initializer
     capacity = "no row limit"

@@ -122,7 +122,7 @@ class RecipeInputs:
         return None if starts_empty and self.version > LEGACY_VERSION else self.data
 
 
-def recipe_facts(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, Any]:
+def explained_decisions(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, Any]:
     """Return the decisions that have a reason, by name, as JSON-compatible values."""
     shown = ("updates", "batch_size", "precision") if mode else ()
     of_mode = {name: getattr(mode, name) for name in shown}
@@ -134,7 +134,7 @@ def recipe_facts(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, An
 
 
 def format_recipe(facts: Mapping[str, Any]) -> str:
-    """Format the result of recipe_facts() as indented lines."""
+    """Format the result of explained_decisions() as indented lines."""
     width = max((len(fact["summary"]) for fact in facts.values()), default=0)
     return "\n".join(
         f"  {name.replace('_', ' '):<13}{fact['summary']:<{width}}  {fact['reason']}"

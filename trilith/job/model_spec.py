@@ -83,7 +83,7 @@ class ModelSpec:
     @property
     def needs_local_shard(self) -> bool:
         """Whether the model demands per-example updates with an optimizer other than Kalman."""
-        rules = [table.stored_rule for table in self.shards[0].tables]
+        rules = [table.update_rule_id for table in self.shards[0].tables]
         return self.train.grain == "example" and "kalman" not in rules
 
     def with_stored_model(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:

@@ -54,7 +54,7 @@ class Deployment:
         return None if self.store is None else self.store.url
 
     @property
-    def closes_loop(self) -> bool:
+    def needs_ingest_process(self) -> bool:
         """Whether the job needs a process on the cluster that receives or joins events."""
         return bool(self.cluster.replicas) and self.streams is not None
 

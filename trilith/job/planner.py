@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypedDict, Unpack
 
-from trilith.ingest.stream.events import Source, as_live
+from trilith.ingest.stream.events import Source, as_live_source
 from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.data_sample import DataSample
 from trilith.job.model_spec import source_columns
@@ -26,11 +26,11 @@ from trilith.job.opening.runtime import (
     resolve_store_section,
 )
 from trilith.job.plan import AnyConfig, JobConfig, Plan
-from trilith.job.recipe.delay import check_waiting_folder
+from trilith.job.recipe.delay import check_delay_folder
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.sources import CsvSource, TsvSource
-from trilith.job.spec_builder import JobSpecBuilder, build_spec, for_stream
+from trilith.job.spec_builder import JobSpecBuilder, adapt_spec_to_stream, build_spec
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -58,10 +58,10 @@ class RunOptions(TypedDict, total=False):
     follow: bool
 
 
-def configure(job: LoadedJob, **options: Unpack[RunOptions]) -> JobConfig:
+def resolve_job_config(job: LoadedJob, **options: Unpack[RunOptions]) -> JobConfig:
     """Resolve a job's model and deployment without opening its source. Raises JobFileError."""
-    config = _assembled(job, options, sample=None, reads_own_source=False)
-    return _checked(config, job, options, is_live=False)
+    config = _build_job_config(job, options, sample=None, reads_own_source=False)
+    return _validate_config(config, job, options, is_live=False)
 
 
 def resolve_plan(
@@ -83,17 +83,17 @@ def resolve_plan(
     def open_sample(columns: Sequence[str], is_unsorted: bool) -> Source:
         if source is not None:
             return source
-        from trilith.job.opening.stages import open_staged
+        from trilith.job.opening.stages import open_staged_source
 
         errors = ErrorLocations(job.document)
         if not is_unsorted:
-            return open_staged(job, columns, errors, follow=follow, events_at=events_at)
+            return open_staged_source(job, columns, errors, follow=follow, events_at=events_at)
         files = settings.source.model_copy(update={"order_by": None, "follow": False})  # type: ignore[union-attr]
         unsorted = replace(job, settings=settings.model_copy(update={"source": files}))
-        return open_staged(unsorted, columns, errors, follow=False)
+        return open_staged_source(unsorted, columns, errors, follow=False)
 
     sample = DataSample(open_sample)
-    config = _assembled(job, options, sample=sample, reads_own_source=source is None)
+    config = _build_job_config(job, options, sample=sample, reads_own_source=source is None)
     train = config.train
     # Drawn negatives replace some IDs of a record's line. A later job may read the strings of waiting records.
     parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
@@ -110,7 +110,7 @@ def resolve_plan(
         data_notes=partial(collect_data_warnings, job, config.examples, workers=workers),
         parses_ids=parses_ids,
     )
-    return _checked(plan, job, options, is_live=as_live(plan.source) is not None)
+    return _validate_config(plan, job, options, is_live=as_live_source(plan.source) is not None)
 
 
 def open_for_training(
@@ -125,13 +125,15 @@ def open_for_training(
     """Open a job's source with the columns that its examples and metrics need. See resolve_plan()."""
     from trilith.ingest.sources.id_fields import IdColumns
     from trilith.job.opening.source import open_source
-    from trilith.job.opening.stages import open_staged
-    from trilith.worker.metrics.earnings import earnings_columns
+    from trilith.job.opening.stages import open_staged_source
+    from trilith.worker.metrics.earnings import loop_traffic_columns
 
     needed, errors = source_columns(examples, train), ErrorLocations(job.document)
-    optional = dict.fromkeys([*examples.optional_columns, *earnings_columns(train.metrics.loop)])
+    optional = dict.fromkeys(
+        [*examples.optional_columns, *loop_traffic_columns(train.metrics.loop)]
+    )
     also = [name for name in optional if name not in needed]
-    opened = open_staged
+    opened = open_staged_source
     if parses_ids:
         of_events = () if train.unique is None else (train.unique.column,)
         names = examples.id_columns.difference(optional, train.metrics.columns, of_events)
@@ -139,7 +141,7 @@ def open_for_training(
     return opened(job, needed, errors, also=also, follow=follow, events_at=events_at)
 
 
-def _assembled(
+def _build_job_config(
     job: LoadedJob, options: RunOptions, *, sample: DataSample | None, reads_own_source: bool
 ) -> JobConfig:
     settings, errors = job.settings, ErrorLocations(job.document)
@@ -153,12 +155,13 @@ def _assembled(
     if not reads_own_source or settings.join is None:
         spec = builder.new_spec(sample)
     else:
-        from trilith.job.opening.served import resolve_loop_spec, served_scores
+        from trilith.job.opening.served import resolve_closed_loop_spec, served_scores_reader
 
-        served = served_scores(job, builder.train.metrics, follow=follow)
+        served = served_scores_reader(job, builder.train.metrics, follow=follow)
         spec = replace(builder, served=served).new_spec(sample)
         metrics = replace(
-            spec.train.metrics, loop=resolve_loop_spec(job, spec.examples.features.recommended)
+            spec.train.metrics,
+            loop=resolve_closed_loop_spec(job, spec.examples.features.recommended),
         )
         spec = replace(spec, train=replace(spec.train, metrics=metrics))
     store = resolve_store_section(job, errors, options.get("store"))
@@ -183,23 +186,25 @@ def _assembled(
         cluster=cluster,
         open_join=None if settings.join is None else partial(open_join, job, workers=workers),
         open_topic=impressions_producer_factory(job, errors),
-        follow_model=partial(_followed_model, host=job),
+        follow_model=partial(_describe_followed_model, host=job),
     )
 
 
-def _checked(config: AnyConfig, job: LoadedJob, options: RunOptions, *, is_live: bool) -> AnyConfig:
+def _validate_config(
+    config: AnyConfig, job: LoadedJob, options: RunOptions, *, is_live: bool
+) -> AnyConfig:
     """Check that the model suits its deployment and its stream."""
     on_cluster = options.get("spread") is not None
     if on_cluster:
         if config.needs_local_shard:
             require_compatible(job.document, "cluster without Kalman")
         check_cluster(config, ErrorLocations(job.document))
-    config = for_stream(config, job, is_live=is_live, on_cluster=on_cluster)
-    check_waiting_folder(config, job)
+    config = adapt_spec_to_stream(config, job, is_live=is_live, on_cluster=on_cluster)
+    check_delay_folder(config, job)
     return config
 
 
-def _followed_model(source: ModelSource, host: LoadedJob) -> FollowedModel:
+def _describe_followed_model(source: ModelSource, host: LoadedJob) -> FollowedModel:
     from trilith.job.opening.followed_model import describe_followed_model
 
     return describe_followed_model(source, build_spec, host)

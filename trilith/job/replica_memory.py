@@ -6,7 +6,7 @@ import math
 from typing import TYPE_CHECKING
 
 from trilith.base.formatting import format_bytes
-from trilith.ps.table.memory import row_bytes, rows_budget
+from trilith.ps.table.memory import row_bytes, row_memory_budget
 from trilith.serving.replica.row_store import ServingTable
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def shared_rows_budget(
         if (copies := roles.count("shard") + in_replicas) and [*roles] != ["shard"]:
             left = max(memory_bytes - _EMPTY_PROCESS_BYTES * (len(roles) - 1), memory_bytes // 4)
             peak = _reload_peak_factor(parts, shards) if in_replicas else 1.0
-            budgets.append(math.ceil(rows_budget(left, peak) / copies))
+            budgets.append(math.ceil(row_memory_budget(left, peak) / copies))
     return min(budgets, default=None)
 
 
@@ -59,7 +59,7 @@ def check_replica_memory(
     most = len(plan.shards) * sum(
         (table.capacity_rows or math.inf) * row_size for table, row_size in embeddings
     )
-    if limit := spec.memory_bytes or rows_budget(needs.shard.memory_bytes or 0):
+    if limit := spec.memory_bytes or row_memory_budget(needs.shard.memory_bytes or 0):
         # The mix of tables is unknown, so assume the one that is smallest in a replica.
         most = min(
             most,
@@ -69,7 +69,7 @@ def check_replica_memory(
     model = max(now, most if most < math.inf else 0)
 
     def budget_bytes(parts: int) -> int:
-        return rows_budget(
+        return row_memory_budget(
             needs.replica.memory_bytes or 0, _reload_peak_factor(parts, cluster.shards)
         )
 

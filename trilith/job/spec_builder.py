@@ -64,10 +64,10 @@ def build_spec(job: LoadedJob, base: ModelSource | None = None) -> ModelSpec:
     base: Overrides the job file of the base model.
     """
     require_compatible(job.document)
-    return for_stream(JobSpecBuilder.of(job, base=base).new_spec(None), job)
+    return adapt_spec_to_stream(JobSpecBuilder.of(job, base=base).new_spec(None), job)
 
 
-def for_stream(
+def adapt_spec_to_stream(
     spec: AnySpec, job: LoadedJob, *, is_live: bool = False, on_cluster: bool = False
 ) -> AnySpec:
     """Return the spec with the warnings and the label delay that apply to a finite or a live stream."""

@@ -12,11 +12,11 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.clock import ManualClock
-from trilith.base.jit.parallel import run_compiling
+from trilith.base.jit.parallel import run_with_parallel_jit
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.id_fields import warm_up_id_fields
 from trilith.ingest.sources.ordered import OrderedReader
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live_source
 from trilith.job.plan import Plan
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Batch, FidColumn
@@ -71,7 +71,7 @@ def warm_up(plan: JobConfig, duty: ProcessRole = "everything") -> None:
     This takes up to half a minute on a machine's first run. A job that runs in one process compiles on all
     cores. The processes of a cluster already share the work among them.
     """
-    run_compiling(warm_up_tasks(plan, duty), processes=None if duty in _ALONE else 1)
+    run_with_parallel_jit(warm_up_tasks(plan, duty), processes=None if duty in _ALONE else 1)
 
 
 def warm_up_tasks(plan: JobConfig, duty: ProcessRole) -> list[Callable[[], object]]:
@@ -89,7 +89,7 @@ def warm_up_tasks(plan: JobConfig, duty: ProcessRole) -> list[Callable[[], objec
         (duty != "replica", partial(_warm_up_training, plan, specs, duty)),
         (serves, partial(_warm_up_predictions, plan, specs)),
         (holds_shards and plan.store is not None, partial(_warm_up_store, specs[0])),
-        (reads, partial(_extract_first_rows, plan)),
+        (reads, partial(_warm_up_extraction, plan)),
         (reads and (duty == "worker" or plan.train.workers > 1), warm_up_compensation),
         (serves or ranks_all_items, partial(_warm_up_replica_tables, specs[0])),
         (
@@ -119,7 +119,7 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
         item=features.recommended or "",
         exposure=Exposure.from_spec(features),
     )
-    if features.recommended is not None and plan.examples.update_rule is not None:
+    if features.recommended is not None and plan.examples.catalog_update_rule is not None:
         ensure_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     groups = [shards]
     if train.grain == "example" and len(shards) > 1:
@@ -174,7 +174,7 @@ def warm_up_reading(plan: Plan) -> None:
     """Compile the kernels of a process that only prepares batches for other processes."""
     layout = plan.examples.features.layout
     LookupBuilder(layout.tables).build(_synthetic_batch(layout, 0))
-    _extract_first_rows(plan)
+    _warm_up_extraction(plan)
 
 
 def _warm_up_replica_tables(shard: ShardSpec) -> None:
@@ -218,7 +218,7 @@ def _warm_up_joiner() -> None:
     joiner.step(None, None, AFTER_ALL)
 
 
-def _extract_first_rows(plan: JobConfig) -> None:
+def _warm_up_extraction(plan: JobConfig) -> None:
     """Extract features from the source's first rows, if reading them is cheap."""
     if not isinstance(plan, Plan):
         return
@@ -235,7 +235,7 @@ def _extract_first_rows(plan: JobConfig) -> None:
     if (
         plan.parses_ids
         and plan.examples.id_columns
-        and (has_more or as_live(plan.source) is not None)
+        and (has_more or as_live_source(plan.source) is not None)
     ):
         warm_up_id_fields()
 

@@ -130,8 +130,8 @@ class _MaskedPredictor:
         self._fields = layout.fields
         self._unknown_inputs = unknown_inputs
         self.occurrences = max(1, sum(len(column.fids) for column in inputs.batch.columns.values()))
-        self.names: Sequence[str] = (*(field.name for field in layout.fields), *layout.spans)
-        self._sizes = [span.stop - span.start for span in layout.spans.values()]
+        self.names: Sequence[str] = (*(field.name for field in layout.fields), *layout.dense_slices)
+        self._sizes = [span.stop - span.start for span in layout.dense_slices.values()]
         # Append a row of zeros to every table, for masked IDs.
         self._rows = {
             table: np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])

@@ -24,10 +24,10 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.model.columns.arrow import (
     dictionary_encode,
-    filled_int64,
-    nulls,
+    null_mask,
     take_rows,
     text_buffers,
+    to_int64_filled,
 )
 from trilith.model.columns.canonical import BOOLEANS, as_string, canonical_text, is_integer_text
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL_MISSING
@@ -87,9 +87,9 @@ def column_fids(prefix: np.uint64, column: Column, missing: MissingStrings = USU
     """
     kind = column.type
     if pt.is_integer(kind):
-        fids = integer_fids(prefix, filled_int64(column))
+        fids = integer_fids(prefix, to_int64_filled(column))
         if column.null_count:
-            fids[nulls(column)] = missing_fid(prefix)
+            fids[null_mask(column)] = missing_fid(prefix)
     elif pt.is_dictionary(kind):
         values, codes = dictionary_encode(column)
         return np.append(column_fids(prefix, values, missing), missing_fid(prefix))[codes]
@@ -140,7 +140,7 @@ def _text_fids(prefix: np.uint64, column: Column, missing: MissingStrings) -> U6
     starts, text = text_buffers(column)
     others = texts_to_fids(starts, text, prefix, missing_fid(prefix), aliases(missing), fids, other)
     if column.null_count:  # the text buffer of a null need not be empty
-        absent = nulls(column)
+        absent = null_mask(column)
         fids[absent] = missing_fid(prefix)
         other &= ~absent
     if others:

@@ -139,7 +139,7 @@ class PaddedField(NamedTuple):
     lengths: Value
 
     @property
-    def mean_weight(self) -> Value:
+    def mean_pooling_weight(self) -> Value:
         """Each embedding's weight in mean pooling, 1 / max(list length, 1), with shape [n, 1]."""
         return self.lengths.to_float().apply("Max", 1.0).apply("Reciprocal").expand_dims(1)
 
@@ -174,7 +174,9 @@ class GraphInputs(NamedTuple):
                 graph.add_input(f"lengths:{name}", np.int64),
             )
             rows[name] = (
-                own.rows.sum(1) * own.mean_weight if field.pooling == "mean" else own.rows.sum(1)
+                own.rows.sum(1) * own.mean_pooling_weight
+                if field.pooling == "mean"
+                else own.rows.sum(1)
             )
         return cls(rows, lists, graph.add_input("numbers", np.float32, layout.dense_width), dense)
 

@@ -180,7 +180,7 @@ class NumericLoss(Loss):
         """Invert predictions()."""
         raise NotImplementedError
 
-    def score_unit(self, known: F32) -> float:  # noqa: ARG002
+    def logit_per_unit_score(self, known: F32) -> float:  # noqa: ARG002
         """Return the change in the logit that a score of 1 causes."""
         return 1.0
 
@@ -309,11 +309,11 @@ class Squared(NumericLoss):
     def to_logits(self, predictions: F32) -> F32:
         return predictions
 
-    def score_unit(self, known: F32) -> float:
+    def logit_per_unit_score(self, known: F32) -> float:
         return 0.5 * math.sqrt(known.item(2))
 
     def normalize_labels(self, labels: F32, known: F32) -> F32:
-        found: F32 = (labels - known[1]) / np.float32(self.score_unit(known) or math.inf)
+        found: F32 = (labels - known[1]) / np.float32(self.logit_per_unit_score(known) or math.inf)
         return found
 
     def to_unit_interval(self, labels: F32, known: F32) -> F32:
@@ -326,7 +326,7 @@ class Squared(NumericLoss):
         return np.array([count, mean, spread], np.float32)
 
     def logits(self, scores: F32, known: F32) -> F32:
-        scores *= np.float32(self.score_unit(known))
+        scores *= np.float32(self.logit_per_unit_score(known))
         scores += known[1]
         return scores
 

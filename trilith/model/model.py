@@ -85,12 +85,12 @@ class Model(Protocol):
 class LayeredModel(Model, Protocol):
     """A factorization machine with dense layers on top. The FM part can be trained per example on its own."""
 
-    def forward_layered(self, inputs: Inputs) -> LayeredOutputs:
+    def forward_with_dense_part(self, inputs: Inputs) -> LayeredOutputs:
         """Run a forward pass, and return the logits and the dense layers' contribution to them."""
         ...
 
     def backward_layers(self, dlogits: F32) -> Gradients:
-        """Return the gradients of the last forward_layered() through the dense layers only.
+        """Return the gradients of the last forward_with_dense_part() through the dense layers only.
 
         The gradients of the linear part and of each row's first weight are omitted or zero.
         """

@@ -14,7 +14,7 @@ import numpy as np
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.features import FeatureLayout
-from trilith.model.labeling.outliers import extremes_shapes
+from trilith.model.labeling.outliers import extremes_variable_shapes
 from trilith.model.model import LayeredModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.models.scratch import SavedForward
@@ -57,7 +57,7 @@ STAGES: list[type[Stage]] = [
 class Pipeline:
     """A core model and its stages. It implements Model, and is not thread-safe.
 
-    Inference calls forward() or forward_candidates(). Batch training calls forward_core(), backward() and
+    Inference calls forward() or forward_candidates(). Batch training calls uncorrected_logits(), backward() and
     apply_stages(). Per-example training runs its kernel between prepare_examples() and apply_stages().
     """
 
@@ -110,7 +110,7 @@ class Pipeline:
 
     @cached_property
     def is_layered(self) -> bool:
-        """Whether the core supports forward_layered() and backward_layers()."""
+        """Whether the core supports forward_with_dense_part() and backward_layers()."""
         return isinstance(self.core, LayeredModel)
 
     @cached_property
@@ -118,15 +118,15 @@ class Pipeline:
         """The matrix products of training. The process that trains chooses them for its own CPU."""
         if self.spec.precision == "float32":
             return FLOAT32
-        from trilith.model.models.bfloat16 import training_products
+        from trilith.model.models.bfloat16 import select_training_matmuls
 
-        return training_products(self.spec.precision)
+        return select_training_matmuls(self.spec.precision)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         parts: list[Model | Stage | BaseRate] = [self.core, *self.inputs, self._base_rate]
         parts += [*self.offsets, *self.outputs]
         shapes = {name: shape for part in parts for name, shape in part.dense_shapes().items()}
-        return shapes | extremes_shapes(self.loss)
+        return shapes | extremes_variable_shapes(self.loss)
 
     def prepare(
         self, numbers: F32, dense: Mapping[str, F32], updates: dict[str, F32] | None = None
@@ -189,7 +189,7 @@ class Pipeline:
             logits = stage.to_onnx(logits, given)
         return logits
 
-    def forward_core(self, inputs: Inputs) -> F32:
+    def uncorrected_logits(self, inputs: Inputs) -> F32:
         """Return a training batch's logits before the output stages. The core trains on their errors."""
         return self._forward_core(inputs, self._training_products)
 
@@ -205,10 +205,10 @@ class Pipeline:
         return logits
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Return the gradients for the errors of forward_core(), with all updates except those of apply_stages()."""
+        """Return the gradients for the errors of uncorrected_logits(), with all updates except those of apply_stages()."""
         inputs, (logits, updates) = self._pending.take()
         found = self.core.backward(self._base_rate.score_gradients(dlogits, inputs.dense))
-        self._scale_short_batch(found, inputs)
+        self._damp_short_batch_grads(found, inputs)
         for name in self._linear & found.dense.keys():
             found.dense[name][1 + self._unweighted] = 0
         updates |= self._base_rate.update(logits, inputs)
@@ -227,14 +227,18 @@ class Pipeline:
         numbers = self._linear_inputs(self.prepare(batch.dense, dense, updates))
         if not batch.size or not (self.offsets or self._base_rate.fixed):
             return numbers, None, updates
-        return numbers, self._base_rate.fixed + self._stage_offsets(batch, dense, updates), updates
+        return (
+            numbers,
+            self._base_rate.fixed + self._sum_logit_offsets(batch, dense, updates),
+            updates,
+        )
 
-    def forward_layered(self, inputs: Inputs) -> LayeredOutputs:
+    def forward_with_dense_part(self, inputs: Inputs) -> LayeredOutputs:
         """Do the work of prepare_examples() for a core with layers. `layers` includes the offsets."""
         updates: dict[str, F32] = {}
         prepared = self._core_inputs(inputs, updates, self._training_products)
-        found = cast("LayeredModel", self.core).forward_layered(prepared)
-        offsets = self._stage_offsets(inputs.batch, inputs.dense, updates)
+        found = cast("LayeredModel", self.core).forward_with_dense_part(prepared)
+        offsets = self._sum_logit_offsets(inputs.batch, inputs.dense, updates)
         logits = self._base_rate.batch_logits(found.logits, inputs) + offsets
         self._pending.put(inputs, (logits, updates))
         layers = self._base_rate.fixed + found.layers + offsets
@@ -247,13 +251,13 @@ class Pipeline:
         inputs, (logits, updates) = self._pending.take()
         dscores = self._base_rate.score_gradients(dlogits, inputs.dense)
         found = cast("LayeredModel", self.core).backward_layers(dscores)
-        self._scale_short_batch(found, inputs)
+        self._damp_short_batch_grads(found, inputs)
         for first in self.corrections[:1]:
             if first.prefers_batch_logits and inputs.batch.served is not None:
                 updates |= first.update(logits, inputs.batch, inputs.dense)
         return Gradients(found.rows, {**found.dense, **updates})
 
-    def _scale_short_batch(self, gradients: Gradients, inputs: Inputs) -> None:
+    def _damp_short_batch_grads(self, gradients: Gradients, inputs: Inputs) -> None:
         """Keep one label of a short batch from undoing a precise regression. Dense gradients are batch means."""
         if inputs.batch.size < self.spec.full_batch and self.loss.numeric_labels:
             shapes = self.core.dense_shapes()
@@ -276,7 +280,7 @@ class Pipeline:
             numbers[:, self._unweighted] = 0
         return numbers
 
-    def _stage_offsets(
+    def _sum_logit_offsets(
         self, batch: Batch, dense: Mapping[str, F32], updates: dict[str, F32]
     ) -> F32:
         total = np.zeros(batch.size, np.float32)

@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.ps.gradients import check_gradient
-from trilith.torch.hinted import GradientTotal, merge_totals, sum_gradients
+from trilith.torch.hinted import GradientTotal, add_gradient_totals, sum_gradients
 from trilith.torch.optimizers import clamp_rate, matching_optimizer
 from trilith.torch.torch_private import as_plain_tensors, clear_grad, step_pre_hooks, was_modified
 
@@ -70,7 +70,7 @@ class Accumulator:
         self._total: GradientTotal | None = None
         self._strings: dict[int, str] = {}
         self.copies: torch.Tensor | None = (
-            None  # shares its version counter with watch_copy() tensors
+            None  # shares its version counter with track_weight_copy() tensors
         )
         self._dropped_in_eval = self._was_nonzero = False
         self._expects_first_step = True
@@ -80,15 +80,15 @@ class Accumulator:
         return Accumulator, (self.storage,)
 
     @torch.inference_mode(False)
-    def watch_copy(self, copy: torch.Tensor) -> torch.Tensor:
-        """Return a copy of the table's data as a tensor whose modification check_copies() detects."""
+    def track_weight_copy(self, copy: torch.Tensor) -> torch.Tensor:
+        """Return a copy of the table's data as a tensor whose modification check_copies_unmodified() detects."""
         if self.copies is None:
             self.copies = torch.zeros((), device="cpu")
         tensor = self.copies.detach()
         tensor.data = copy.clone() if copy.is_inference() else copy
         return tensor
 
-    def check_copies(self) -> None:
+    def check_copies_unmodified(self) -> None:
         if self.copies is not None and was_modified(self.copies):
             self.copies = None
             raise unsupported_error("the earlier in-place change to its state_dict() or to a view")
@@ -109,13 +109,13 @@ class Accumulator:
             keys, hints, grads = keys[kept], hints[kept], grads[kept]
         self._running.append((keys, hints, grads, ids.strings))
 
-    def finish_pass(self, grad: torch.Tensor) -> torch.Tensor:
+    def finish_backward_pass(self, grad: torch.Tensor) -> torch.Tensor:
         self._finished, self._running = self._running, []
         if grad:  # lookups pass zero
             raise unsupported_error("a loss that uses its parameter, such as a weight penalty")
         return grad.as_subclass(_NoGradient)
 
-    def accumulate(self, handle: torch.Tensor) -> None:
+    def accumulate_gradient(self, handle: torch.Tensor) -> None:
         """Add the finished backward pass to the gradient, and drop autograd's scalar."""
         with as_plain_tensors():
             device = handle.device
@@ -126,12 +126,12 @@ class Accumulator:
         self._finished = []
         if not lookups:
             return
-        total = self._align_rows(sum_gradients([lookup[:3] for lookup in lookups]))
+        total = self._align_gradient_rows(sum_gradients([lookup[:3] for lookup in lookups]))
         for hook in list(self.hooks.values()):
             if (changed := hook(torch.from_numpy(total.grads))) is not None:
                 total.grads[:] = _grad_to_rows(changed)
         if self._total is not None:
-            total = self._align_rows(merge_totals(self._total, total))
+            total = self._align_gradient_rows(add_gradient_totals(self._total, total))
         for *_, strings in lookups:
             self._strings.update(strings)
         self._total, self._was_nonzero = total, _is_nonzero(total.grads)
@@ -158,7 +158,7 @@ class Accumulator:
                 "requires_grad_(False)"
             )
 
-    def _align_rows(self, total: GradientTotal) -> GradientTotal:
+    def _align_gradient_rows(self, total: GradientTotal) -> GradientTotal:
         """Order the rows like those of the parameter, if their number allows code to combine the two."""
         order = np.argsort(total.keys) if total.keys.size == len(self.storage.table) else None
         return total if order is None else GradientTotal._make(column[order] for column in total)
@@ -233,14 +233,14 @@ class Lookup(torch.autograd.Function):
 
 
 def _grad_to_rows(grad: torch.Tensor) -> F32:
-    return for_kernel(grad.float().numpy(force=True).reshape(-1, grad.shape[-1]))
+    return as_kernel_input(grad.float().numpy(force=True).reshape(-1, grad.shape[-1]))
 
 
 def _is_nonzero(grads: F32) -> bool:
     return bool(np.count_nonzero(grads[:1]) or grads.any())
 
 
-def _table_groups(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
+def _param_groups_by_table(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
     pairs = (
         (parameter, group) for group in optimizer.param_groups for parameter in group["params"]
     )
@@ -256,7 +256,7 @@ def _schedule_step(optimizer: Any, *_: Any) -> None:
     """Make _before_step() run after the optimizer's hooks, or when its subclass calls super().step()."""
     global _optimizer_steps  # noqa: PLW0603
     _optimizer_steps += 1
-    if _table_groups(optimizer) and not _patch_base_class_step(optimizer.__class__):
+    if _param_groups_by_table(optimizer) and not _patch_base_class_step(optimizer.__class__):
         hooks = step_pre_hooks(optimizer)
         hooks[__name__] = hooks.pop(__name__, _before_step)
 
@@ -287,7 +287,8 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         loss = closure(*closure_args, **closure_kwargs) if callable(closure) else None
         # Validate all tables before changing one.
         steps = {
-            table: table.prepare_step(optimizer, g) for table, g in _table_groups(optimizer).items()
+            table: table.prepare_step(optimizer, g)
+            for table, g in _param_groups_by_table(optimizer).items()
         }
         for accumulator, prepared in steps.items():
             accumulator.step(prepared)

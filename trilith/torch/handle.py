@@ -49,7 +49,9 @@ class Handle(torch.nn.Parameter):
                 return bind(first.detach(), first.table_gradient)
             if name in ("copy_", "lerp_") and type(first) is type(rest[0]) is cls:
                 weight = float(rest[1]) if name == "lerp_" else 1.0
-                first.table_gradient.storage.move_toward(rest[0].table_gradient.storage, weight)
+                first.table_gradient.storage.interpolate_toward(
+                    rest[0].table_gradient.storage, weight
+                )
             elif name in ("normal_", "uniform_", "constant_", "zero_", "fill_"):
                 warnings.warn(f"trilith.torch ignores {name}; use init_std or assign", stacklevel=2)
             elif _WRITES.fullmatch(name) or kwargs.get("out") is not None:
@@ -70,7 +72,7 @@ def _resolve_handles(value: Any) -> Any:
     if type(value) is not Handle:
         return [_resolve_handles(item) for item in value] if type(value) in (list, tuple) else value
     accumulator = value.table_gradient
-    rows = accumulator.watch_copy(
+    rows = accumulator.track_weight_copy(
         torch.from_numpy(accumulator.storage.state()["weights"]).to(value)
     )
     return rows + value if value.requires_grad and torch.is_grad_enabled() else rows
@@ -81,8 +83,8 @@ def bind(scalar: Any, accumulator: Accumulator) -> Any:
     """Turn a scalar into a table's handle. This is done in place, because an optimizer may already hold it."""
     if type(scalar) is not Handle:
         requires_grad = scalar.requires_grad
-        scalar.requires_grad_().register_hook(accumulator.finish_pass)
-        scalar.register_post_accumulate_grad_hook(accumulator.accumulate)
+        scalar.requires_grad_().register_hook(accumulator.finish_backward_pass)
+        scalar.register_post_accumulate_grad_hook(accumulator.accumulate_gradient)
         scalar.requires_grad_(requires_grad)
         scalar.__class__, scalar.table_gradient = Handle, accumulator
     return scalar

@@ -39,7 +39,9 @@ def pull_with_hints(table: Table, keys: U64) -> tuple[F32, I64]:
     weights = np.empty((keys.size, rows.layout.width), np.float32)
     hints = np.empty(keys.size, np.int64)
     out, scratch = weights.ravel(), (np.empty_like(keys), np.empty_like(hints))
-    _call_directly(read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch)
+    _call_without_dispatch(
+        read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch
+    )
     return weights, hints
 
 
@@ -56,11 +58,13 @@ def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
     outputs = unique, first_hints, sums.ravel(), counts
     u = 0
     for keys, hints, grads in parts:
-        u = _call_directly(sum_by_key, keys, hints, grads.ravel(), width, u, buckets, *outputs)
+        u = _call_without_dispatch(
+            sum_by_key, keys, hints, grads.ravel(), width, u, buckets, *outputs
+        )
     return GradientTotal(unique[:u], first_hints[:u], sums[:u], counts[:u])
 
 
-def merge_totals(first: GradientTotal, second: GradientTotal) -> GradientTotal:
+def add_gradient_totals(first: GradientTotal, second: GradientTotal) -> GradientTotal:
     """Return the sum of two totals."""
     counts = sum_gradients(
         [(*part[:2], part.counts[:, None].astype(np.float32)) for part in (first, second)]
@@ -76,7 +80,7 @@ def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float
         return push_with_hints(table, total)
     at, arrays, stored = table.rows.layout, table.rows.arrays, table.export().fids
     weights, hints = pull_with_hints(table, stored)
-    dense = merge_totals(
+    dense = add_gradient_totals(
         total, GradientTotal(stored, hints, 0 * weights, np.zeros(stored.size, np.uint32))
     )
     weights = pull_with_hints(table, dense.keys)[0]
@@ -97,7 +101,7 @@ def push_with_hints(table: Table, total: GradientTotal) -> int:
     if rows.policies.optimizer_kind == SGD:
         skipped = np.empty(keys.size, np.int64)
         parts = rows.reading, rows.layout, rows.policies
-        n = _call_directly(
+        n = _call_without_dispatch(
             apply_sgd_to_rows, *parts, keys, hints, grads.ravel(), rows.epoch, skipped
         )
         if not n:
@@ -109,7 +113,7 @@ def push_with_hints(table: Table, total: GradientTotal) -> int:
     return table.push(RowGradients(keys, grads, counts), now_s=now_s)[0]
 
 
-def _call_directly(kernel: Any, *arguments: object) -> Any:
+def _call_without_dispatch(kernel: Any, *arguments: object) -> Any:
     """Call a kernel without numba's dispatch. Arrays must be contiguous and have the declared types."""
     if kernel not in _compiled:
         _compiled[kernel] = compiled_for(kernel, arguments)

@@ -68,7 +68,7 @@ def parse_ids(ids: Any) -> Ids:
     return Ids(keys, array.shape, "int64" if array.dtype.kind == "i" else "uint64", {})
 
 
-def common_type(known: IdType | None, new: IdType | None) -> IdType | None:
+def common_id_type(known: IdType | None, new: IdType | None) -> IdType | None:
     """Return the type that covers both. Raises TypeError if their IDs could share a key."""
     if known is None or new is None or known == new:
         return known or new

@@ -16,7 +16,7 @@ from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
 from trilith.torch import hinted
 from trilith.torch.gradients import Accumulator, Lookup, unsupported_error
 from trilith.torch.handle import bind
-from trilith.torch.ids import common_type, parse_ids
+from trilith.torch.ids import common_id_type, parse_ids
 from trilith.torch.optimizers import build_optimizer
 from trilith.torch.storage import STATE_KEYS, Settings, Storage
 from trilith.torch.torch_private import as_plain_tensors
@@ -185,8 +185,8 @@ class _TableModule(nn.Module):
                 "a trace would record these embeddings as constants; trace only the layers after them"
             )
         parsed = parse_ids(ids)
-        known = common_type(self._storage.id_type, self._padding.id_type)
-        id_type = common_type(known, parsed.id_type)
+        known = common_id_type(self._storage.id_type, self._padding.id_type)
+        id_type = common_id_type(known, parsed.id_type)
         return parsed if id_type == parsed.id_type else parsed._replace(id_type=id_type)
 
     def _non_padding_mask(self, ids: Ids) -> Bool | None:
@@ -202,7 +202,7 @@ class _TableModule(nn.Module):
         if kept is not None:
             weights[~kept] = 0.0
         handle, accumulator = self.handle, self._accumulator
-        accumulator.check_copies()
+        accumulator.check_copies_unmodified()
         if getattr(handle, "table_gradient", None) is not accumulator:
             raise unsupported_error("replacing its parameter")
         rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
@@ -218,11 +218,11 @@ class _TableModule(nn.Module):
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         self._accumulator.warn_if_never_stepped()
-        self._accumulator.check_copies()
+        self._accumulator.check_copies_unmodified()
         with as_plain_tensors():
             super()._save_to_state_dict(destination, prefix, keep_vars)
         for key, array in self._storage.state().items():
-            destination[prefix + key] = self._accumulator.watch_copy(torch.from_numpy(array))
+            destination[prefix + key] = self._accumulator.track_weight_copy(torch.from_numpy(array))
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *rest: Any) -> None:
         _, _, missing_keys, _, error_msgs = rest

@@ -17,10 +17,10 @@ from trilith.ps.optimizers import (
     Kalman,
     Momentum,
     Sgd,
+    configurable_fields,
     optimizer_from_mapping,
-    settings_of,
 )
-from trilith.ps.optimizers.spec import SMALLEST_DENOMINATOR, SMALLEST_RATE, pack_values
+from trilith.ps.optimizers.spec import SMALLEST_DENOMINATOR, SMALLEST_RATE, pad_hyperparameters
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -37,7 +37,7 @@ class _SparseAdam(Adam):
     """Adam without bias correction in the kernel, because SparseAdam puts it in the learning rate."""
 
     def hyperparameters(self) -> F32:
-        return pack_values(*Adam.hyperparameters(self)[:6], -math.inf, -math.inf)
+        return pad_hyperparameters(*Adam.hyperparameters(self)[:6], -math.inf, -math.inf)
 
 
 def build_optimizer(optimizer: str | Mapping[str, Any]) -> tuple[Optimizer, float | None]:
@@ -56,7 +56,7 @@ def build_optimizer(optimizer: str | Mapping[str, Any]) -> tuple[Optimizer, floa
 
 def optimizer_settings(optimizer: Optimizer) -> dict[str, Any]:
     """Return the mapping from which optimizer_from_mapping() builds an optimizer with the same state."""
-    keys = settings_of(OPTIMIZERS[optimizer.name])
+    keys = configurable_fields(OPTIMIZERS[optimizer.name])
     return {"kind": optimizer.name, **{key: getattr(optimizer, key) for key in keys}}
 
 

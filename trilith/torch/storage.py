@@ -17,7 +17,7 @@ from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.torch import hinted
-from trilith.torch.ids import common_type
+from trilith.torch.ids import common_id_type
 from trilith.torch.optimizers import optimizer_settings
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ class Storage:
 
     def assign(self, ids: Ids, weights: F32) -> None:
         """Write the weights of some IDs, and reset their optimizer state."""
-        id_type = common_type(self.id_type, ids.id_type)
+        id_type = common_id_type(self.id_type, ids.id_type)
         self.check_capacity(ids.keys)
         seen = np.full(ids.keys.size, self.table.clock_s, np.uint32)
         self.table.upsert(
@@ -151,11 +151,11 @@ class Storage:
         self._strings.update(ids.strings)
         self.id_type = id_type
 
-    def move_toward(self, source: Storage, weight: float) -> None:
+    def interpolate_toward(self, source: Storage, weight: float) -> None:
         """Interpolate by ID like Tensor.lerp_(). Adopt the source's IDs and expiry, but no optimizer state."""
         if replace(source.settings, seed=self.settings.seed) != self.settings:
             raise SpecError("to average or copy two embeddings, create them with the same options")
-        self.id_type, table = common_type(self.id_type, source.id_type), self.table
+        self.id_type, table = common_id_type(self.id_type, source.id_type), self.table
         own, other = table.export(), source.table.export()
         keys, at = np.unique(np.concatenate([own.fids, other.fids]), return_inverse=True)
         weights = (1 - weight) * table.pull(keys) + weight * source.table.pull(keys)
@@ -255,7 +255,9 @@ class Storage:
         self.settings, self.table, self._strings = settings, table, strings
         self.id_type, self.steps = metadata["id_type"], metadata["steps"]
         self._has_time = metadata["has_time"]
-        is_same_optimizer = self.optimizer is None or self.optimizer.name == table.spec.stored_rule
+        is_same_optimizer = (
+            self.optimizer is None or self.optimizer.name == table.spec.update_rule_id
+        )
         lr, first_lr = metadata["lr"], metadata.get("first_lr")
         # Only the progress of a schedule is restored. Old checkpoints do not show whether there was one.
         if is_same_optimizer and self.lr is not None and lr not in (None, self.lr, first_lr):

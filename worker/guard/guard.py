@@ -135,7 +135,7 @@ class Guard:
         self.alarms = ()
         self._is_accepting = self._is_accepting and bool(found)
         self._windows += 1
-        history.add_window_count(begin_us, seen.example_count)
+        history.record_window_volume(begin_us, seen.example_count)
         window_s = self.settings.window_s
         self._rates.largest.add_window(rate, window_s)
         if judged is not None:
@@ -200,7 +200,7 @@ class Guard:
             np.where(metrics.rises, np.minimum(history.scatter, alike), alike)
         )
         by_chance = np.abs(now.values - nearest) / np.maximum(noise, _LEAST_NOISE)
-        out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.checked_mask(usual[0])
+        out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.metrics_to_check_mask(usual[0])
         # Some metrics finish their warm-up later than others. The oldest are ready when the guard is, even if
         # small windows have not been added to their age yet.
         warm_up_s = self.settings.warm_up_s - self.settings.window_s

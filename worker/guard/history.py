@@ -72,7 +72,7 @@ class GuardBaseline:
         """The estimated number of examples per visitor."""
         return self._overdispersion.factor
 
-    def add_window_count(self, begin_us: int, examples: float) -> None:
+    def record_window_volume(self, begin_us: int, examples: float) -> None:
         self._overdispersion.add_window_count(examples, self.examples.recent[:, 0])
         self.examples.add_window(begin_us, np.array([examples]))
 

@@ -35,9 +35,14 @@ class ObservedColumns:
     def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
         """Return the columns to monitor for a model's features. Only the model's first label is monitored."""
         of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
-        inputs = tuple(span.start for span in layout.spans.values()) if layout.vectors else None
+        inputs = (
+            tuple(span.start for span in layout.dense_slices.values()) if layout.vectors else None
+        )
         return cls(
-            tuple(field.name for field in layout.fields), (*layout.spans,), of_numbers, inputs
+            tuple(field.name for field in layout.fields),
+            (*layout.dense_slices,),
+            of_numbers,
+            inputs,
         )
 
     @property
@@ -127,7 +132,7 @@ class Observation:
             self.served + other.served,
         )
 
-    def without_served(self) -> Observation:
+    def without_served_stats(self) -> Observation:
         return Observation(self.sums, self.values, self.unseen, self.moments)
 
 

@@ -77,7 +77,7 @@ class RateGuard:
 
         `at` is the current time in windows: 7.5 is the middle of window 7.
         """
-        silent = self._silence_in_windows(at, examples)
+        silent = self._idle_time_in_windows(at, examples)
         is_silent = silent >= _SILENT and silent * usual.fewest >= _LEAST_MISSING * self.clump
         # Scale the limit to the elapsed part of the window.
         passed = max(at - int(at), _LEAST_PASSED)
@@ -87,7 +87,7 @@ class RateGuard:
 
     def close_window(self, number: int, examples: float, usual: UsualRate) -> tuple[bool, F64]:
         """Return whether a finished window's example rate is anomalous, and its (low, high) log ratios."""
-        self._silence_in_windows(number + 1.0, examples)
+        self._idle_time_in_windows(number + 1.0, examples)
         self._last_arrival_count, self._closed_windows = 0.0, number + 1
         window = _WindowCount(examples, usual.fewest, usual.most)
         rarely, often = self._low_rate_score(window), self._high_rate_score(window)
@@ -98,7 +98,7 @@ class RateGuard:
             self._windows.clear()
         return is_out, np.array([rarely, often])
 
-    def _silence_in_windows(self, at: float, examples: float) -> float:
+    def _idle_time_in_windows(self, at: float, examples: float) -> float:
         """Return the time since the last example arrived, measured in window lengths."""
         # Windows that were not observed do not count as silence.
         if examples > self._last_arrival_count or at > self._closed_windows + 1:

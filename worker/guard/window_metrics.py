@@ -91,12 +91,12 @@ class MetricSet:
         largest = present.max(axis=1, initial=0.0)
         stream, noise = self._stream_metrics(seen, sums, references)
         ids = len(self.columns.ids)
-        missing = share_to_angle(counts[:, MISSING], totals)
-        heaviest = share_to_angle(largest, totals)
+        missing = arcsine_transform(counts[:, MISSING], totals)
+        heaviest = arcsine_transform(largest, totals)
         distribution = _js_divergence(counts / totals[:, None], references) - _divergence_bias(
             present, totals
         )
-        unseen = share_to_angle(seen.unseen[:, 1], np.maximum(seen.unseen[:, 0], _TINY))
+        unseen = arcsine_transform(seen.unseen[:, 1], np.maximum(seen.unseen[:, 0], _TINY))
         unseen[seen.unseen[:, 0] == 0] = np.nan
         mean, deviation = numeric_moments(seen)
         parts = (missing, heaviest, distribution)
@@ -106,16 +106,16 @@ class MetricSet:
         noises.append(deviation * chance)
         return WindowMetrics(np.concatenate(values), np.concatenate(noises))
 
-    def checked_mask(self, usual: F64) -> Bool:
+    def metrics_to_check_mask(self, usual: F64) -> Bool:
         """Return a mask of the metrics to check. Some metrics are skipped for nearly constant columns."""
         found = np.ones(len(self.names), np.bool_)
-        found[self._varying] = angle_to_share(usual[self._heaviest]) < _VARIED
+        found[self._varying] = invert_arcsine_transform(usual[self._heaviest]) < _VARIED
         return found
 
     def to_test_scale(self, values: F64) -> F64:
         """Return monitored metrics on the scale for anomaly tests, where the positive rate is in log odds."""
         scaled = values.copy()
-        share = np.clip(angle_to_share(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
+        share = np.clip(invert_arcsine_transform(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
         scaled[..., LABEL] = np.log(share / (1 - share))
         return scaled
 
@@ -125,7 +125,7 @@ class MetricSet:
         n = max(sums.sample, _TINY)
         values, noise = np.full(len(STREAM), np.nan), np.full(len(STREAM), 1 / np.sqrt(n))
         records = sums.examples + sums.rejected
-        values[REJECTED] = share_to_angle(np.array(sums.rejected), np.array(max(records, _TINY)))
+        values[REJECTED] = arcsine_transform(np.array(sums.rejected), np.array(max(records, _TINY)))
         noise[REJECTED] = 1 / np.sqrt(max(records, 1.0))
         if sums.gradients:
             values[GRADIENT] = sums.norms / sums.gradients
@@ -133,7 +133,7 @@ class MetricSet:
                 sums.gradients, sums.norms, sums.norms_squared
             ) / np.sqrt(sums.gradients)
         if not self.columns.of_numbers:
-            values[LABEL] = share_to_angle(np.array(sums.labels), np.array(n))
+            values[LABEL] = arcsine_transform(np.array(sums.labels), np.array(n))
             values[ASSOCIATION] = min(_label_correlation(seen, sums.labels / n, references), 0.0)
         own = slice(ENTROPY, RANKING + 1)
         values[own], noise[own] = self._prediction_metrics(sums)
@@ -179,14 +179,14 @@ def numeric_moments(seen: Observation) -> tuple[F64, F64]:
     return mean, np.sqrt(np.maximum(squares / n - mean * mean, 0.0))
 
 
-def share_to_angle(part: F64, whole: F64) -> F64:
+def arcsine_transform(part: F64, whole: F64) -> F64:
     """Apply the variance-stabilizing arcsine transform to the fractions part / whole (Anscombe 1948)."""
     share = (part + 0.375) / (whole + 0.75)
     found: F64 = 2 * np.arcsin(np.sqrt(np.clip(share, 0.0, 1.0)))
     return found
 
 
-def angle_to_share(angle: F64) -> F64:
+def invert_arcsine_transform(angle: F64) -> F64:
     found: F64 = np.sin(angle / 2) ** 2
     return found
 
@@ -238,7 +238,9 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
     """Describe an anomalous metric and its usual value."""
     kind, _, column = name.partition(" of ")
     if kind in _SHARES:
-        value, usual = (float(angle_to_share(np.array(number))) for number in (value, usual))
+        value, usual = (
+            float(invert_arcsine_transform(np.array(number))) for number in (value, usual)
+        )
     elif kind == "mean":
         value, usual = float(np.sinh(value)), float(np.sinh(usual))
     elif kind in ("calibration", "served calibration", "gradient"):

@@ -39,7 +39,7 @@ _LEAST_PERIODS, _MOST_ITEMS = 24, 128
 _REMEMBERED, _SAVED = 4_096, 32
 
 
-def earnings_columns(spec: LoopSpec | None) -> tuple[str, ...]:
+def loop_traffic_columns(spec: LoopSpec | None) -> tuple[str, ...]:
     """Return the columns that Earnings reads if the records have them. Streams add `tally` themselves."""
     logged = (*_LOGGED, SOURCE, WAIT, CATALOG)
     return () if spec is None else (spec.label, REQUEST, ITEM, TIME, CORRECTS, *logged)

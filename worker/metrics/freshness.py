@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.worker.metrics.sums import ScoreSums, clipped_logits, weight_units
+from trilith.worker.metrics.sums import ScoreSums, clipped_logits, to_fixed_point_weights
 from trilith.worker.metrics.windows import EventTimeWindows
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class FreshnessMetrics:
         good = ~np.isnan(logits[0]) & ~np.isnan(logits[1])
         units = None
         if weights is not None:
-            units = weight_units(weights)
+            units = to_fixed_point_weights(weights)
             good &= units > 0
             units = units[good]
         positive = labels[good] == 1.0

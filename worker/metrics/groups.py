@@ -9,7 +9,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.columns.arrow import ListColumn, as_lists, is_list, simplify
+from trilith.model.columns.arrow import ListColumn, as_lists, is_list, to_simplest_type
 from trilith.model.columns.values import as_strings
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.number_sums import NumberSums
@@ -115,7 +115,7 @@ class GroupedSums:
         )
         rows = np.array([self._rows[name] for name in gone], np.int64)
         self._sums.add_rows(self._sums, rows, np.zeros_like(rows))
-        self._sums.move_rows(np.array([0, *(self._rows[name] for name in kept)], np.int64))
+        self._sums.compact_rows(np.array([0, *(self._rows[name] for name in kept)], np.int64))
         self._rows = {name: row for row, name in enumerate(kept, start=1)}
 
     def _groups_by_count(self) -> list[str]:
@@ -129,7 +129,7 @@ def encode_group_keys(keys: GroupKeys) -> tuple[list[str], I64]:
     joined value, so that an odd record cannot stop the stream.
     """
     if isinstance(keys, pa.Array):
-        column = simplify(keys)
+        column = to_simplest_type(keys)
         if is_list(column.type):
             lists = as_lists(column)
             whole = ListColumn(lists.offsets, as_strings(lists.values)[0]).column

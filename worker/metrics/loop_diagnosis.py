@@ -48,13 +48,15 @@ class LoopProblem(NamedTuple):
         return f"{self.text}; likely cause: {self.cause}"
 
 
-def diagnose_loop(earnings: Earnings | None) -> LoopProblem | None:
+def diagnose_closed_loop(earnings: Earnings | None) -> LoopProblem | None:
     """Return the symptoms of an unhealthy closed loop with their likely cause, or None."""
     if earnings is None:
         return None
     recent, lift, found = earnings.recent(), current_lift(earnings), []
     explores, items = recent.sums[0, EXPLORED].any(), round(earnings.catalog.estimate())
-    if (lift is None or lift.low <= 0) and _has_collapsed(recent, items, explores=bool(explores)):
+    if (lift is None or lift.low <= 0) and _has_diversity_collapsed(
+        recent, items, explores=bool(explores)
+    ):
         found.append(
             f"The loop has collapsed: one of {items:,} items came first in "
             f"{recent.top_item_share:.0%} of the last {recent.ranked_requests:,} requests"
@@ -66,7 +68,7 @@ def diagnose_loop(earnings: Earnings | None) -> LoopProblem | None:
     clicked = earnings.recent(clicks=2 * _LEAST_CLICKS)
     # It takes less evidence to explain a symptom than to raise a warning.
     if earnings.spec.logs_all and (
-        text := _diagnose_unshown(clicked, 10 if found else _LEAST_CLICKS)
+        text := _diagnose_unshown_items(clicked, 10 if found else _LEAST_CLICKS)
     ):
         return LoopProblem(". ".join([*found, text]), _UNSHOWN)
     cause = _NO_CLICKS if not clicked.clicks else _BLIND if explores else _GREEDY
@@ -82,7 +84,7 @@ def current_lift(earnings: Earnings) -> Lift | None:
     return recent if has_changed else total
 
 
-def _has_collapsed(recent: Traffic, items: int, *, explores: bool) -> bool:
+def _has_diversity_collapsed(recent: Traffic, items: int, *, explores: bool) -> bool:
     share, effective = recent.top_item_share, recent.effective_items
     if (
         not share
@@ -94,7 +96,7 @@ def _has_collapsed(recent: Traffic, items: int, *, explores: bool) -> bool:
     return share >= _ALWAYS if explores else effective <= min(_FEW, max(_FEWEST, items / 10))
 
 
-def _diagnose_unshown(recent: Traffic, least_clicks: int) -> str | None:
+def _diagnose_unshown_items(recent: Traffic, least_clicks: int) -> str | None:
     logged, clicks = recent.sums[:, POSITIONS].cumsum(axis=1)
     last = int((clicks >= (1 - _STRAY) * clicks[-1]).argmax())
     if clicks[-1] < least_clicks or logged[last] >= (1 - _MOST) * logged[-1]:
@@ -106,11 +108,11 @@ def _diagnose_unshown(recent: Traffic, least_clicks: int) -> str | None:
     )
 
 
-def judge_loop(earnings: Earnings) -> tuple[bool | None, str]:
+def assess_closed_loop(earnings: Earnings) -> tuple[bool | None, str]:
     """Return whether a loop is good, and why. Only a measured lift makes it good."""
     recent, lift = earnings.recent(complete=True), current_lift(earnings)
     text = f"The loop earns {recent.clicks_per_request or 0:#.3g} clicks per request."
-    if (problem := diagnose_loop(earnings)) is not None:
+    if (problem := diagnose_closed_loop(earnings)) is not None:
         return False, f"{text} {problem}."
     if lift is None:
         fix = (

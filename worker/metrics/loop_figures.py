@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 SOURCE_HEADINGS = ("source", "impressions", "clicks", "click rate")
 
 
-def loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str]]:
+def format_loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str]]:
     """Format a closed loop's metrics as (name, value, note). Other jobs have none."""
     found = []
     for name, style in (
@@ -41,7 +41,7 @@ def loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, str, st
     return found
 
 
-def source_counts(metrics: Mapping[str, float | None]) -> list[tuple[str, float, float]]:
+def candidate_source_counts(metrics: Mapping[str, float | None]) -> list[tuple[str, float, float]]:
     """Return the name, impressions and clicks of each candidate source, the most shown first."""
     found = [
         (name, impressions or 0.0, metrics[f"loop_clicks_from_{name}"] or 0.0)
@@ -51,7 +51,7 @@ def source_counts(metrics: Mapping[str, float | None]) -> list[tuple[str, float,
     return sorted(found, key=lambda pair: (-pair[1], pair[0]))
 
 
-def source_rows(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str, str]]:
+def candidate_source_rows(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str, str]]:
     """Format the candidate sources as rows under SOURCE_HEADINGS."""
     return [
         (
@@ -60,5 +60,5 @@ def source_rows(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str
             f"{clicks:,.0f}",
             formatting.format_metric(clicks / shown if shown else None),
         )
-        for name, shown, clicks in source_counts(metrics)
+        for name, shown, clicks in candidate_source_counts(metrics)
     ]

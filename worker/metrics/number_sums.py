@@ -110,7 +110,7 @@ class NumberSums:
         """Add the sums of `other`, which has as many groups."""
         self._sums += other._sums
 
-    def move_rows(self, rows: I64) -> None:
+    def compact_rows(self, rows: I64) -> None:
         """Move row rows[i] to row i, and zero the remaining rows. `rows` must be unique."""
         kept = self._sums[rows]
         self._sums[:] = 0

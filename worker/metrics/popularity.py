@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.model.features.slates import are_adjacent, run_bounds, slate_starts
+from trilith.model.features.slates import are_slates_contiguous, equal_run_bounds, slate_starts
 from trilith.ps.kernels.counters import LAST, TICK_S, add_counters, counter_layout
 from trilith.worker.errors import MetricsError
 from trilith.worker.kernels.popularity import BINS, find_rows, score_by_clicks
@@ -58,16 +58,16 @@ class Popularity:
     ) -> F32:
         """Return each shown item's recent clicks and CTR (float32[2, n]), then update the counts."""
         starts = slate_starts(groups, np.arange(len(groups)))
-        if are_adjacent(starts):
-            return self._score_and_count(shown, starts, clicked, event_ts_us, weights)
+        if are_slates_contiguous(starts):
+            return self._score_then_count_clicks(shown, starts, clicked, event_ts_us, weights)
         order = np.argsort(starts, kind="stable")
         own = None if weights is None else weights[order]
-        found = self._score_and_count(
+        found = self._score_then_count_clicks(
             shown[order], starts[order], clicked[order], event_ts_us[order], own
         )
         return found[:, np.argsort(order)]
 
-    def _score_and_count(
+    def _score_then_count_clicks(
         self, shown: U64, groups: I64, clicked: Bool, event_ts_us: I64, weights: I64 | None
     ) -> F32:
         n = len(shown)
@@ -79,7 +79,7 @@ class Popularity:
         ticks = event_ts_us // (1_000_000 * TICK_S) + 1
         score_by_clicks(
             places,
-            run_bounds(groups),
+            equal_run_bounds(groups),
             np.clip(ticks, 1, _LATEST),
             clicked,
             np.full(n, WEIGHT_ONE) if weights is None else weights,

@@ -58,14 +58,14 @@ class RunProgress(TrainingCounters):
     """The progress of a run at one moment. Rates and metrics are None until they are known.
 
     examples: Examples trained on so far, including `examples_before` from earlier runs.
-    quarantined: Rejected records, by reason. passes: See PassProgress.facts().
+    quarantined: Rejected records, by reason. passes: See PassProgress.pass_count_summary().
     window_*: Metrics of the last closed event-time window. ranking: Metrics within impressions.
     staleness_*: Seconds from reading an example to serving its update, over recent model updates.
     saved_epoch: The model version of this run's newest checkpoint. state: As in `ps-admin status`.
     history: The progress through the historical data, until training reaches the live stream.
     held: Why the anomaly guard blocks publishing. stall: Why training is stalled although data is waiting.
     retrieval: The top-k metrics of a job that recommends. has_labels: False if it has no other metrics.
-    loop: The metrics of what a closed loop earns, by name. recipe: See job.model_recipe.recipe_facts().
+    loop: The metrics of what a closed loop earns, by name. recipe: See job.model_recipe.explained_decisions().
     """
 
     elapsed_s: float = 0.0

@@ -19,7 +19,7 @@ from trilith.worker.metrics.repeats import DuplicateRowSketch
 from trilith.worker.metrics.running_rate import RunningRate
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import PopularityBaseline
-from trilith.worker.metrics.sums import ScoreSums, clipped_logits, weight_units
+from trilith.worker.metrics.sums import ScoreSums, clipped_logits, to_fixed_point_weights
 from trilith.worker.metrics.windows import EventTimeWindows
 
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ class ProgressiveMetrics:
             self.invalid += int((~good).sum())
         units = None
         if weights is not None:
-            units = weight_units(weights)
+            units = to_fixed_point_weights(weights)
             good &= units > 0
             everything = bool(good.all())
             units = units[good]
@@ -199,18 +199,18 @@ class ProgressiveMetrics:
         `at_training` holds the predictions made just before training, for windows_at_training().
         """
         good = np.isfinite(labels)
-        units = None if weights is None else weight_units(weights)
+        units = None if weights is None else to_fixed_point_weights(weights)
         if units is not None:
             good &= units > 0
         self.served += int(np.count_nonzero(good & ~np.isnan(served)))
-        windows = self._windows_at_training()
+        windows = self._ensure_training_windows()
         if windows is not None:
             logits = clipped_logits(at_training)
             good &= ~np.isnan(logits)
             units = None if units is None else units[good]
             windows.update(logits[good], labels[good] == 1.0, event_ts_us[good], units)
 
-    def _windows_at_training(self) -> EventTimeWindows | None:
+    def _ensure_training_windows(self) -> EventTimeWindows | None:
         """Return the windows of the predictions at training time, and create them on first use."""
         if self._at_training is None and not self.spec.of_numbers:
             self._at_training = self._new_windows()
@@ -256,7 +256,7 @@ class ProgressiveMetrics:
         """Return the metrics of the better popularity baseline (clicks or CTR), or None if not measured."""
         if self._popularity is None or self._ranking is None:
             return None
-        total, latest = self._ranking.total(), self._ranking.latest_half()
+        total, latest = self._ranking.total(), self._ranking.second_half_summary()
         found = list(zip(RULES, self._popularity.aucs(), total.others, strict=True))
         if found[0][1] is None:
             return None
@@ -266,7 +266,7 @@ class ProgressiveMetrics:
         return PopularityBaseline(*found[at], latest=both)
 
     def reset_after(self, state: Mapping[str, Any]) -> None:
-        """Reset the metrics, but keep the parts of the saved `state` that carry_over_state() lists."""
+        """Reset the metrics, but keep the parts of the saved `state` that state_kept_after_reset() lists."""
         self.clear()
         if self.earnings is not None:
             with suppress(TypeError, ValueError):
@@ -325,7 +325,7 @@ class ProgressiveMetrics:
         self.unchecked += other.unchecked
         self.running.merge(other.running)
         self.repeats.merge(other.repeats)
-        if other._at_training is not None and (own := self._windows_at_training()) is not None:
+        if other._at_training is not None and (own := self._ensure_training_windows()) is not None:
             own.merge(other._at_training)
         self._total.add_rows(other._total, _FIRST, _FIRST)
         if self._windows is not None and other._windows is not None:
@@ -420,7 +420,7 @@ class ProgressiveMetrics:
                 resets.append(f"metrics by window ({difference})")
             else:
                 self._windows.load(state["windows"])
-                if "at_training" in state and (own := self._windows_at_training()) is not None:
+                if "at_training" in state and (own := self._ensure_training_windows()) is not None:
                     own.load(state["at_training"])
         difference = describe_changes("group_capacity", "group_bins")
         for name, group in self._groups.items():
@@ -463,8 +463,10 @@ class ProgressiveMetrics:
         return resets
 
 
-def carry_over_state(state: Mapping[str, Any]) -> dict[str, Any]:
+def state_kept_after_reset(state: Mapping[str, Any]) -> dict[str, Any]:
     """Extract the popularity baseline's click counts and a loop's latest request IDs from a saved metrics state."""
     found = {name: state[name] for name in ("popularity", "latest_requests") if name in state}
-    others = {name: carry_over_state(other) for name, other in state.get("others", {}).items()}
+    others = {
+        name: state_kept_after_reset(other) for name, other in state.get("others", {}).items()
+    }
     return {**found, "others": others} if others else found

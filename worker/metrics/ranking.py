@@ -184,7 +184,7 @@ class RankingMetrics:
         known = self._current_sums()
         return self._build_summary(known.windows[known.numbers == number].sum(axis=0))
 
-    def latest_half(self) -> RankingSummary | None:
+    def second_half_summary(self) -> RankingSummary | None:
         """Return the ranking metrics of about the latest half of the stream, or None if it is too short."""
         windows = self._current_sums().windows[::-1]
         mixed = windows[:, _MIXED].cumsum()

@@ -67,7 +67,7 @@ class Reach:
             )
             for name, shown, clicked in zip(names.to_pylist(), *counts, strict=True):
                 if name and (shown or clicked):
-                    self._credit_source(
+                    self._add_source_counts(
                         re.sub(r"[^a-z0-9]+", "_", name[:32].lower()), shown, clicked
                     )
         at_s = event_times(records, AFTER_ALL - 1)[0] / 1e6
@@ -83,7 +83,7 @@ class Reach:
             waits[:, 2] = waits[:, 2].clip(0)  # clocks may differ
             self._add_shown_items(rows[:, :2], waits)
 
-    def _credit_source(self, name: str, impressions: float, clicks: float) -> None:
+    def _add_source_counts(self, name: str, impressions: float, clicks: float) -> None:
         if name not in self._sources and len(self._sources) >= _MOST_SOURCES:
             name = "other"
         before = self._sources.get(name, (0.0, 0.0))
@@ -120,7 +120,7 @@ class Reach:
         self._latest, self._limit = max(self._latest, other._latest), min(self._limit, other._limit)
         self._add_shown_items(other._shown, other._waits)
         for name, counts in other._sources.items():
-            self._credit_source(name, *counts)
+            self._add_source_counts(name, *counts)
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -138,7 +138,7 @@ class Reach:
         self._shown = np.frombuffer(state["shown"]).reshape(-1, 2)
         self._waits = np.frombuffer(state["waits"]).reshape(-1, 3)
         for name, (impressions, clicks) in dict(state["sources"]).items():
-            self._credit_source(name, impressions, clicks)
+            self._add_source_counts(name, impressions, clicks)
 
 
 def _first_row_per_item(rows: F64) -> F64:

@@ -167,7 +167,7 @@ class RetrievalMetrics:
             requests += self._windows[numbers[first]][0]
         return self._build_summary(self._windows[number] for number in numbers[first:])
 
-    def latest_half(self) -> RetrievalSummary | None:
+    def second_half_summary(self) -> RetrievalSummary | None:
         """Return the metrics of the latest kept windows with up to half of the events, or None if that is all."""
         found, events, total = [], 0.0, _Sums(*self._total)
         for number in sorted(self._windows, reverse=True):

@@ -46,7 +46,7 @@ def clipped_logits(probabilities: F32) -> F64:
     return np.clip(z, -LOGIT_LIMIT, LOGIT_LIMIT, out=z)
 
 
-def weight_units(weights: F32) -> I64:
+def to_fixed_point_weights(weights: F32) -> I64:
     """Convert non-negative float32 weights to int64 in units of 1 / WEIGHT_ONE."""
     return np.rint(weights.astype(np.float64) * WEIGHT_ONE).astype(np.int64)
 
@@ -124,7 +124,7 @@ class ScoreSums:
     ) -> None:
         """Add examples. The logits must be clipped and not NaN. All arrays have shape [n].
 
-        `rows` gives each example's group (default: 0). `weights` must be positive and from weight_units().
+        `rows` gives each example's group (default: 0). `weights` must be positive and from to_fixed_point_weights().
         """
         if weights is not None:
             self.enable_weights()
@@ -215,7 +215,7 @@ class ScoreSums:
             np.add.at(self._histogram, into, other._histogram[rows])
         self._carry_integer_parts()
 
-    def move_rows(self, rows: I64) -> None:
+    def compact_rows(self, rows: I64) -> None:
         """Move the sums of group rows[i] to group i, and zero all other groups. `rows` must be unique."""
         weighted = () if self._weighted is None else (self._weighted.T,)
         for values in (self.examples, self._losses, self._predictions, self._histogram, *weighted):

@@ -135,14 +135,14 @@ def unreliable_reason(metrics: ProgressiveMetrics) -> str | None:
     )
 
 
-def judge_job(metrics: ProgressiveMetrics) -> Verdict:
+def assess_job_quality(metrics: ProgressiveMetrics) -> Verdict:
     """Assess a job. A closed loop chooses its own examples, so good predictions alone do not make it good."""
     model = _judge_model(metrics)
     if metrics.earnings is None or not metrics.earnings.periods():
         return model
-    from trilith.worker.metrics.loop_diagnosis import judge_loop
+    from trilith.worker.metrics.loop_diagnosis import assess_closed_loop
 
-    good, text = judge_loop(metrics.earnings)
+    good, text = assess_closed_loop(metrics.earnings)
     if good is False and model.good:
         return Verdict(False, text)
     if model.good is False and metrics.earnings.spec.pending_s:
@@ -179,7 +179,7 @@ def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
 
 def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
     """Judge whether recommendations beat recently popular items by more than the sampling error."""
-    total, latest = metrics.total(), metrics.latest_half()
+    total, latest = metrics.total(), metrics.second_half_summary()
     if total.requests < _LEAST_REQUESTS:
         sampled = formatting.format_count(total.requests, "sampled event")
         return Verdict(None, f"Too few events to evaluate the recommendations: {sampled}.")
@@ -239,7 +239,7 @@ def describe_freshness(freshness: Freshness | None) -> str | None:
     )
 
 
-def describe_served(metrics: ProgressiveMetrics) -> str | None:
+def served_predictions_note(metrics: ProgressiveMetrics) -> str | None:
     """State that the metrics score served predictions, or return None if they score none."""
     if not metrics.served:
         return None
@@ -294,7 +294,7 @@ HEADINGS = ("examples", "mean label", "mean prediction", "error", "baseline", "A
 CAPTION = "The error is the log loss for binary labels, and the root mean squared error for numeric labels."
 
 
-def label_metrics(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
+def per_label_quality(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
     """Return each label's metrics and quality assessment, or an empty dict for a single-label model."""
     found = {}
     for name, own in metrics_by_label(metrics).items():
@@ -307,7 +307,7 @@ def label_metrics(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
     return found
 
 
-def label_row(found: Mapping[str, Any]) -> tuple[str, ...]:
+def format_label_row(found: Mapping[str, Any]) -> tuple[str, ...]:
     """Format one label's quality metrics as a table row, with the columns in HEADINGS."""
     count = f"{found['examples']:,}"
     if "rmse" in found:

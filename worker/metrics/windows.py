@@ -189,7 +189,7 @@ class EventTimeWindows:
                 behind[number] = window.to_totals()
             else:
                 self._get_or_create_window(number).merge(window)
-        self._add_closed(behind)
+        self._add_closed_windows(behind)
         if other.event_ts_us is not None:
             self._advance_clock(max(other.event_ts_us, self.event_ts_us or other.event_ts_us))
 
@@ -232,10 +232,10 @@ class EventTimeWindows:
 
     def _close_windows(self, numbers: Sequence[int]) -> dict[int, Any]:
         closed = {number: self._windows.pop(number).to_totals() for number in numbers}
-        self._add_closed(closed)
+        self._add_closed_windows(closed)
         return closed
 
-    def _add_closed(self, sums: Mapping[int, Any]) -> None:
+    def _add_closed_windows(self, sums: Mapping[int, Any]) -> None:
         if sums:
             self._closed = self._closed.merged_with(
                 ClosedWindows.from_windows(sums, of_numbers=self._of_numbers)

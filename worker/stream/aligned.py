@@ -34,7 +34,7 @@ class Windows(Protocol):
 
     def wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None: ...
 
-    def record_handed_over(self, records: int) -> None: ...
+    def count_queued_records(self, records: int) -> None: ...
 
     def drain(self) -> bool: ...
 
@@ -64,20 +64,20 @@ def align_to_windows(
         for piece in pieces:
             if piece is not None:
                 buffer.add(piece)
-            if not (yield from _release_batches(buffer, windows, flush=piece is None)):
+            if not (yield from _yield_permitted_batches(buffer, windows, flush=piece is None)):
                 return
             if piece is None:
                 windows.report_idle()
     except SourceError:
-        yield from _release_batches(buffer, windows, flush=True)
+        yield from _yield_permitted_batches(buffer, windows, flush=True)
         raise
     finally:
         close_stream(pieces)
-    if (yield from _release_batches(buffer, windows, flush=True)):
+    if (yield from _yield_permitted_batches(buffer, windows, flush=True)):
         windows.drain()
 
 
-def _release_batches(
+def _yield_permitted_batches(
     buffer: _Buffer, windows: Windows, *, flush: bool
 ) -> Generator[MicroBatch | None, None, bool]:
     """Yield the buffer's full batches (all records if `flush`) as the worker is granted their time windows.
@@ -85,11 +85,11 @@ def _release_batches(
     Returns False if the worker is stopping.
     """
     while buffer.has_batch or (flush and not buffer.is_empty):
-        window = windows.wait_for_window(*buffer.upcoming_ticks())
+        window = windows.wait_for_window(*buffer.upcoming_time_buckets())
         if window is None:
             return False
         piece = buffer.take(window)
-        windows.record_handed_over(piece.end - piece.begin)
+        windows.count_queued_records(piece.end - piece.begin)
         yield piece
         yield None
     return True
@@ -140,7 +140,7 @@ class _Buffer:
             self._slate_begins[:-1] = np.repeat(edges[:-1], np.diff(edges))
         self._ticks = ticks
 
-    def upcoming_ticks(self) -> tuple[list[int], int]:
+    def upcoming_time_buckets(self) -> tuple[list[int], int]:
         """Return the time buckets of the 1st, 2nd, 4th, ... buffered example, and the last to fit a batch."""
         fitting = self._records_that_fit(self._current_batch_size())
         before = self._examples_before[: fitting + 1] - self._examples_before[0]

@@ -49,7 +49,7 @@ class BatchSizeGrowth(NamedTuple):
         return batch_size << min((place >> self.after).bit_length(), self.most_doublings)
 
 
-def batches_at_once(batch_size: int) -> int:
+def batches_per_read(batch_size: int) -> int:
     """Return how many batches of this size to read and prepare together."""
     return max(1, _RECORDS_AT_ONCE // batch_size)
 

@@ -71,12 +71,16 @@ class Counting:
                     yield prepared
                     continue
                 # The size depends only on the blocks, so a restart within a batch splits the rest as before.
-                known = [found for span in prepared.batch.spans for found in self._schedules(span)]
+                known = [
+                    found for span in prepared.batch.spans for found in self._repeat_schedules(span)
+                ]
                 sizes = [self.batch_size * len(s[0]) // (len(s[0]) + len(s[3])) for s in known if s]
                 if sizes and not (prepared.retimed or prepared.raw):
-                    yield from map(self._add_repeats, prepared.split_every(max(min(sizes), 1)))
+                    yield from map(
+                        self._add_repeated_examples, prepared.split_every(max(min(sizes), 1))
+                    )
                 else:
-                    yield self._add_repeats(prepared)
+                    yield self._add_repeated_examples(prepared)
                 for span in prepared.batch.spans:
                     for block in _covering_blocks(span):
                         if (found := self._blocks.get(block)) and found[0][-1] < span.end:
@@ -84,16 +88,20 @@ class Counting:
         finally:
             close_stream(stream)
 
-    def _add_repeats(self, prepared: PreparedBatch) -> PreparedBatch:
+    def _add_repeated_examples(self, prepared: PreparedBatch) -> PreparedBatch:
         batch, records, more = prepared.batch, prepared.records, []
         origins, offsets = records.sources()[0], records.offsets_at(records.places - records.begin)
         weights = np.array([batch.weights] * 2)
         for span in batch.spans:
             own = np.flatnonzero(origins == records.partitions.index(span.partition))
             found = (
-                [] if self.read else [self._build_schedule(select_rows(batch, own), offsets[own])]
+                []
+                if self.read
+                else [self._build_repeat_schedule(select_rows(batch, own), offsets[own])]
             )
-            for known, values, rows, order, at in filter(None, found or self._schedules(span)):
+            for known, values, rows, order, at in filter(
+                None, found or self._repeat_schedules(span)
+            ):
                 part = slice(*known.searchsorted([span.begin, span.end]))
                 _, here, theirs = np.intersect1d(offsets[own], known[part], return_indices=True)
                 weights[:, own[here]] = values[:, part][:, theirs]
@@ -110,15 +118,15 @@ class Counting:
             both = replace(both, hashes=None)
         return replace(prepared, batch=both, replayed=both.size - batch.size, counts=weights[0])
 
-    def _schedules(self, span: Span) -> Iterator[Schedule | None]:
+    def _repeat_schedules(self, span: Span) -> Iterator[Schedule | None]:
         for block in _covering_blocks(span):
             if block not in self._blocks and self.read and (parts := self.read(block)):
                 offsets = np.concatenate([part.records.places for part in parts])
                 batch = concat_batches([part.batch for part in parts])
-                self._blocks[block] = self._build_schedule(batch, offsets)
+                self._blocks[block] = self._build_repeat_schedule(batch, offsets)
             yield self._blocks.setdefault(block, None)
 
-    def _build_schedule(self, batch: Batch, offsets: I64) -> Schedule | None:
+    def _build_repeat_schedule(self, batch: Batch, offsets: I64) -> Schedule | None:
         """Return the repeats of a block's rows, or None if their weights are not used as counts."""
         counts, note = self.weight.example_counts(batch, is_block=self.read is not None)
         if counts is not None and not self.is_possible:

@@ -22,11 +22,21 @@ from trilith.ingest.joiner.delayed import (
     SHOWN_AT,
     WaitingRecords,
     delay_column,
-    with_delays,
+    with_delay_columns,
 )
-from trilith.ingest.sources.passes import LABELS, name_in_pass, pass_number, strip_pass_suffix
+from trilith.ingest.sources.passes import (
+    LABELS,
+    partition_name_in_pass,
+    pass_number,
+    strip_pass_suffix,
+)
 from trilith.ingest.stream.event_times import BEFORE_ALL, TimedChunk
-from trilith.ingest.stream.events import EventChunk, lost_chunks, reject_rows, replace_bad_times
+from trilith.ingest.stream.events import (
+    EventChunk,
+    chunks_for_lost_range,
+    reject_rows,
+    replace_bad_times,
+)
 from trilith.ingest.stream.hashing import salted_hash
 from trilith.model.features.slates import is_in_slate
 from trilith.ps.stream import Span, min_positions
@@ -91,7 +101,7 @@ class Arrivals(NamedTuple):
             span.end - span.begin for span in self.spans if pass_number(span.partition) == LABELS
         )
 
-    def rows_at(self, places: I64) -> I64:
+    def rows_at_positions(self, places: I64) -> I64:
         return np.searchsorted(self.places, places)
 
 
@@ -117,7 +127,7 @@ class DelayedReader(StreamReader):
         **options: Any,
     ) -> None:
         """Create the reader. `folder` remembers where partitions ended, and is None if no run can resume."""
-        keys = None if slate_keys is None else self._keys_by_arrival
+        keys = None if slate_keys is None else self._slate_keys_by_arrival
         super().__init__(source, event_time, slate_keys=keys, **options)
         self._delay, self._folder, self._keys_of = delay, folder, slate_keys
         # Alignment relies on one batch per window, and keeps windows short itself.
@@ -137,11 +147,13 @@ class DelayedReader(StreamReader):
         """See StreamReader.read(). `place` and `stop` count shown records, and `partitions` omits labels."""
         at, labels = (
             min_positions(states),
-            {name_in_pass(name, LABELS): name for name in partitions},
+            {partition_name_in_pass(name, LABELS): name for name in partitions},
         )
         for label, name in labels.items():
             ends = (
-                [] if self._folder is None or not at.get(name) else self._folder.safe_offsets(name)
+                []
+                if self._folder is None or not at.get(name)
+                else self._folder.safe_resume_offsets(name)
             )
             ends = [end for end in ends if end <= at.get(name, 0) or label in at]
             # Without a record of this partition, its earlier records were trained on without waiting.
@@ -158,7 +170,7 @@ class DelayedReader(StreamReader):
         stream = super().read([*labels, *partitions], states, place=start, only_uneven=only_uneven)
         return stream if stop is None or only_uneven else _limit_shown_records(stream, stop - place)
 
-    def _keys_by_arrival(self, columns: pa.RecordBatch) -> U64:
+    def _slate_keys_by_arrival(self, columns: pa.RecordBatch) -> U64:
         """Return slate keys that group the labels of a slate only if they arrive together."""
         assert self._keys_of is not None  # noqa: S101  # the constructor has checked
         return salted_hash(self._keys_of(columns), delay_column(columns, KNOWN).view(np.uint64))
@@ -185,7 +197,9 @@ class DelayedReader(StreamReader):
             for timed, _, shown_us in self._read_with_label_times(partition, begin, limit):
                 nothing = np.full(len(shown_us), NOT_YET)
                 values = nothing, shown_us, timed.chunk.offsets, nothing
-                chunk = replace(timed.chunk, columns=with_delays(timed.chunk.columns, *values))
+                chunk = replace(
+                    timed.chunk, columns=with_delay_columns(timed.chunk.columns, *values)
+                )
                 yield replace(timed, chunk=chunk)
             return
         largest = BEFORE_ALL
@@ -254,7 +268,9 @@ class DelayedReader(StreamReader):
 
         for timed, known_us, shown_us in self._read_with_label_times(name, at, end):
             chunk = timed.chunk
-            waiting.add(chunk.columns, known_us, shown_us, chunk.offsets, self._tie_keys(chunk))
+            waiting.add(
+                chunk.columns, known_us, shown_us, chunk.offsets, self._tie_break_keys(chunk)
+            )
             reached, clock_us = chunk.span.end, int(timed.keys.max(initial=clock_us))
             yield from release_labels(clock_us, clock_us)
         if reached == at:
@@ -264,10 +280,10 @@ class DelayedReader(StreamReader):
         # Labels after the end of the log must not move the model's clock, which would expire its state.
         is_last = name == self._last_partition
         yield from release_labels(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
-        for gap in lost_chunks(partition, at, reached, self._columns):
+        for gap in chunks_for_lost_range(partition, at, reached, self._columns):
             yield TimedChunk(gap, gap.offsets, np.full(gap.skipped, clock_us))
 
-    def _tie_keys(self, chunk: EventChunk) -> U64:
+    def _tie_break_keys(self, chunk: EventChunk) -> U64:
         """Return keys that shuffle a burst of labels, and keep each slate together."""
         ties = chunk.offsets.view(np.uint64)
         if self._keys_of is not None and len(ties):

@@ -19,7 +19,7 @@ from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids, is_anonymous
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.messages import StateUpdate
-from trilith.ps.state.tables import state_spec
+from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,7 +50,7 @@ class EventKeys:
     within_s: float
     are_distinct: bool
 
-    def between(self, begin: int, end: int) -> EventKeys:
+    def slice_by_position(self, begin: int, end: int) -> EventKeys:
         """Return a view of the keys of the records at stream positions [begin, end)."""
         return self.subset(slice(*np.searchsorted(self.places, (begin, end)).tolist()))
 
@@ -109,7 +109,7 @@ class UniqueEvents:
     def table_spec(self) -> TableSpec:
         """Return the specification of the state table of seen events, which is not sent to replicas."""
         ttl_s = None if self.within_s is None else math.ceil(self.within_s)
-        return replace(state_spec(_TABLE, _WIDTH, Overwrite(), {0: ttl_s}), is_served=False)
+        return replace(state_table_spec(_TABLE, _WIDTH, Overwrite(), {0: ttl_s}), is_served=False)
 
     def keys(self, raw: MicroBatch, places: I64, event_ts_us: I64) -> EventKeys:
         """Return the deduplication keys of the records in `raw` at the ascending stream positions `places`."""

@@ -82,7 +82,7 @@ def merge_by_event_time(
         while active or waiting or wait is not None:
             if waiting and not active:
                 active.append(waiting.pop())
-            active = _refill(active, most_open, waiting_records, failures)
+            active = _refill_buffers(active, most_open, waiting_records, failures)
             while wait is not None and failures:
                 failure = failures.pop()
                 logger.error("%s; continuing with the other partitions", failure)
@@ -103,7 +103,11 @@ def merge_by_event_time(
                 # Merge up to the next partition's earliest time, then open that partition.
                 limit = (waiting[-1].feed.earliest, waiting[-1].rank)
                 active.append(waiting.pop())
-            parts = [(reading, count) for reading in ready if (count := reading.count_up_to(limit))]
+            parts = [
+                (reading, count)
+                for reading in ready
+                if (count := reading.count_records_up_to(limit))
+            ]
             if parts:
                 piece = _merge_chunks(parts, place)
                 place = piece.end
@@ -115,7 +119,7 @@ def merge_by_event_time(
         raise failures[0] if len(failures) == 1 else BrokenPartitionsError(failures)
 
 
-def _refill(
+def _refill_buffers(
     active: Sequence[_Buffer], most_open: int, waiting_records: int, failures: list[SourceError]
 ) -> list[_Buffer]:
     """Refill the partitions' empty read buffers, and return the partitions that have not ended."""
@@ -193,7 +197,7 @@ class _Buffer:
                 raise
             # The error recurs once the earlier records have been taken.
 
-    def count_up_to(self, limit: tuple[int, int]) -> int:
+    def count_records_up_to(self, limit: tuple[int, int]) -> int:
         """Count the buffered records that sort at or before `limit`, an (event time, partition) pair."""
         key, rank = limit
         return int(np.searchsorted(self.sort_keys, key, "right" if self.rank <= rank else "left"))

@@ -70,7 +70,7 @@ class MicroBatch:
         """For each row, the index in the worker's stream of its slate's first record, int64[n]."""
         return self.places if self.slates is None else self.slates
 
-    def slates_at(self, rows: slice | I64 | Bool) -> I64 | None:
+    def slate_starts_at(self, rows: slice | I64 | Bool) -> I64 | None:
         """Return the slate start positions of the given rows, or None if each record is its own slate."""
         return None if self.slates is None else self.slates[rows]
 
@@ -80,7 +80,7 @@ class MicroBatch:
         return tuple(
             Span(partition, begin, begin + count)
             for partition, begin, count in zip(
-                self.partitions, self.offsets, self._counts_before(self.end), strict=True
+                self.partitions, self.offsets, self._partition_counts_before(self.end), strict=True
             )
             if count
         )
@@ -90,10 +90,12 @@ class MicroBatch:
         """The unusable records, in stream order."""
         return [invalid_record.record for invalid_record in self.invalid_records]
 
-    def source_of(self, place: int) -> tuple[str, int]:
+    def partition_and_offset_at(self, place: int) -> tuple[str, int]:
         """Return the partition and offset of the record at a position in the merged stream."""
         number = 0 if self.origins is None else int(self.origins[place - self.begin])
-        return self.partitions[number], self.offsets[number] + self._counts_before(place)[number]
+        return self.partitions[number], self.offsets[number] + self._partition_counts_before(place)[
+            number
+        ]
 
     def sources(self) -> tuple[I32, I64]:
         """Return each row's source partition, as an index into `partitions`, and its offset in that partition."""
@@ -128,19 +130,21 @@ class MicroBatch:
             event_ts_us=self.event_ts_us[:row],
             invalid_records=invalid_records,
             skipped=skipped,
-            slates=self.slates_at(slice(row)),
+            slates=self.slate_starts_at(slice(row)),
         )
         after = replace(
             self,
             begin=place,
-            offsets=tuple(map(sum, zip(self.offsets, self._counts_before(place), strict=True))),
+            offsets=tuple(
+                map(sum, zip(self.offsets, self._partition_counts_before(place), strict=True))
+            ),
             origins=None if self.origins is None else self.origins[cut:],
             places=self.places[row:],
             columns=self.columns.slice(row),
             event_ts_us=self.event_ts_us[row:],
             invalid_records=self.invalid_records[len(invalid_records) :],
             skipped=self.skipped - skipped,
-            slates=self.slates_at(slice(row, None)),
+            slates=self.slate_starts_at(slice(row, None)),
         )
         return before, after
 
@@ -187,7 +191,7 @@ class MicroBatch:
             offsets[chosen] = begin + np.searchsorted(own, at[chosen])
         return offsets
 
-    def rows_from(self, positions: Positions) -> I64:
+    def rows_from_offsets(self, positions: Positions) -> I64:
         """Return the rows whose records lie at or after the given offset of their partition."""
         at = self.places - self.begin
         first = np.array([positions.get(name, 0) for name in self.partitions], np.int64)
@@ -212,7 +216,7 @@ class MicroBatch:
             places=self.places[rows],
             columns=columns,
             event_ts_us=self.event_ts_us[rows],
-            slates=self.slates_at(rows),
+            slates=self.slate_starts_at(rows),
             items=self.item_indices()[rows] if has_lists else None,
         )
 
@@ -228,7 +232,7 @@ class MicroBatch:
         found = []
         rejected, first = np.unique(self.places[sorted(reasons)], return_index=True)
         for place, row in zip(rejected.tolist(), np.sort([*reasons])[first].tolist(), strict=True):
-            partition, offset = self.source_of(place)
+            partition, offset = self.partition_and_offset_at(place)
             record = RejectedRecord(
                 partition,
                 offset,
@@ -243,7 +247,7 @@ class MicroBatch:
             places=self.places[good],
             columns=filter_rows(self.columns, good),
             event_ts_us=self.event_ts_us[good],
-            slates=self.slates_at(good),
+            slates=self.slate_starts_at(good),
             items=None if self.items is None else self.items[good],
             invalid_records=sorted(
                 [*self.invalid_records, *found], key=lambda invalid_record: invalid_record.place
@@ -260,7 +264,7 @@ class MicroBatch:
                 offsets[:, number] += np.searchsorted(own, places - self.begin)
         return offsets
 
-    def _counts_before(self, place: int) -> list[int]:
+    def _partition_counts_before(self, place: int) -> list[int]:
         if self.origins is None:
             return [place - self.begin, *[0] * (len(self.partitions) - 1)]
         before = self.origins[: place - self.begin]
@@ -286,7 +290,7 @@ def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
         offsets=tuple(offsets.values()),
         origins=None
         if len(offsets) == 1
-        else np.concatenate([_renumber(b, numbers) for b in filled]),
+        else np.concatenate([_renumber_partitions(b, numbers) for b in filled]),
         places=np.concatenate([batch.places for batch in filled]),
         columns=concat_batches(
             [b.columns for b in filled if b.columns.num_rows] or [first.columns]
@@ -300,7 +304,7 @@ def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
     )
 
 
-def _renumber(batch: MicroBatch, numbers: Mapping[str, int]) -> I32:
+def _renumber_partitions(batch: MicroBatch, numbers: Mapping[str, int]) -> I32:
     own = np.array([numbers[partition] for partition in batch.partitions], np.int32)
     if batch.origins is None:
         return np.full(batch.end - batch.begin, own[0], np.int32)

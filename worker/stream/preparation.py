@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.ingest.arrow import arrow_array
-from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, delay_column, with_delays
+from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, delay_column, with_delay_columns
 from trilith.ingest.joiner.spec import TIME
 from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import (
@@ -18,15 +18,15 @@ from trilith.ingest.stream.events import (
     OUTSIDE,
     SHOWN,
     count_only_mask,
-    counting_mask,
+    counting_mode_mask,
     replace_bad_times,
 )
 from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import format_scalar
-from trilith.model.features.id_names import id_texts
-from trilith.model.features.slates import are_adjacent
+from trilith.model.features.id_names import extract_id_strings
+from trilith.model.features.slates import are_slates_contiguous
 from trilith.model.recommender.events import EventWeights
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.stream.delayed import Arrivals, is_labeled
@@ -70,7 +70,7 @@ class CountedExamples(NamedTuple):
     stores: Bool | None = None
     is_late: bool = False
 
-    def training_only_on(self, rows: I64) -> CountedExamples:
+    def with_training_rows(self, rows: I64) -> CountedExamples:
         """Return a copy that trains only on `rows`. All examples still update stateful features."""
         return self._replace(learned=rows if self.learned is None else self.learned[rows])
 
@@ -139,7 +139,7 @@ class PreparedBatch:
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> PreparedBatch:
         return replace(self, lookups=lookups)
 
-    def mark_repeated(self, first: int) -> PreparedBatch:
+    def mark_already_trained(self, first: int) -> PreparedBatch:
         """Mark the examples from row `first` on as trained on before, so that they are not counted again."""
         rows, seen = np.arange(self.batch.size), self.seen if first else None
         if seen is not None:
@@ -182,7 +182,7 @@ class PreparedBatch:
         """
         keys = self.keys
         for rows, part in self.records.split_every(n):
-            own = None if keys is None else keys.between(part.begin, part.end)
+            own = None if keys is None else keys.slice_by_position(part.begin, part.end)
             batch, seen = self.batch.slice(rows, part.spans), None
             if self.seen is not None and batch.size:
                 seen = CountedExamples(batch, part.slate_starts, part.places)
@@ -216,7 +216,7 @@ def prepare_batches(
             records, batch, rows = downsample(prepared.records, prepared.batch, examples.sampling)
             seen = prepared.seen
             if seen is not None and rows is not None:
-                seen = seen.training_only_on(rows)
+                seen = seen.with_training_rows(rows)
             prepared = replace(prepared, records=records, batch=batch, seen=seen)
         yield prepared
 
@@ -235,7 +235,7 @@ def _prepare_unsampled(
             yield raw, _prepare_batch(raw, examples, clock, unique, Arrivals.from_batch(raw, delay))
         elif size_at is None or raw.end - raw.begin <= (batch_size := size_at(raw.begin)):
             yield raw, _prepare_batch(raw, examples, clock, unique)
-        elif (whole := _prepare_together(raw, examples, clock, unique)) is None:
+        elif (whole := _prepare_as_one_batch(raw, examples, clock, unique)) is None:
             for _, part in raw.split_every(batch_size):
                 yield part, _prepare_batch(part, examples, clock, unique)
         else:
@@ -243,7 +243,7 @@ def _prepare_unsampled(
                 yield raw, piece
 
 
-def _prepare_together(
+def _prepare_as_one_batch(
     raw: MicroBatch, examples: ExampleSpec, clock: Clock, unique: UniqueEvents | None
 ) -> PreparedBatch | None:
     """Prepare several batches as one, or return None if the result would depend on where they are split.
@@ -284,10 +284,12 @@ def _prepare_batch(
     )
     bad, batch, numbers = assembled.bad_rows, assembled.batch, assembled.numbers
     described, notes = None, assembled.notes
-    if bad and (rule := examples.update_rule) is not None:
-        records, bad, described = _extract_updates(records, event_ts_us, bad, rule, examples)
+    if bad and (rule := examples.catalog_update_rule) is not None:
+        records, bad, described = _extract_catalog_updates(
+            records, event_ts_us, bad, rule, examples
+        )
     if bad and is_counter is not None and not isinstance(examples.label, EventWeights):
-        records, bad = _skip_outside_events(records, bad, examples.update_rule)
+        records, bad = _skip_feed_only_events(records, bad, examples.catalog_update_rule)
     good = records.reject({b.row: b.reason for b in bad}, {b.row: b.value for b in bad})
     if len(good.places) < batch.size:
         # Some examples were rejected because of other examples of the same record.
@@ -299,8 +301,8 @@ def _prepare_batch(
     is_timed = not isinstance(examples.event_time, OffsetClock)
     batch = replace(batch, hashes=row_hashes(batch, is_timed=is_timed))
     if examples.named:
-        columns, _ = examples.features.with_computed(good.columns)
-        texts = id_texts(examples.named, columns, examples.features.missing)
+        columns, _ = examples.features.with_computed_columns(good.columns)
+        texts = extract_id_strings(examples.named, columns, examples.features.missing)
         batch = replace(batch, names=texts)
     features, seen = examples.features, None
     labeled = None if arrivals is None else is_labeled(good.columns)
@@ -318,13 +320,13 @@ def _prepare_batch(
             seen = _count_at_arrival(seen, labeled, good.event_ts_us, blank)
         if counters is not None and features.counts_actions:
             seen = _add_count_only_records(seen, good, counters, examples)
-        elif seen is not None and not are_adjacent(seen.groups):
+        elif seen is not None and not are_slates_contiguous(seen.groups):
             seen = _split_reads_from_counts(seen, blank)
         if seen is not None and features.drawn is not None:
             # A drawn negative repeats the attributes of an old record, or those of another item.
             seen = seen._replace(stores=np.asarray(seen.batch.labels) > 0)
         if described is not None:
-            seen = _insert_updates(seen, described.examples)
+            seen = _insert_catalog_updates(seen, described.examples)
         if seen is not None and raw.ranks is not None:
             seen = seen._replace(batch=replace(seen.batch, ranks=raw.partitions_at(seen.places)))
     updates = None if described is None else described.updates
@@ -363,7 +365,7 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
     if prepared.batch.names is not None and len(rows):
         fids = np.concatenate([column.fids for column in batch.columns.values()])
         batch = replace(batch, names=prepared.batch.names.subset(fids))
-    seen = None if seen is None else seen.training_only_on(rows)
+    seen = None if seen is None else seen.with_training_rows(rows)
     return replace(prepared, records=records, batch=batch, seen=seen, arrivals=arrivals)
 
 
@@ -374,7 +376,7 @@ class _CatalogExamples(NamedTuple):
     updates: CatalogUpdates
 
 
-def _extract_updates(
+def _extract_catalog_updates(
     records: MicroBatch,
     event_ts_us: I64,
     bad: Sequence[BadRow],
@@ -402,7 +404,7 @@ def _extract_updates(
         return records, bad, None
     features, items, names = examples.features, {}, None
     for item in (feature for feature in examples.named if feature.name == features.recommended):
-        names = id_texts([item], own.columns, features.missing)
+        names = extract_id_strings([item], own.columns, features.missing)
         items[item.table] = names.fids
     views = np.zeros(len(rows), np.bool_)
     counted = CountedExamples(
@@ -417,12 +419,12 @@ def _extract_updates(
     return records.select_rows(left), bad, _CatalogExamples(counted, updates)
 
 
-def _skip_outside_events(
+def _skip_feed_only_events(
     records: MicroBatch, bad: Sequence[BadRow], rule: UpdateRule | None
 ) -> tuple[MicroBatch, Sequence[BadRow]]:
     """Skip the bad rows that only a feed can use. Invalid catalog updates stay among the bad rows."""
     rows = np.array([bad_row.row for bad_row in bad])
-    rows = np.sort(rows[counting_mask(records.columns, OUTSIDE)[rows]])
+    rows = np.sort(rows[counting_mode_mask(records.columns, OUTSIDE)[rows]])
     if rule is not None and len(rows):
         rows = rows[~rule.matches(records.select_rows(rows).columns)]
     left, skipped = np.delete(np.arange(len(records.places)), rows), {*rows.tolist()}
@@ -430,7 +432,9 @@ def _skip_outside_events(
     return replace(records.select_rows(left), skipped=records.skipped + len(rows)), bad
 
 
-def _insert_updates(seen: CountedExamples | None, updates: CountedExamples) -> CountedExamples:
+def _insert_catalog_updates(
+    seen: CountedExamples | None, updates: CountedExamples
+) -> CountedExamples:
     """Insert catalog updates among the counted examples, each before the first slate that begins after it."""
     if seen is None:
         return updates._replace(learned=np.empty(0, np.int64))
@@ -492,10 +496,10 @@ def _add_count_only_records(
         usable = np.delete(np.arange(len(shown_us)), [bad.row for bad in found.bad_rows])
         counters, counted_us = counters.select_rows(usable), counted_us[usable]
     batch = replace(found.batch, event_ts_us=counted_us)
-    groups, views = counters.slate_starts, counting_mask(counters.columns, SHOWN)
+    groups, views = counters.slate_starts, counting_mode_mask(counters.columns, SHOWN)
     learned = np.full(len(good.places), -1)
     counted = CountedExamples(batch, groups, counters.places, learned, views=views)
-    if seen is not None and len(own := np.flatnonzero(~counting_mask(good.columns, NOT))):
+    if seen is not None and len(own := np.flatnonzero(~counting_mode_mask(good.columns, NOT))):
         learned[own] = np.arange(len(own))
         counted = CountedExamples(
             concat_batches([select_rows(seen.batch, own), batch]),
@@ -551,11 +555,11 @@ def explode_records(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:
     columns = found.columns
     if SHOWN_AT in records.columns.schema.names:
         kept = (delay_column(records.columns, name)[found.records] for name in COLUMNS)
-        columns = with_delays(columns, *kept)
+        columns = with_delay_columns(columns, *kept)
     return replace(
         records.reject(reasons, values),
         places=records.places[found.records],
         columns=columns,
         event_ts_us=records.event_ts_us[found.records],
-        slates=records.slates_at(found.records),
+        slates=records.slate_starts_at(found.records),
     )

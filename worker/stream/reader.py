@@ -18,11 +18,16 @@ import pyarrow as pa
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, TimeContext, readable_times, timed_chunks
+from trilith.ingest.stream.event_times import (
+    BEFORE_ALL,
+    TimeContext,
+    iter_timed_chunks,
+    parsable_event_times,
+)
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
     RejectedRecord,
-    as_live,
+    as_live_source,
     close_stream,
     preview,
     replace_bad_times,
@@ -163,9 +168,11 @@ class StreamReader:
             [{name: state.get(name, 0) for name in partitions} for state in states] or [{}]
         )
         at = {name: at.get(name, 0) for name in partitions}
-        for limits in catch_up_stages(partitions, states):
+        for limits in catch_up_offsets(partitions, states):
             reached = dict(at)
-            for batch in self._read_stage(at, limits, place, stop=None, failures=failures):
+            for batch in self._read_between_offsets(
+                at, limits, place, stop=None, failures=failures
+            ):
                 reached.update((span.partition, span.end) for span in batch.spans)
                 place = batch.end
                 yield replace(batch, ranks=ranks)
@@ -179,12 +186,14 @@ class StreamReader:
             at = dict(limits)
         if not only_uneven:
             with closing(
-                self._read_stage(at, limits=None, place=place, stop=stop, failures=failures)
+                self._read_between_offsets(
+                    at, limits=None, place=place, stop=stop, failures=failures
+                )
             ) as rest:
                 yield from (
                     rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
                 )
-        elif as_live(self._source) is not None and self._on_broken is not None:
+        elif as_live_source(self._source) is not None and self._on_broken is not None:
             # A broken partition does not end a live job, so it must not end a paused one either.
             while failures:
                 self._on_broken(failures.pop())
@@ -202,7 +211,7 @@ class StreamReader:
         ranks = {name: rank for rank, name in enumerate(listed, gone + 1)}
         return {name: ranks.get(name, 1) for name in partitions}
 
-    def _read_stage(
+    def _read_between_offsets(
         self,
         begins: Mapping[str, int],
         limits: Mapping[str, int] | None,
@@ -226,7 +235,7 @@ class StreamReader:
             )
             for name in names
         ]
-        source = as_live(self._source) if limits is None else None
+        source = as_live_source(self._source) if limits is None else None
         wait = None if source is None else partial(self._wait_for_records, source)
         pieces = merge_by_event_time(
             feeds, place, most_open=self._most_open, wait=wait, on_broken=self._on_broken
@@ -264,14 +273,14 @@ class StreamReader:
             return _check_no_gaps(self._source.read(partition, offset), partition, offset)
 
         patient: Callable[[int], Iterator[EventChunk]] = read_from
-        if as_live(self._source) is not None:
+        if as_live_source(self._source) is not None:
             most_attempts = None if limit is None else _MOST_ATTEMPTS
             patient = partial(read_with_retries, read_from, partition, most_attempts=most_attempts)
-        for chunk in timed_chunks(
+        for chunk in iter_timed_chunks(
             patient, begin, self._event_time, self._max_jump_us, self._context
         ):
             if limit is not None and chunk.chunk.is_idle_marker:
-                source = as_live(self._source)
+                source = as_live_source(self._source)
                 if chunk.chunk.is_silent and source is not None and self._wait_for_records(source):
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
@@ -330,7 +339,7 @@ class StreamReader:
             return times
         try:
             for chunk in preview(self._source, partition):
-                times += readable_times(chunk, self._event_time, PREVIEWED_RECORDS)
+                times += parsable_event_times(chunk, self._event_time, PREVIEWED_RECORDS)
                 if chunk.span.end >= PREVIEWED_RECORDS or chunk.is_idle_marker:
                     break
         except SourceError:
@@ -359,7 +368,7 @@ class StreamReader:
         )
 
 
-def catch_up_stages(
+def catch_up_offsets(
     partitions: Sequence[str], states: Sequence[Mapping[str, int]]
 ) -> list[Positions]:
     """Return the successive stream offsets to read up to when shards resume from different offsets.

@@ -87,7 +87,9 @@ def with_replays(
                 continue
             batch = concat_batches([prepared.batch, *earlier])
             count = batch.size - prepared.batch.size
-            yield replace(prepared, batch=batch, replayed=count).mark_repeated(prepared.batch.size)
+            yield replace(prepared, batch=batch, replayed=count).mark_already_trained(
+                prepared.batch.size
+            )
     finally:
         close_stream(stream)
 
@@ -108,7 +110,7 @@ class _Replay:
                 continue
             first = block.begin // _STRIDE
             last = min(span.end, block.end) // _STRIDE
-            run, strides = self._cached_replay_run(block), (block.end - block.begin) // _STRIDE
+            run, strides = self._cached_replay_batch(block), (block.end - block.begin) // _STRIDE
             if run is not None:
                 rows = slice(
                     run.size * (at - first) // strides, run.size * (last - first) // strides
@@ -117,13 +119,13 @@ class _Replay:
                     yield run.slice(rows, ())
             at = last
 
-    def _cached_replay_run(self, block: Span) -> Batch | None:
+    def _cached_replay_batch(self, block: Span) -> Batch | None:
         known = self._runs.get(block.partition)
         if known is None or known[0] != block:
-            known = self._runs[block.partition] = block, self._read_run(block)
+            known = self._runs[block.partition] = block, self._read_replay_batch(block)
         return known[1]
 
-    def _read_run(self, block: Span) -> Batch | None:
+    def _read_replay_batch(self, block: Span) -> Batch | None:
         run = self._spec.replay_range(block)
         try:
             return self._read(run)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.worker.stream.micro_batch import MicroBatch
 
 
-def drop_skipped(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBatch]:
+def drop_skipped_records(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBatch]:
     """Yield the batches without the records in the ranges `skips`.
 
     A batch that loses all its records is still yielded, so that the stream offsets advance past it.
@@ -67,7 +67,7 @@ def _drop_ranges(records: MicroBatch, skips: Skips) -> MicroBatch:
         places=records.places[kept],
         columns=filter_rows(records.columns, kept),
         event_ts_us=records.event_ts_us[kept],
-        slates=records.slates_at(kept),
+        slates=records.slate_starts_at(kept),
         invalid_records=[
             invalid
             for invalid in records.invalid_records

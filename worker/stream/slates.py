@@ -37,7 +37,9 @@ def identify_slates(
     back.
     """
     held: MicroBatch | None = None
-    complete = partial(_yield_complete_slates, keys_of=keys_of, on_split=cache(_warn_of_split))
+    complete = partial(
+        _yield_complete_slates, keys_of=keys_of, on_split=cache(_warn_of_split_slates)
+    )
     try:
         for piece in pieces:
             if piece is not None:
@@ -92,7 +94,7 @@ def _yield_complete_slates(
     return held if held.begin < held.end else None
 
 
-def _warn_of_split() -> None:
+def _warn_of_split_slates() -> None:
     logger.warning(
         "slates overlap without a break for more than %s records, so some are trained on in two parts, and metrics may "
         "be too good. Sort the log so that the records of a slate are adjacent, and check that train.metrics.impression "

@@ -7,7 +7,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream, quiet_chunk
+from trilith.ingest.stream.events import close_stream, idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -76,4 +76,4 @@ def read_with_retries(
         finally:
             close_stream(chunks)
         for _ in range(min(1 << min(attempts, 10), _MOST_PASSED_OVER)):
-            yield quiet_chunk(partition, begin, is_silent=True)
+            yield idle_marker_chunk(partition, begin, is_silent=True)

@@ -18,7 +18,7 @@ from trilith.cluster.admin.offline.parquet_export import table_file_names
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.checkpoint import Checkpoint
-from trilith.job.planner import configure
+from trilith.job.planner import resolve_job_config
 from trilith.job.schema.compatibility import require_compatible
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.errors import ModelError
@@ -42,7 +42,7 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         loaded = load_job(job)
         require_compatible(loaded.document, "ONNX export")
         # Damaged files are reported later, when the rows are read.
-        checkpoint = Checkpoint.of(configure(loaded), location, manifest, lambda _: None)
+        checkpoint = Checkpoint.of(resolve_job_config(loaded), location, manifest, lambda _: None)
         dense = checkpoint.read_replica(SystemClock(), buckets=NO_BUCKETS).read({}).dense
         plan, model = checkpoint.spec, Pipeline.from_model(checkpoint.spec.make_model())
         given = GraphInputs.from_layout(plan.examples.features.layout, model.row_width, dense)
@@ -59,7 +59,7 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
     }
 
 
-def _describe_pair_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
+def _describe_crossed_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
     members = [
         [member._asdict() | {"salt": getattr(member, "salt", None)} for member in key]
         for key in ((), *pairs.counted)
@@ -92,7 +92,7 @@ def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict
             for feature in spec.dense
         },
         "pairs": spec.pair_counts
-        and _describe_pair_keys(spec.pair_counts, files[spec.pair_counts.table]),
+        and _describe_crossed_keys(spec.pair_counts, files[spec.pair_counts.table]),
         "held": spec.held,
         "computed": [feature.name for feature in spec.computed],
         "missing": [*map(canonical_text, spec.missing.texts)],

@@ -26,11 +26,11 @@ from trilith.base.units import format_duration
 from trilith.ps.state.counters import decode_counters
 from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
-from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
+from trilith.ps.store.checkpoint_reader import CheckpointReader, split_bucket_ranges
 from trilith.ps.store.inspection import (
     counter_tables,
     embedding_tables,
-    inspectable_state,
+    inspectable_state_tables,
     unexpired_mask,
 )
 
@@ -104,7 +104,7 @@ def export_parquet(
         )
     reader = CheckpointReader(source, manifest)
     files = table_file_names(manifest)
-    read = [*files, *inspectable_state(manifest)]
+    read = [*files, *inspectable_state_tables(manifest)]
     counts = dict.fromkeys(files, 0)
     with ExitStack() as stack:
         writers = {
@@ -117,15 +117,17 @@ def export_parquet(
             for table, file in files.items()
         }
         counted_file = _StatisticsFile(manifest, destination, stack)
-        windows = list(bucket_windows(3 * reader.size_bytes(), memory_bytes))
+        windows = list(split_bucket_ranges(3 * reader.size_bytes(), memory_bytes))
         for done, window in enumerate(windows, start=1):
             tables = reader.read_rows(*window, read)
             names = {name: tables.pop(name) for name in filter_name_tables(tables)}
             for table, rule in counter_tables(manifest).items():
                 if (rows := tables.pop(table, None)) is not None:
-                    counted_file.write(rule, rows, _unexpired(reader, manifest, table, rows), names)
+                    counted_file.write(
+                        rule, rows, _unexpired_mask(reader, manifest, table, rows), names
+                    )
             for table, rows in tables.items():
-                alive = _unexpired(reader, manifest, table, rows)
+                alive = _unexpired_mask(reader, manifest, table, rows)
                 counts[table] += int(alive.sum())
                 if alive.any():
                     writers[table].write_batch(_rows_to_batch(manifest, table, rows, alive, names))
@@ -210,7 +212,9 @@ def _schema(width: int) -> pa.Schema:
     return pa.schema(columns)
 
 
-def _unexpired(reader: CheckpointReader, manifest: Manifest, table: str, rows: TableDelta) -> Bool:
+def _unexpired_mask(
+    reader: CheckpointReader, manifest: Manifest, table: str, rows: TableDelta
+) -> Bool:
     alive = np.ones(rows.fids.size, np.bool_)
     slots = rows.fids >> np.uint64(_SLOT_BITS)
     for slot in manifest.description.tables[table].slots:

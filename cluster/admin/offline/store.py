@@ -66,7 +66,7 @@ class OfflineStore:
         """Return a status message if the job's coordinator is being restarted, else None."""
         _, newest = newest_lease(self.location)
         may_connect = newest is not None and not _is_unreachable(newest.holder)
-        return _wait_message(newest, self.clock.now_us(), may_connect=may_connect)
+        return _coordinator_wait_message(newest, self.clock.now_us(), may_connect=may_connect)
 
     def unreachable_reason(self) -> str:
         """Return a message that explains why no job is reachable and what to do."""
@@ -89,7 +89,7 @@ class OfflineStore:
         leases = read_leases(self.location)
         if not leases:
             return (
-                f"no job runs on {url}, which is not a store: {self.location.empty_reason()}. Give "
+                f"no job runs on {url}, which is not a store: {self.location.explain_why_empty()}. Give "
                 "--target the store of a job, or HOST:PORT of a running job"
             )
         last = leases[-1]
@@ -198,7 +198,7 @@ class OfflineStore:
                 f"and not {LAST_GOOD}, which is reserved for the guard"
             )
         catalog = CheckpointCatalog(self.location)
-        chosen = catalog.newest_intact() if which is None else catalog.read_named(which)
+        chosen = catalog.newest_intact() if which is None else catalog.read_by_name_or_epoch(which)
         if chosen is None:
             raise NoCheckpointError(f"store {self.location.url} has no checkpoint to name yet")
         create_snapshot(catalog, name, chosen.at, now_us=self.clock.now_us())
@@ -296,7 +296,7 @@ def _percent_reporter(what: str, on_progress: OnProgress) -> Callable[[int, int]
 
 
 def _is_unreachable(holder: LeaseHolder) -> bool:
-    if holder.admin is None or holder.is_on_this_kernel():
+    if holder.admin is None or holder.is_same_machine_and_boot():
         return False
     return is_loopback(host_of(holder.admin)) and holder.host != socket.gethostname()
 
@@ -308,7 +308,9 @@ def _format_age(seconds: float) -> str:
     return "a second" if round(seconds) == 1 else f"{seconds:.0f} seconds"
 
 
-def _wait_message(record: LeaseRecord | None, now_us: int, *, may_connect: bool) -> str | None:
+def _coordinator_wait_message(
+    record: LeaseRecord | None, now_us: int, *, may_connect: bool
+) -> str | None:
     """Return a progress message if the store's lock shows that a coordinator may soon be back, else None.
 
     Coordinators are not replaced in single-process jobs, after a clean exit, or once the lock has expired.

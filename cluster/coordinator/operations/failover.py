@@ -45,18 +45,20 @@ def fail_over(
     leader in time; the election then continues.
     """
     job = coordinator.job
-    check_shard(job, shard)
+    check_shard_exists(job, shard)
     stops = job.fleet.stops_at_checkpoints
     with paused_workers(job, "a failover", PAUSE_WORKERS_S, requested) if stops else nullcontext():
-        return _replace(coordinator, shard, requested)
+        return _replace_leader(coordinator, shard, requested)
 
 
-def check_shard(job: CoordinatorContext, shard: int) -> None:
+def check_shard_exists(job: CoordinatorContext, shard: int) -> None:
     if not 0 <= shard < job.shard_count:
         raise SpecError(f"there is no shard {shard}; the job has shards 0 to {job.shard_count - 1}")
 
 
-def _replace(coordinator: Coordinator, shard: int, requested: WaitReporter) -> FailoverReport:
+def _replace_leader(
+    coordinator: Coordinator, shard: int, requested: WaitReporter
+) -> FailoverReport:
     job = coordinator.job
     began_s = job.clock.monotonic_s()
     before = job.leaders.leader_of(shard)

@@ -32,13 +32,13 @@ from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
-    commit_current,
+    commit_current_state,
     pin_checkpoint,
 )
 from trilith.cluster.coordinator.operations.webhook import Webhook
-from trilith.cluster.coordinator.pace import heartbeat_s, review_interval_s
+from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
 from trilith.cluster.coordinator.reports import GuardStatus, summarize_reasons
-from trilith.cluster.coordinator.skip_ranges import skips_since
+from trilith.cluster.coordinator.skip_ranges import skip_ranges_since
 from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD, LAST_GOOD
 from trilith.ps.store.snapshots import delete_snapshot
@@ -89,7 +89,7 @@ class PublishingGuard:
         # since, each with the window of its newest example.
         newest = self._job.store.newest
         self._good_checkpoint = (
-            newest.at if newest is not None and newest.holds_all_shards else None
+            newest.at if newest is not None and newest.includes_all_shards else None
         )
         self._later_checkpoints: deque[tuple[int, Cursor]] = deque()
         # Whether this hold has rolled back. It then ends with the next good window.
@@ -110,7 +110,9 @@ class PublishingGuard:
     def run(self) -> None:
         """Check the training data for anomalies until the job stops."""
         job = self._job
-        while not job.lifecycle.stopped.wait(max(_POLL_S, review_interval_s(job.fleet.workers))):
+        while not job.lifecycle.stopped.wait(
+            max(_POLL_S, heartbeat_scan_interval_s(job.fleet.workers))
+        ):
             try:
                 self.step()
             except (PsError, WorkerError) as error:
@@ -130,7 +132,7 @@ class PublishingGuard:
         live = self._collect_worker_statistics()
         self._record_checkpoint()
         for number, seen in self._windows.take_closed_windows(live):
-            self._guard.close_window(number, self._filter_observation(number, seen))
+            self._guard.close_window(number, self._drop_stale_predictions(number, seen))
             self._latest_window = number
             # Decide after each window, because good windows may follow a bad one in the same step.
             if self._job.publishing.hold is not None:
@@ -143,7 +145,7 @@ class PublishingGuard:
         opened = self._windows.current_window(live)
         if opened is not None:
             number, seen, passed = opened
-            self._guard.check_window(number, self._filter_observation(number, seen), passed)
+            self._guard.check_window(number, self._drop_stale_predictions(number, seen), passed)
         if self._guard.alarms and self._job.publishing.hold is None:
             self._hold_publishing()
         else:
@@ -165,10 +167,10 @@ class PublishingGuard:
         ]
         return at.epoch if at is not None and obeyed and all(obeyed) else 0
 
-    def _filter_observation(self, number: int, seen: Observation) -> Observation:
+    def _drop_stale_predictions(self, number: int, seen: Observation) -> Observation:
         """Drop a window's served predictions unless they come from the model that is being published."""
         is_current = self._job.publishing.hold is None and number >= self._served_from
-        return seen if is_current else seen.without_served()
+        return seen if is_current else seen.without_served_stats()
 
     def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
         """Record the workers' data statistics, and return the heartbeats of the active workers."""
@@ -176,7 +178,7 @@ class PublishingGuard:
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
         passed_s, self._polled_s = now_s - self._polled_s, now_s
-        beats = job.members.recent_heartbeats(_SILENT_S + heartbeat_s(job.fleet.workers))
+        beats = job.members.recent_heartbeats(_SILENT_S + heartbeat_interval_s(job.fleet.workers))
         for worker, heartbeat in job.members.worker_heartbeats().items():
             if heartbeat.observed is None:
                 continue
@@ -198,7 +200,7 @@ class PublishingGuard:
             )
             self._later_checkpoints.clear()
             return
-        if newest is None or not newest.holds_all_shards:
+        if newest is None or not newest.includes_all_shards:
             return
         window = self._windows.window_index_at(newest.event_ts_us)
         is_same_window = bool(self._later_checkpoints) and self._later_checkpoints[-1][0] == window
@@ -279,8 +281,8 @@ class PublishingGuard:
             paused_workers(job, "the guard's rollback", PAUSE_WORKERS_S),
         ):
             store = job.store.require_store("the guard")
-            target, present = store.manifest_at(good.epoch), commit_current(coordinator)
-            skips = skips_since(store, target, present)
+            target, present = store.manifest_at(good.epoch), commit_current_state(coordinator)
+            skips = skip_ranges_since(store, target, present)
             report = roll_back(coordinator, good.epoch, skips)
         skipped = sum(
             end - begin
@@ -324,7 +326,7 @@ class PublishingGuard:
         if job.plan.store is None:
             return
         store = job.store.require_store("the guard")
-        store.maintenance.protect(
+        store.maintenance.protect_from_pruning(
             lambda: [*(at for _, at in tuple(self._later_checkpoints)), self._good_checkpoint]
         )
         with store.open_catalog() as catalog:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from trilith.base.errors import ShardUnavailableError
-from trilith.base.metrics import summed
+from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.ps.block.row_order import order_key
+from trilith.ps.block.row_order import row_sort_key
 from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.status import TableStats
 
@@ -99,13 +99,13 @@ def _merge_tables(parts: Sequence[TableStatus]) -> TableStatus:
         parts[0],
         rows_by_shard=[rows for part in parts for rows in part.rows_by_shard],
         capacity_rows=sum(capacities) if capacities else None,
-        **asdict(summed(TableStats, parts)),
+        **asdict(sum_records(TableStats, parts)),
     )
 
 
 def _merge_slots(parts: Sequence[InspectedSlot], rows: int, order: RowOrder) -> InspectedSlot:
     examples = [row for part in parts for row in part.examples]
-    first = sorted(examples, key=lambda row: order_key(row, order))[:rows]
+    first = sorted(examples, key=lambda row: row_sort_key(row, order))[:rows]
     return replace(
         parts[0],
         rows=sum(part.rows for part in parts),

@@ -55,7 +55,7 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
                 answers=sum(status.answers for status in statuses),
                 fault=next((fault for fault in faults if fault is not None), None),
                 score=scores.get(name),
-                trainer=_own_trainer(coordinator)
+                trainer=_own_trainer_status(coordinator)
                 if name == coordinator.plan.name
                 else choice.trainers.trainer_of(name),
             )
@@ -63,7 +63,7 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
     return found
 
 
-def _own_trainer(coordinator: Coordinator) -> Trainer:
+def _own_trainer_status(coordinator: Coordinator) -> Trainer:
     plan = coordinator.plan
     return Trainer(
         job=plan.name,
@@ -102,7 +102,7 @@ def add_model(
         raise SpecError(
             f"store {redact_url(model.store)} belongs to this job; give the other job a separate store"
         )
-    _check_columns(coordinator, model, new_columns=new_columns)
+    _check_request_columns(coordinator, model, new_columns=new_columns)
 
     def with_model_added(record: ServingRecord) -> ServingRecord:
         shares = {**record.shares, model.name: share}
@@ -192,7 +192,7 @@ def promote(
     if name != choice.live_model:
         trainer = choice.trainers.trainer_of(name)
         state = "alive" if trainer is None else trainer.state
-        _check_ready(
+        _check_model_ready(
             name, _replica_reports(coordinator), choice.faults.get(name), max_behind_s, state
         )  # 1
         version = choice.update_models(with_model_promoted, requested=requested)  # 2, 3
@@ -234,7 +234,7 @@ def _model_lag_s(report: ModelsReport, name: str) -> float | None:
     return (max(newest.values()) - newest[name]) / 1e6 if newest[name] else None
 
 
-def _check_ready(
+def _check_model_ready(
     name: str,
     reports: list[ModelsReport],
     fault: str | None,
@@ -271,7 +271,9 @@ def _check_ready(
         )
 
 
-def _check_columns(coordinator: Coordinator, model: FollowedModel, *, new_columns: bool) -> None:
+def _check_request_columns(
+    coordinator: Coordinator, model: FollowedModel, *, new_columns: bool
+) -> None:
     """Raise SpecError if the model reads columns that requests do not include."""
     choice = coordinator.models
     known = set(input_fields(coordinator.plan.examples.features))

@@ -11,14 +11,14 @@ from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.leaders import (
     InstanceProcess,
     ShardLeader,
-    extend_while_progressing,
+    make_deadline_extender,
 )
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
     await_checkpoint,
     await_maintenance,
-    commit_current,
+    commit_current_state,
 )
 from trilith.cluster.coordinator.reports import ReshardReport
 from trilith.ps.block.block import Cursor
@@ -105,11 +105,11 @@ def _reshard(
         store.compaction_canceled(),  # another compaction may have started since
         store.maintenance_paused(),
         paused_workers(job, "resharding", PAUSE_WORKERS_S, requested),  # 2
-        coordinator.leadership.suspended(_REPLACED_S, requested),
-        coordinator.checkpoints.exclusive(requested),
+        coordinator.leadership.suspend_elections(_REPLACED_S, requested),
+        coordinator.checkpoints.block_checkpoints(requested),
     ):
         began_s = job.clock.monotonic_s()
-        present = commit_current(coordinator, requested)  # 3
+        present = commit_current_state(coordinator, requested)  # 3
         requested.mark_uncancelable()
         try:
             at = Cursor(job.epochs.next_epoch(), job.store.next_generation())
@@ -229,7 +229,7 @@ def _restore_new_shards(
         ),
         LOAD_S,
         requested,
-        extend_while_progressing("load"),
+        make_deadline_extender("load"),
     )
     answers.raise_first_error()
     return [instances[spec.shard] for spec in specs]

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import OperationCancelledError, PsError
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.operations.rollback import switch_to_checkpoint
-from trilith.cluster.coordinator.operations.snapshot import commit_current
-from trilith.ingest.sources.passes import name_in_pass, pass_number, strip_pass_suffix
+from trilith.cluster.coordinator.operations.snapshot import commit_current_state
+from trilith.ingest.sources.passes import partition_name_in_pass, pass_number, strip_pass_suffix
 from trilith.ps.store.names import retired_offsets_name
-from trilith.ps.store.retired import load_retired, write_retired_offsets
+from trilith.ps.store.retired import load_retired_offsets, write_retired_offsets
 from trilith.ps.stream import has_fingerprint
 
 if TYPE_CHECKING:
@@ -52,12 +52,12 @@ class OffsetRetirement:
             coordinator.checkpoints.commit()  # workers must not pause for a store that is down
             with (
                 coordinator.operations.track(_WHAT) as requested,
-                coordinator.operations.exclusive(requested, None, timeout_s=_WAIT_S),
+                coordinator.operations.hold_operation_lock(requested, None, timeout_s=_WAIT_S),
                 paused_workers(job, _WHAT, _WAIT_S, requested),
-                coordinator.leadership.suspended(_WAIT_S, requested),
-                coordinator.checkpoints.exclusive(requested),
+                coordinator.leadership.suspend_elections(_WAIT_S, requested),
+                coordinator.checkpoints.block_checkpoints(requested),
             ):
-                present = commit_current(coordinator, requested)
+                present = commit_current_state(coordinator, requested)
                 target = self._write_rollback_target(present, listed)
                 switch_to_checkpoint(
                     coordinator, target, present, job.ownership.skips, None, requested
@@ -76,11 +76,11 @@ class OffsetRetirement:
         """Write the retired offsets, and return a rollback target that has their sums instead."""
         store, state = self._job.store.require_store(_WHAT), self._job.members.merged_state()
         file = retired_offsets_name(store.next_generation())
-        positions = Counter(load_retired(store.location, present.positions))
+        positions = Counter(load_retired_offsets(store.location, present.positions))
         retired = {name: positions.pop(name) for name in _unlisted_partitions(positions, listed)}
         write_retired_offsets(store.location, file, retired)
         for name, offset in retired.items():
-            positions[name_in_pass(file, pass_number(name))] += offset
+            positions[partition_name_in_pass(file, pass_number(name))] += offset
         worker = present.worker if state is None else state.without_partitions(retired).encode()
         return replace(present, shards=(), positions=dict(positions), worker=worker)
 

@@ -19,25 +19,25 @@ from trilith.base.errors import (
 )
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.context import without_worker_state
-from trilith.cluster.coordinator.leaders import extend_while_progressing
+from trilith.cluster.coordinator.leaders import make_deadline_extender
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.resharding import reshard
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
     await_checkpoint,
-    commit_current,
+    commit_current_state,
 )
 from trilith.cluster.coordinator.reports import RollbackReport
-from trilith.cluster.coordinator.skip_ranges import merge_skips
-from trilith.cluster.coordinator.stream_state import uneven_partitions
-from trilith.ingest.stream.offset_ranges import difference
+from trilith.cluster.coordinator.skip_ranges import merge_skip_ranges
+from trilith.cluster.coordinator.stream_state import misaligned_in_checkpoint
+from trilith.ingest.stream.offset_ranges import subtract_ranges
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import LOAD_S
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.ps.store.writer import WrittenEpoch
-from trilith.ps.stream import Stage, current_stage
+from trilith.ps.stream import Stage, current_stream_stage
 from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def prepare_rollback(
     makes all of them reload.
     """
     requested.report_waiting("the store")
-    with _validate(coordinator.job, epoch, skips) as (target, _):
+    with _validate_rollback(coordinator.job, epoch, skips) as (target, _):
         # The rollback waits for a leader that is being replaced.
         with suppress(ShardUnavailableError, NotLeadingError):
             _compare_with_checkpoint(coordinator.job, target, requested)
@@ -90,7 +90,7 @@ def roll_back(
     or SpecError if the checkpoint has trained on `skips`.
     """
     with (
-        _validate(coordinator.job, epoch, skips) as (target, left_out),
+        _validate_rollback(coordinator.job, epoch, skips) as (target, left_out),
         _use_checkpoint_layout(coordinator, target, requested),
     ):
         return _roll_back(coordinator, target, left_out, requested)
@@ -129,15 +129,15 @@ def _roll_back(
     coordinator: Coordinator, target: Manifest, left_out: Skips, requested: WaitReporter
 ) -> RollbackReport:
     job = coordinator.job
-    learned_again = difference(job.ownership.skips, left_out)
+    learned_again = subtract_ranges(job.ownership.skips, left_out)
     with (
         paused_workers(job, "rollback", PAUSE_WORKERS_S, requested),  # 1
-        coordinator.leadership.suspended(_REPLACED_S, requested),
-        coordinator.checkpoints.exclusive(requested),
+        coordinator.leadership.suspend_elections(_REPLACED_S, requested),
+        coordinator.checkpoints.block_checkpoints(requested),
     ):
         began_s = job.clock.monotonic_s()
-        present = commit_current(coordinator, requested)  # 2
-        stage = current_stage(target.positions) or "history"
+        present = commit_current_state(coordinator, requested)  # 2
+        stage = current_stream_stage(target.positions) or "history"
         manifest, generation, went = switch_to_checkpoint(
             coordinator, target, present, left_out, stage, requested
         )
@@ -191,7 +191,7 @@ def switch_to_checkpoint(
         # Include shards that did not respond, because their command may still arrive.
         _restore_leaders(coordinator)
         raise
-    uneven = uneven_partitions(target)
+    uneven = misaligned_in_checkpoint(target)
     job.ownership.revoke(left_out, read_worker_state(target), stage=stage, uneven=uneven)  # 6
     for shard, led in job.leaders.by_shard().items():  # 7
         job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
@@ -205,9 +205,9 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     The shard leaders compare their rows with the checkpoint. Raises the same errors as roll_back().
     """
     job = coordinator.job
-    with _validate(job, epoch, skips) as (target, left_out):
+    with _validate_rollback(job, epoch, skips) as (target, left_out):
         coordinator.checkpoints.commit()
-        present = job.store.require_store("rollback").require_newest()
+        present = job.store.require_store("rollback").require_checkpoint()
         went = _compare_with_checkpoint(job, target, NO_REPORTER)
     return RollbackReport(
         dry_run=True,
@@ -220,7 +220,7 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
         rows_changed=sum(result.rows_changed for result in went),
         rows_removed=sum(result.rows_removed for result in went),
         seconds=0.0,
-        learned_again=difference(job.ownership.skips, left_out),
+        learned_again=subtract_ranges(job.ownership.skips, left_out),
     )
 
 
@@ -233,7 +233,7 @@ def _compare_with_checkpoint(
 
 
 @contextmanager
-def _validate(
+def _validate_rollback(
     job: CoordinatorContext, epoch: int, skips: Skips
 ) -> Iterator[tuple[Manifest, Skips]]:
     """Validate a rollback, and keep its checkpoint from pruning. Yield it with the ranges to skip."""
@@ -252,7 +252,7 @@ def _validate(
             raise NoCheckpointError(
                 f"checkpoint {epoch} is missing files; choose another checkpoint (see ps-admin list)"
             )
-        yield target, merge_skips(job.plan, store, target, skips)
+        yield target, merge_skip_ranges(job.plan, store, target, skips)
 
 
 def _call_all_leaders(
@@ -261,7 +261,7 @@ def _call_all_leaders(
     do: Callable[[ShardPort], RollbackResult],
     requested: WaitReporter,
 ) -> list[RollbackResult]:
-    led, extend = job.leaders.by_shard(), extend_while_progressing("load")
+    led, extend = job.leaders.by_shard(), make_deadline_extender("load")
     if len(led) < job.shard_count:
         raise ShardUnavailableError("a shard", "its leader is being replaced")
     answers = job.fanout.call_all(

@@ -47,7 +47,7 @@ def scale(
     deadline_s = max(_WAIT_S, job.plan.cluster.start_timeout_s)
     with (
         fleet.scaling(workers, replicas, deadline_s, requested) as commit,
-        coordinator.operations.exclusive(requested, None, timeout_s=_WAIT_S),
+        coordinator.operations.hold_operation_lock(requested, None, timeout_s=_WAIT_S),
         pause if workers < fleet.workers else nullcontext(),
     ):
         job.store.renew_lease()  # partitions cannot be reassigned without the store

@@ -51,13 +51,13 @@ def create_snapshot(
     check_snapshot_name(store, name)  # 1
     with ExitStack() as pins:
         with paused_workers(job, "a snapshot", PAUSE_WORKERS_S, requested):  # 2
-            manifest = commit_current(coordinator, requested, forced=True)  # 3
+            manifest = commit_current_state(coordinator, requested, forced=True)  # 3
             pins.enter_context(store.maintenance.pin_checkpoint(manifest.at))
         requested.mark_uncancelable()
         return pin_checkpoint(store, name, manifest.at.epoch, job.clock)  # 4
 
 
-def commit_current(
+def commit_current_state(
     coordinator: Coordinator, requested: WaitReporter = NO_REPORTER, *, forced: bool = False
 ) -> Manifest:
     """Return a checkpoint of the shards' current state. The workers must be paused.
@@ -72,7 +72,7 @@ def commit_current(
         else checkpoints.commit(whole=True, requested=requested)
     )
     if manifest is None:
-        manifest = coordinator.job.store.require_store("a checkpoint").require_newest()
+        manifest = coordinator.job.store.require_store("a checkpoint").require_checkpoint()
     if not manifest.aligned:
         raise JobBusyError(
             "the shards have trained up to different stream offsets at model version "
@@ -120,7 +120,7 @@ def pin_checkpoint(store: CheckpointStore, name: str, epoch: int, clock: Clock) 
 
 def await_checkpoint(coordinator: Coordinator, requested: WaitReporter) -> None:
     """Wait for any checkpoint in progress. Call this before pausing workers, to keep the pause short."""
-    with coordinator.checkpoints.exclusive(requested):
+    with coordinator.checkpoints.block_checkpoints(requested):
         pass
 
 

@@ -18,7 +18,7 @@ from trilith.ps.server.local_shard import LocalShard
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.tasks import run_tasks_serially
-from trilith.ps.table.memory import rows_budget
+from trilith.ps.table.memory import row_memory_budget
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -133,7 +133,7 @@ class LocalFleet:
         self._limits = ShardServerLimits(
             has_readers=bool(replicas or plan.train.standbys),
             has_store=plan.store is not None,
-            rows_bytes=rows_budget(memory_limit_bytes()) // copies,
+            rows_bytes=row_memory_budget(memory_limit_bytes()) // copies,
             is_shared=True,
         )
         self._changed = threading.Condition()
@@ -192,7 +192,7 @@ class LocalFleet:
         return self._plan.train.workers
 
     @property
-    def shared_cpus(self) -> int:
+    def shared_cpu_count(self) -> int:
         return available_cpus()
 
     def down_reasons(self) -> Mapping[str, str]:

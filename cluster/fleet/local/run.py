@@ -208,9 +208,9 @@ class LocalRun(CloseOnExit):
 
         If the source fails again after a rollback, that is logged.
         """
-        reported = self.coordinator.failed_heartbeat
+        reported = self.coordinator.failed_worker_heartbeat
         while not stop.is_set():
-            failure = self.coordinator.failed_heartbeat
+            failure = self.coordinator.failed_worker_heartbeat
             if failure is not None and (
                 reported is None or failure.generation != reported.generation
             ):
@@ -254,7 +254,7 @@ class LocalRun(CloseOnExit):
     def _monitor_training(self, stop: threading.Event, *, hold: bool) -> Exception | None:
         """Report progress until the stream ends or `stop` is set. Return a worker's error, if one fails."""
         while not stop.is_set():
-            failure = self.coordinator.failed_heartbeat
+            failure = self.coordinator.failed_worker_heartbeat
             if failure is not None:
                 return failure.error or RunError(f"worker {failure.worker} failed")
             self._raise_if_failed()

@@ -180,7 +180,7 @@ class WaitingProcess:
             newest = CheckpointCatalog(self._location).newest_intact()
             if (
                 newest is not None
-                and newest.holds_all_shards
+                and newest.includes_all_shards
                 and self._start_replicas(newest, stop)
             ):
                 on_serving()
@@ -211,7 +211,7 @@ class WaitingProcess:
         if at is not None and at != self._held_at:
             self._held_at = None
             manifest = catalog.read(at)
-            self._load_into_replicas(catalog.manifest_without(manifest, ()) or manifest)
+            self._load_into_replicas(catalog.manifest_avoiding_damage(manifest, ()) or manifest)
         self._held_at, holds = at, held is not None or at is not None
         for replica in self.replicas:
             replica.replica.is_held = holds
@@ -238,7 +238,7 @@ class WaitingProcess:
             del self.replicas[:], self._followers[:]
             return False
         # If another model was promoted, wait for it, so that the job's own model serves no request.
-        while any(map(self._is_awaiting_live, self.replicas)) and not stop.wait(_LEASE_S / 4):
+        while any(map(self._is_awaiting_live_model, self.replicas)) and not stop.wait(_LEASE_S / 4):
             pass
         for replica in self.replicas:
             replica.listen()
@@ -263,8 +263,11 @@ class WaitingProcess:
         stored = StoredBlocks(self._location, model=specs[0].model, clock=self._clock)
         self._followers.append(StoreReplication(replica.replica, stored))
 
-    def _is_awaiting_live(self, replica: ReplicaProcess) -> bool:
-        return replica.hello().models.version != self._models.version or replica.is_loading_live
+    def _is_awaiting_live_model(self, replica: ReplicaProcess) -> bool:
+        return (
+            replica.hello().models.version != self._models.version
+            or replica.is_loading_external_model
+        )
 
     def _load_into_replicas(self, manifest: Manifest) -> None:
         for replica in self.replicas:

@@ -186,7 +186,7 @@ class ServingReplica(ReplicaActor):
         }
 
     def stay_behind(self) -> None:
-        self._process.stay_behind()
+        self._process.stop_following_job()
 
 
 def node_name_and_address() -> tuple[str, str]:

@@ -14,7 +14,7 @@ from ray.util.scheduling_strategies import (
     PlacementGroupSchedulingStrategy,
 )
 
-from trilith.cluster.fleet.ray.internals import live_actors, quiet_class_loading
+from trilith.cluster.fleet.ray.internals import hide_unpickling_errors, live_actors
 from trilith.cluster.fleet.ray.names import (
     NAMESPACE,
     belongs_to_job,
@@ -87,7 +87,7 @@ def find_coordinator(job: str) -> ActorHandle | None:
 
 def find_actor(name: str) -> ActorHandle | None:
     try:
-        with quiet_class_loading():
+        with hide_unpickling_errors():
             return ray.get_actor(name, namespace=NAMESPACE)
     except ValueError:
         return None

@@ -11,9 +11,13 @@ import ray
 from ray.exceptions import RayError
 
 from trilith.base.errors import JobBusyError
-from trilith.cluster.fleet.ray.internals import autoscaler_report, free_by_node, is_autoscaler_v2
+from trilith.cluster.fleet.ray.internals import (
+    autoscaler_report,
+    free_resources_by_node,
+    is_autoscaler_v2,
+)
 from trilith.cluster.fleet.ray.names import belongs_to_job
-from trilith.cluster.fleet.ray.node_check import has_fixed_size
+from trilith.cluster.fleet.ray.node_check import is_fixed_size_cluster
 from trilith.cluster.fleet.ray.placement import (
     PlacementRequest,
     free_resources,
@@ -43,14 +47,14 @@ class Machine:
     free: Mapping[str, float]
     held: Mapping[str, float] = field(default_factory=dict)
 
-    def resources_for_others(self) -> dict[str, float]:
+    def resources_excluding_job(self) -> dict[str, float]:
         """Return the machine's total resources minus those that this job holds."""
         return {name: amount - self.held.get(name, 0.0) for name, amount in self.total.items()}
 
 
 def can_place(requests: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
     """Return whether the placement groups fit into the machines' free resources."""
-    return not unplaceable(
+    return not unplaceable_groups(
         requests, [], {str(number): machine for number, machine in enumerate(free)}
     )
 
@@ -63,14 +67,14 @@ def placement_wait_reason(
         return ""
     if may_grow:
         return "the cluster's autoscaler may add machines"
-    if can_place(requests, [machine.resources_for_others() for machine in machines]):
+    if can_place(requests, [machine.resources_excluding_job() for machine in machines]):
         return "other jobs hold the missing resources and may release them"
     return None
 
 
 def list_machines(job: str, beside: Sequence[tuple[str, ResourcesSection]]) -> list[Machine]:
     """Return the resources of all live machines. `beside` lists the job's usage outside its placement groups."""
-    free = free_by_node()
+    free = free_resources_by_node()
     held = _held_resources(job, [(node_id, needs.to_ray_bundle()) for node_id, needs in beside])
     return [
         Machine(node["Resources"], free.get(node["NodeID"], {}), held[node["NodeID"]])
@@ -86,7 +90,7 @@ def free_resources_after_stop(
 
     `beside` lists what the job holds outside its placement groups.
     """
-    free, held = free_by_node(), _held_resources(job, beside, but)
+    free, held = free_resources_by_node(), _held_resources(job, beside, but)
     found: dict[str, dict[str, float]] = {}
     for node in ray.nodes():
         if node["Alive"]:
@@ -98,7 +102,7 @@ def free_resources_after_stop(
     return found
 
 
-def free_resources_without(groups: Collection[str]) -> dict[str, dict[str, float]]:
+def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, float]]:
     """Return each node's free resources if the named groups were released.
 
     Ray reports free resources with a delay, so the result is capped by what all other groups leave.
@@ -108,7 +112,7 @@ def free_resources_without(groups: Collection[str]) -> dict[str, dict[str, float
         held = own if group["name"] in groups else others
         for number, bundle in group["bundles"].items():
             held[group["bundles_to_node_id"].get(number, "")].update(bundle)
-    free = free_by_node()
+    free = free_resources_by_node()
     return {
         node: {
             name: min(total - others[node][name], free[node].get(name, 0.0) + own[node][name])
@@ -125,7 +129,7 @@ def placement_difficulty(room: PlacementRequest) -> tuple[float, ...]:
     return len(needs.custom), room.apart == "required", needs.memory_bytes or 0, needs.num_cpus
 
 
-def unplaceable(
+def unplaceable_groups(
     requests: Sequence[PlacementRequest],
     beside: Sequence[tuple[str | None, str, ResourcesSection]],
     free: Mapping[str, Mapping[str, float]],
@@ -146,7 +150,8 @@ def unplaceable(
         allowed = [node for node in left if only in (None, node)]
         for bundle in request.bundles:
             times, node = max(
-                ((count_fitting(left[node], bundle), node) for node in allowed), default=(0, "")
+                ((count_fitting_bundles(left[node], bundle), node) for node in allowed),
+                default=(0, ""),
             )
             if times < 1:
                 missing.append(request)
@@ -163,7 +168,9 @@ def can_autoscale() -> bool:
     if not is_autoscaler_v2() and not has_autoscaled_nodes(autoscaler_report() or {}):
         return False
     port = ray.get_runtime_context().gcs_address.rpartition(":")[2]
-    task = ray.remote(num_cpus=0, max_retries=0, resources=_ON_HEAD)(has_fixed_size).remote(port)
+    task = ray.remote(num_cpus=0, max_retries=0, resources=_ON_HEAD)(is_fixed_size_cluster).remote(
+        port
+    )
     try:
         return not ray.get(task, timeout=_HEAD_S)
     except RayError:
@@ -229,7 +236,7 @@ def _held_resources(
     return held
 
 
-def count_fitting(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
+def count_fitting_bundles(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
     """Return how many such bundles fit into a machine's free resources."""
     return min(
         math.floor((free.get(name, 0.0) + _GRAIN) / amount) for name, amount in bundle.items()

@@ -128,7 +128,7 @@ class ClusterRun:
                 self._coordinator,
                 "finish",
                 _FINISH_S,
-                follower=self._name,  # see quiet_class_loading
+                follower=self._name,  # see hide_unpickling_errors
                 digest=digest,
                 # Omitted by default, because the job may run an earlier release without this argument.
                 **({"to_end": True} if self._has_reached_end else {}),
@@ -209,7 +209,7 @@ class ClusterRun:
                 self._coordinator,
                 "look",
                 _POLL_DEADLINE_S,
-                process=process,  # see quiet_class_loading
+                process=process,  # see hide_unpickling_errors
                 seen=seen,
                 follower=self._name,
             )
@@ -253,16 +253,16 @@ class ClusterRun:
                 self._step(poll.step)
             return False
         self.has_begun = True
-        self._announce("ps-admin reaches this job at", poll.admin)
-        self._announce("status page:", poll.page)
-        self._announce("accepting events on", poll.events)
-        self._announce("serving HTTP at", *poll.http)
-        self._announce(f"serving {self.job.name} on", *poll.serving)
+        self._announce_addresses("ps-admin reaches this job at", poll.admin)
+        self._announce_addresses("status page:", poll.page)
+        self._announce_addresses("accepting events on", poll.events)
+        self._announce_addresses("serving HTTP at", *poll.http)
+        self._announce_addresses(f"serving {self.job.name} on", *poll.serving)
         if poll.progress is not None:
             on_progress(poll.progress)
         return poll.ended or poll.failure is not None
 
-    def _announce(self, text: str, *addresses: str | None) -> None:
+    def _announce_addresses(self, text: str, *addresses: str | None) -> None:
         """Report a service's addresses if they have changed. A new coordinator may not know them yet."""
         known = [address for address in addresses if address]
         if known and set(known) != self._announced.get(text):

@@ -58,13 +58,13 @@ class ActorCoordination:
     def _call(self, method: str, *report: object) -> Any:
         """Call a coordinator method. Raises JobBusyError if the coordinator or Ray's head does not respond."""
         try:
-            return self._call_current(method, *report)
+            return self._call_coordinator(method, *report)
         except RayError as error:
             raise JobBusyError(
                 f"cannot look up the coordinator of {self._job}: {ray_error_reason(error)}"
             ) from error
 
-    def _call_current(self, method: str, *report: object) -> Any:
+    def _call_coordinator(self, method: str, *report: object) -> Any:
         if self._handle is None:
             self._handle = find_coordinator(self._job)
         try:

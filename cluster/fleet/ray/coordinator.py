@@ -25,14 +25,14 @@ from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.admin.replica_addresses import AddressWriter
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
-from trilith.cluster.coordinator.pace import review_interval_s
+from trilith.cluster.coordinator.pace import heartbeat_scan_interval_s
 from trilith.cluster.coordinator.status import replica_heartbeats
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
 from trilith.cluster.fleet.ray.exits import exit_causes
 from trilith.cluster.fleet.ray.followers import FollowerRegistry
-from trilith.cluster.fleet.ray.internals import is_current_process, swap_process
+from trilith.cluster.fleet.ray.internals import is_current_process, swap_recorded_process
 from trilith.cluster.fleet.ray.old_replicas import ReplicaTakeover
 from trilith.cluster.fleet.ray.ray_fleet import RayFleet
 from trilith.cluster.fleet.ray.report import JobPoll, JobResult, total_stage_seconds
@@ -205,7 +205,7 @@ class CoordinatorActor:
         if ended or recent[0] is None or now_s >= due_s:
             progress = running.progress(ended=ended) if self._step is None else None
             recent = progress, total_stage_seconds(job.members.worker_heartbeats().values())
-            self._recent = now_s + review_interval_s(job.fleet.workers), recent
+            self._recent = now_s + heartbeat_scan_interval_s(job.fleet.workers), recent
         return recent
 
     def finish(self, follower: str, *, digest: bool = False, to_end: bool = False) -> JobResult:
@@ -256,7 +256,7 @@ class CoordinatorActor:
                     unsaved=unsaved,
                     is_handed_over=hands_over,
                 )
-                self._fleet.wait_ended(_END_S, but_replicas=hands_over)  # 3
+                self._fleet.wait_for_exit(_END_S, but_replicas=hands_over)  # 3
                 self._fleet.stop_events_actor(_END_S)
                 running.stop_admin()
                 self._fleet.close()
@@ -273,7 +273,9 @@ class CoordinatorActor:
     def _start_with_retries(self) -> None:
         """Start the job. A restarted coordinator retries until it succeeds."""
         with suppress(RayError):  # the job must start even if the head cannot report the cause
-            for cause in exit_causes([before]).values() if (before := swap_process()) else ():
+            for cause in (
+                exit_causes([before]).values() if (before := swap_recorded_process()) else ()
+            ):
                 self._notify(f"the previous coordinator exited: {cause}")
         while not self._ended.is_set():
             try:
@@ -327,7 +329,7 @@ class CoordinatorActor:
             )
             self._fleet.start()  # 2
             if self._is_successor:
-                self._fleet.take_over(_ADOPT_S)
+                self._fleet.adopt_existing_actors(_ADOPT_S)
             else:
                 self._wait_for_processes(coordinator, limit_s + _COMPILE_S)
             self._step = "restoring the shards"
@@ -400,7 +402,7 @@ def _job_failure(coordinator: Coordinator) -> Exception | None:
     fatal = coordinator.job.lifecycle.replaced or coordinator.schedule.state_error
     if fatal is not None:
         return fatal
-    failure = coordinator.failed_heartbeat
+    failure = coordinator.failed_worker_heartbeat
     if failure is None:
         return None
     where = f"worker {failure.worker} on node {failure.node}"

@@ -15,7 +15,7 @@ from trilith.cluster.fleet.ray.placement import (
     job_groups,
     release_groups,
     replica_groups,
-    wait_released,
+    wait_until_released,
 )
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def kill_job_actors(
     needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
     groups = [name for name in job_groups(job) if name not in needed]
     release_groups(job, groups)
-    if not wait_released(groups, clock):
+    if not wait_until_released(groups, clock):
         raise RunError(f"resources of {job} are still reserved; inspect them with: ray status")
 
 
@@ -81,7 +81,7 @@ def remove_surplus_actors(job: str, workers: int, replicas: int, clock: Clock) -
         kill_actor(name)
     groups += [name for name, numbers in replica_groups(job).items() if numbers.start >= replicas]
     release_groups(job, groups)
-    wait_released(groups, clock)
+    wait_until_released(groups, clock)
 
 
 def _is_accepting_events(job: str) -> bool:

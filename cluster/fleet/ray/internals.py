@@ -39,7 +39,7 @@ def _warn_missing(part: str, without: str) -> None:
 
 
 @contextmanager
-def quiet_class_loading() -> Iterator[None]:
+def hide_unpickling_errors() -> Iterator[None]:
     """Hide the traceback that Ray logs if it cannot unpickle the class of an actor from another release.
 
     Ray then builds the handle from the method names, which is enough to call the actor. Such a handle rejects
@@ -53,7 +53,7 @@ def quiet_class_loading() -> Iterator[None]:
         loader.removeFilter(hide)
 
 
-def free_by_node() -> Mapping[str, Mapping[str, float]]:
+def free_resources_by_node() -> Mapping[str, Mapping[str, float]]:
     """Return each node's free resources by ID, or its total resources if Ray does not report them."""
     free = _private_attr(
         "ray._private.state",
@@ -184,17 +184,17 @@ def autoscaler_report() -> Mapping[str, Any] | None:
     return None if found is None else dict(json.loads(found))
 
 
-def save_counts(workers: int, replicas: int) -> None:
+def save_process_counts(workers: int, replicas: int) -> None:
     """Store a job's numbers of processes in Ray's head, for later processes of the calling actor."""
     _kv_put("size", [workers, replicas], _WITHOUT_SIZE)
 
 
 def load_process_counts() -> list[int] | None:
-    """Return the numbers that this actor last passed to save_counts(), or None."""
+    """Return the numbers that this actor last passed to save_process_counts(), or None."""
     return _kv_get("size", _WITHOUT_SIZE)
 
 
-def swap_process() -> ActorProcess | None:
+def swap_recorded_process() -> ActorProcess | None:
     """Record this process as that of the calling actor, and return the one that was recorded before."""
     import ray
 

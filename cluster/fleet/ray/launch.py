@@ -189,8 +189,8 @@ class _JobLauncher:
         from trilith.cluster.fleet.ray.ending import kill_job_actors
         from trilith.cluster.fleet.ray.replacing import (
             check_replaceable,
-            hand_over,
             replacement_lock,
+            stop_keeping_replicas,
         )
 
         plan = self.job.config()
@@ -204,7 +204,7 @@ class _JobLauncher:
                 self.notify(f"no process of {plan.name} was stopped")
                 raise
             self.step("stopping the old run, except for its replicas")
-            old = hand_over(plan.name, self.notify)  # 2
+            old = stop_keeping_replicas(plan.name, self.notify)  # 2
             kill_job_actors(plan.name, self.clock, but=old)
             run = max((replica.run + 1 for replica in old), default=0)
             return self._start_run(plan, nodes, events, run=run)  # 3
@@ -220,7 +220,7 @@ class _JobLauncher:
             )
         self.step("checking the code, Python version and store access of every machine")
         nodes = check_nodes(plan.store.url, self.clock, plan.cluster.start_timeout_s)
-        if not plan.closes_loop:
+        if not plan.needs_ingest_process:
             return nodes, None
         self.step("looking for the machine that has the streams")
         return nodes, choose_events_location(plan, plan.cluster.start_timeout_s)

@@ -43,7 +43,7 @@ def replica_group_name(job: str, first: int) -> str:
     return f"{job}.replicas" + (f"-from-{first}" if first else "")
 
 
-def parse_first_replica(job: str, name: str) -> int | None:
+def parse_group_first_replica(job: str, name: str) -> int | None:
     """Parse the first replica number from a placement group's name, or return None for other groups."""
     found = re.fullmatch(re.escape(job) + r"\.replicas(?:-from-(\d+))?", name)
     return None if found is None else int(found[1] or 0)

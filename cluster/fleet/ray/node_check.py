@@ -51,7 +51,7 @@ def describe_node(store: str) -> dict[str, Any]:
     return found
 
 
-def has_fixed_size(port: str, processes: Path = Path("/proc")) -> bool:
+def is_fixed_size_cluster(port: str, processes: Path = Path("/proc")) -> bool:
     """Return whether the autoscaler of the head on this machine and port has no provider of new machines.
 
     Ray publishes its autoscaler's configuration only on that process's command line. An autoscaler that runs

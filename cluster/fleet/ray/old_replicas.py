@@ -61,13 +61,13 @@ def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]
     requested = {
         name: handle.standing.remote() for name, *_, handle in actors if hasattr(handle, "standing")
     }
-    answers = _get_results(requested, _CALL_TIMEOUT_S)
+    answers = _collect_actor_results(requested, _CALL_TIMEOUT_S)
     return [FoundReplica(*actor, answers.get(actor[0])) for actor in actors]
 
 
 def detach_replicas(replicas: Sequence[FoundReplica]) -> None:
     """Tell replicas to stop sending heartbeats and keep their current weights."""
-    _get_results(
+    _collect_actor_results(
         {replica.name: replica.handle.stay_behind.remote() for replica in replicas}, _CALL_TIMEOUT_S
     )
 
@@ -80,7 +80,7 @@ def retire_replicas(replicas: Sequence[FoundReplica]) -> None:
         for replica in replicas
         if replica.state is not None
     }
-    _get_results(stopping, max(limits_s, default=0.0))
+    _collect_actor_results(stopping, max(limits_s, default=0.0))
     for replica in replicas:
         kill_actor(replica.name)
 
@@ -150,7 +150,7 @@ class ReplicaTakeover:
                     )
 
 
-def _get_results(requested: Mapping[str, ObjectRef], deadline_s: float) -> dict[str, Any]:
+def _collect_actor_results(requested: Mapping[str, ObjectRef], deadline_s: float) -> dict[str, Any]:
     """Return the results that arrive in time, by actor name, and log the other calls."""
     if requested:
         ray.wait([*requested.values()], num_returns=len(requested), timeout=deadline_s)

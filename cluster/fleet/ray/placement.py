@@ -18,12 +18,12 @@ from ray.util.placement_group import (
 
 from trilith.base.clock import SystemClock
 from trilith.cluster.errors import ClusterTooSmallError
-from trilith.cluster.fleet.ray.internals import free_by_node, node_preference_options
+from trilith.cluster.fleet.ray.internals import free_resources_by_node, node_preference_options
 from trilith.cluster.fleet.ray.names import (
     belongs_to_job,
     coordinator_name,
     member_name,
-    parse_first_replica,
+    parse_group_first_replica,
     replica_group_name,
     shard_group_name,
 )
@@ -132,7 +132,7 @@ def replica_groups(job: str) -> dict[str, range]:
     return {
         group["name"]: range(first, first + len(group["bundles"]))
         for group in live_groups()
-        if (first := parse_first_replica(job, group["name"])) is not None
+        if (first := parse_group_first_replica(job, group["name"])) is not None
     }
 
 
@@ -180,7 +180,7 @@ def reserve_groups(
     existing = _all_group_names()
     groups: list[tuple[PlacementRequest, PlacementGroup]] = []
     if requests and requests[0].preferred_node is not None:
-        _wait_for_preferred(requests[0], clock)
+        _wait_for_preferred_node(requests[0], clock)
     try:
         for request in requests:
             if request.name not in existing:
@@ -198,16 +198,18 @@ def reserve_groups(
         raise
 
 
-def _wait_for_preferred(room: PlacementRequest, clock: Clock) -> None:
+def _wait_for_preferred_node(room: PlacementRequest, clock: Clock) -> None:
     """Wait briefly for capacity on the preferred machine, because Ray reports freed resources with a delay."""
     until_s, pause = clock.monotonic_s() + _RELEASE_S, threading.Event()
-    while clock.monotonic_s() < until_s and room.preferred_node not in _nodes_with(room.bundles[0]):
+    while clock.monotonic_s() < until_s and room.preferred_node not in _nodes_with_capacity(
+        room.bundles[0]
+    ):
         pause.wait(_POLL_S)
 
 
-def _nodes_with(bundle: Mapping[str, float]) -> list[str]:
+def _nodes_with_capacity(bundle: Mapping[str, float]) -> list[str]:
     """Return the IDs of the machines on which these resources are free."""
-    nodes = free_by_node().items()
+    nodes = free_resources_by_node().items()
     return [node for node, free in nodes if all(free.get(r, 0.0) >= n for r, n in bundle.items())]
 
 
@@ -258,7 +260,7 @@ def release_groups(job: str, names: Sequence[str] | None = None) -> None:
                 remove_placement_group(get_placement_group(name))
 
 
-def wait_released(names: Sequence[str], clock: Clock) -> bool:
+def wait_until_released(names: Sequence[str], clock: Clock) -> bool:
     """Wait until Ray has removed the named placement groups. Return False on timeout."""
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
     while _all_group_names().intersection(names):
@@ -274,7 +276,7 @@ def job_groups(job: str) -> list[str]:
 
 def free_resources() -> list[str]:
     """Describe each machine's free resources, one line per machine."""
-    free = free_by_node()
+    free = free_resources_by_node()
     return sorted(
         f"{node_name(node)} has {format_resources(free.get(node['NodeID'], {}))}"
         for node in ray.nodes()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
 from trilith.cluster.fleet.ray.calls import submit_call, wait_for_result
-from trilith.ps.server.port import LOAD_S, Work, time_left_s
+from trilith.ps.server.port import LOAD_S, Work, time_until_stall_s
 from trilith.ps.server.shard_server import ShardServer
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ _WORK: dict[str, Work] = {"seal": "seal", "save": "save"}
 _WORK |= {"restore": "load", "compare": "load", "roll_back": "load"}
 
 
-def _remote(
+def _make_remote_method(
     method: Callable[Concatenate[ShardServer, P], R], deadline_s: float
 ) -> Callable[Concatenate[ActorPort, P], R]:
     """Return a method of ActorPort that calls the shard server's `method` with this deadline."""
@@ -60,20 +60,20 @@ class ActorPort:
         self._rows_bytes = rows_bytes
         self._handle = handle
 
-    hello = _remote(ShardServer.hello, _HELLO_S)
-    lead = _remote(ShardServer.lead, _TURN_S)
-    step_down = _remote(ShardServer.step_down, _POLL_S)
-    prepare_seal = _remote(ShardServer.prepare_seal, _TURN_S)
-    cut = _remote(ShardServer.cut, _TURN_S)
-    seal = _remote(ShardServer.seal, _TURN_S)
-    save = _remote(ShardServer.save, _SAVE_S)
-    compare = _remote(ShardServer.compare, LOAD_S)
-    roll_back = _remote(ShardServer.roll_back, LOAD_S)
-    tables = _remote(ShardServer.tables, _POLL_S)
-    inspect_fid = _remote(ShardServer.inspect_fid, _POLL_S)
-    inspect_slot = _remote(ShardServer.inspect_slot, _TURN_S)
-    expire = _remote(ShardServer.expire, _TURN_S)
-    digest = _remote(ShardServer.digest, _SAVE_S)
+    hello = _make_remote_method(ShardServer.hello, _HELLO_S)
+    lead = _make_remote_method(ShardServer.lead, _TURN_S)
+    step_down = _make_remote_method(ShardServer.step_down, _POLL_S)
+    prepare_seal = _make_remote_method(ShardServer.prepare_seal, _TURN_S)
+    cut = _make_remote_method(ShardServer.cut, _TURN_S)
+    seal = _make_remote_method(ShardServer.seal, _TURN_S)
+    save = _make_remote_method(ShardServer.save, _SAVE_S)
+    compare = _make_remote_method(ShardServer.compare, LOAD_S)
+    roll_back = _make_remote_method(ShardServer.roll_back, LOAD_S)
+    tables = _make_remote_method(ShardServer.tables, _POLL_S)
+    inspect_fid = _make_remote_method(ShardServer.inspect_fid, _POLL_S)
+    inspect_slot = _make_remote_method(ShardServer.inspect_slot, _TURN_S)
+    expire = _make_remote_method(ShardServer.expire, _TURN_S)
+    digest = _make_remote_method(ShardServer.digest, _SAVE_S)
 
     def restore(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None
@@ -98,8 +98,10 @@ class ActorPort:
         name = method.__name__
         requested = submit_call(self._where, self._handle(), name, *args, **named)
 
-        def extend() -> float:
-            return time_left_s(self, _WORK[name], deadline_s) if name in _WORK else 0.0
+        def deadline_extension_s() -> float:
+            return time_until_stall_s(self, _WORK[name], deadline_s) if name in _WORK else 0.0
 
-        response: R = wait_for_result(self._where, name, requested, deadline_s, extend)
+        response: R = wait_for_result(
+            self._where, name, requested, deadline_s, deadline_extension_s
+        )
         return response

@@ -31,7 +31,7 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> int:
     from ray.exceptions import GetTimeoutError, RayError
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    created_us, timeout_s = _store_created_us(store, clock), max(timeout_s, PROBE_S)
+    created_us, timeout_s = _ensure_store_created_us(store, clock), max(timeout_s, PROBE_S)
     cloudpickle.register_pickle_by_value(node_check)
     try:
         task = ray.remote(num_cpus=0, max_retries=0)(node_check.describe_node)
@@ -79,7 +79,7 @@ def first_line(error: BaseException) -> str:
     return lines[0].strip() if lines else type(error).__name__
 
 
-def _store_created_us(store: str, clock: Clock) -> int | None:
+def _ensure_store_created_us(store: str, clock: Clock) -> int | None:
     location = open_location(store)
     ensure_identity(location, clock.now_us())
     identity = read_identity(location)

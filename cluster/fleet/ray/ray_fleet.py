@@ -17,7 +17,7 @@ from trilith.cluster.fleet.ray.calls import call_actor, submit_call
 from trilith.cluster.fleet.ray.capacity import check_capacity, describe_free, describe_requests
 from trilith.cluster.fleet.ray.ending import remove_surplus_actors
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
-from trilith.cluster.fleet.ray.internals import load_process_counts, save_counts
+from trilith.cluster.fleet.ray.internals import load_process_counts, save_process_counts
 from trilith.cluster.fleet.ray.names import (
     instance_name,
     member_name,
@@ -146,10 +146,10 @@ class RayFleet:
         """Stop restarting and reporting actors that exit, because the job is ending."""
         self._watch.stop_restarting()
 
-    def wait_ended(self, timeout_s: float, *, but_replicas: bool = False) -> bool:
+    def wait_for_exit(self, timeout_s: float, *, but_replicas: bool = False) -> bool:
         """Wait for workers and replicas to exit. Return False on timeout."""
         replicas = [] if but_replicas else self._replicas
-        return self._watch.wait_down([*self._workers, *replicas], timeout_s)
+        return self._watch.wait_until_down([*self._workers, *replicas], timeout_s)
 
     @property
     def watched_actors(self) -> list[WatchedActor]:
@@ -160,11 +160,13 @@ class RayFleet:
         """Wait until all actors are up, and return those that are not."""
         return self._watch.wait_up(self.watched_actors, timeout_s)
 
-    def take_over(self, timeout_s: float) -> None:
+    def adopt_existing_actors(self, timeout_s: float) -> None:
         """Find the actors of the previous coordinator. Those that do not respond in time count as down."""
         self._watch.mark_failed_if_down(self.wait_up(timeout_s))
         if load_process_counts():  # the previous coordinator may have died while scaling
-            threading.Thread(target=self._remove_surplus, name="surplus", daemon=True).start()
+            threading.Thread(
+                target=self._remove_surplus_actors, name="surplus", daemon=True
+            ).start()
 
     @property
     def replica_reports(self) -> list[ReplicaHeartbeat]:
@@ -220,7 +222,9 @@ class RayFleet:
                 "start it with cluster.replicas_apart: preferred or with the new number of replicas"
             )
         with self._scale_lock:
-            save_counts(self.workers, self.replicas)  # so that a successor cleans up after a crash
+            save_process_counts(
+                self.workers, self.replicas
+            )  # so that a successor cleans up after a crash
             requests = worker_placements(job, plan)[self.workers :]
             requests += replica_placements(job, plan, replica_groups(job))
             self._reserve("processes", requests, deadline_s, requested)
@@ -229,7 +233,7 @@ class RayFleet:
         added = all_workers[self.workers :] + all_replicas[self.replicas :]
 
         def commit() -> None:
-            save_counts(workers, replicas)
+            save_process_counts(workers, replicas)
             self._workers, self._replicas = all_workers[:workers], all_replicas[:replicas]
 
         try:
@@ -238,7 +242,7 @@ class RayFleet:
             yield commit
         finally:
             self._watch.remove(all_workers[self.workers :] + all_replicas[self.replicas :])
-            self._remove_surplus()
+            self._remove_surplus_actors()
 
     def worker_process(self, worker: int) -> str | None:
         workers = self._workers
@@ -253,7 +257,7 @@ class RayFleet:
         return len(self._replicas)
 
     @property
-    def shared_cpus(self) -> None:
+    def shared_cpu_count(self) -> None:
         return None
 
     @property
@@ -320,12 +324,12 @@ class RayFleet:
             is_hopeless = self._watch.is_closed or any(member.is_broken for member in missing)
             if is_hopeless or self._clock.monotonic_s() >= until_s:
                 raise JobBusyError(
-                    f"{_describe_missing(missing)}; nothing was changed. Check the cluster and try again"
+                    f"{_describe_unstarted(missing)}; nothing was changed. Check the cluster and try again"
                 )
             requested.report_waiting(f"{', '.join(member.name for member in missing)} to start")
             threading.Event().wait(_ROUND_S)
 
-    def _remove_surplus(self) -> None:
+    def _remove_surplus_actors(self) -> None:
         with self._scale_lock:
             remove_surplus_actors(self._job, self.workers, self.replicas, self._clock)
 
@@ -429,7 +433,7 @@ def _reserved_shard_count(job: str) -> int:
     return max((int(match[1]) + 1 for match in found if match), default=0)
 
 
-def _describe_missing(missing: Sequence[WatchedActor]) -> str:
+def _describe_unstarted(missing: Sequence[WatchedActor]) -> str:
     return "; ".join(
         f"{member.name} did not start" + (f" ({member.fault})" if member.fault else "")
         for member in missing

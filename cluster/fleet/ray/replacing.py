@@ -18,7 +18,7 @@ from trilith.cluster.fleet.ray.capacity import (
     can_autoscale,
     describe_requests,
     free_resources_after_stop,
-    unplaceable,
+    unplaceable_groups,
 )
 from trilith.cluster.fleet.ray.names import coordinator_name, events_name, replacement_lock_name
 from trilith.cluster.fleet.ray.old_replicas import detach_replicas, find_replicas
@@ -111,7 +111,7 @@ def check_replaceable(
         )
 
 
-def hand_over(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
+def stop_keeping_replicas(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
     """Stop a job's training gracefully, and return its replicas, which keep serving.
 
     The caller must kill the job's other actors. Raises NotReplacedError.
@@ -189,7 +189,7 @@ def _check_free_capacity(
     if events is not None:
         beside.append((events.node_id(), "the events service", resources.events))
     beside.append((None, "the coordinator", resources.coordinator))
-    missing = unplaceable(job_placements(job, plan.cluster, kept), beside, free)
+    missing = unplaceable_groups(job_placements(job, plan.cluster, kept), beside, free)
     if not missing:
         return
     has = "; ".join(format_resources(resources) for resources in free.values())

@@ -14,7 +14,7 @@ from trilith.job.opening.access import token_env_variables
 from trilith.job.opening.base import read_base_model_source
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.plan import JobConfig, with_cli_overrides
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.job.schema.document import ErrorLocations, referenced_variables
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
@@ -87,13 +87,13 @@ class JobText:
 
     def config(self) -> JobConfig:
         """Resolve the job without opening its source. The result is the same on every machine."""
-        return self._resolved(configure)
+        return self._parse_and_resolve(resolve_job_config)
 
     def plan(self, events_at: str | None = None) -> Plan:
         """Resolve the job and open its source."""
-        return self._resolved(partial(resolve_plan, events_at=events_at, only_trains=True))
+        return self._parse_and_resolve(partial(resolve_plan, events_at=events_at, only_trains=True))
 
-    def _resolved(self, resolver: Callable[..., AnySpec]) -> AnySpec:
+    def _parse_and_resolve(self, resolver: Callable[..., AnySpec]) -> AnySpec:
         job = parse_job(
             self.text,
             file=self.file,

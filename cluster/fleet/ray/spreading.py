@@ -13,18 +13,18 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.cluster.fleet.ray.capacity import (
-    count_fitting,
-    free_resources_without,
+    count_fitting_bundles,
+    free_if_groups_released,
     placement_difficulty,
 )
-from trilith.cluster.fleet.ray.internals import free_by_node
-from trilith.cluster.fleet.ray.names import parse_first_replica
+from trilith.cluster.fleet.ray.internals import free_resources_by_node
+from trilith.cluster.fleet.ray.names import parse_group_first_replica
 from trilith.cluster.fleet.ray.placement import (
     bundle_nodes,
     job_groups,
     release_groups,
     reserve_groups,
-    wait_released,
+    wait_until_released,
 )
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class Spreader:
         by_demand = sorted(by_copy, key=placement_difficulty, reverse=True)
         # Replicas that choose first are surely apart, but may leave no machine for a large process.
         replicas_first = sorted(
-            by_demand, key=lambda room: parse_first_replica(self._job, room.name) is None
+            by_demand, key=lambda room: parse_group_first_replica(self._job, room.name) is None
         )
         found = (
             self._simulate_placement(order, free, placed) for order in (replicas_first, by_demand)
@@ -110,13 +110,13 @@ class Spreader:
         held = job_groups(self._job)
         requests = [request for request in requests if request.name not in held]
         names = {request.name for request in requests}
-        machines, quiet_s = set(free_by_node()), clock.monotonic_s()
+        machines, quiet_s = set(free_resources_by_node()), clock.monotonic_s()
         until_s = quiet_s + timeout_s
         quiet_s += _JOIN_S if len(machines) > machines_before else 0.0
 
         def plan_layout() -> Layout | None:
             return self.layout(
-                requests, free_resources_without(names), self.placed_processes(but=names)
+                requests, free_if_groups_released(names), self.placed_processes(but=names)
             )
 
         layout = plan_layout()
@@ -126,7 +126,7 @@ class Spreader:
             nonlocal machines, quiet_s, layout, may_improve
             if missing:
                 on_wait(missing)
-            if (now := set(free_by_node())) - machines:
+            if (now := set(free_resources_by_node())) - machines:
                 machines, quiet_s, may_improve = now, clock.monotonic_s() + _JOIN_S, True
             better = plan_layout() if may_improve and clock.monotonic_s() < until_s else None
             if better and (missing or better.crowded < count_colocated(self.placed_processes())):
@@ -149,7 +149,7 @@ class Spreader:
                 release_groups(self._job, [*names])
                 if not isinstance(error, _BetterLayoutError):
                     raise
-                wait_released([*names], clock)
+                wait_until_released([*names], clock)
                 timeout_s = max(round(until_s - clock.monotonic_s()), _JOIN_S)
 
     def _simulate_placement(
@@ -171,7 +171,7 @@ class Spreader:
                 ranked = [
                     (copies[process._replace(node=node)], is_replica * replicas[node], -times, node)
                     for node in allowed
-                    if (times := count_fitting(left[node], bundle)) > 0
+                    if (times := count_fitting_bundles(left[node], bundle)) > 0
                 ]
                 if not ranked:
                     return None
@@ -188,7 +188,7 @@ class Spreader:
         return Layout(count_colocated([*copies.elements()]), chosen)
 
     def _placed_process(self, group: str, bundle: int, node: str) -> Placed:
-        if (first := parse_first_replica(self._job, group)) is not None:
+        if (first := parse_group_first_replica(self._job, group)) is not None:
             return Placed(node, "replica", str((first + bundle) % self._parts))
         role, _, number = group.removeprefix(f"{self._job}.").partition("-")
         return Placed(node, role, number)

@@ -18,7 +18,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import CodeMismatchError, StoreUnavailableError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.base.priority import run_below_training
+from trilith.base.priority import deprioritize_below_training
 from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.fleet.ray.calls import ray_error_reason, unwrap_task_error
 from trilith.cluster.fleet.ray.names import shard_group_name
@@ -192,7 +192,7 @@ def _run_with_heartbeats(expected: _Expected, task: StoreTask[R]) -> Iterator[_H
         nonlocal written_bytes
         written_bytes = n_bytes
 
-    with ThreadPoolExecutor(1, "store-task", run_below_training) as thread:
+    with ThreadPoolExecutor(1, "store-task", deprioritize_below_training) as thread:
         future = thread.submit(
             lambda: task.run(_open_verified_store(expected, task), record_progress)
         )

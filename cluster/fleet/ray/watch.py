@@ -202,7 +202,7 @@ class ActorWatcher:
             )
             return [member for member in members if member.process is None]
 
-    def wait_down(self, members: Sequence[WatchedActor], timeout_s: float) -> bool:
+    def wait_until_down(self, members: Sequence[WatchedActor], timeout_s: float) -> bool:
         """Wait until all these actors are down. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
@@ -244,7 +244,7 @@ class ActorWatcher:
             elif member.begun_s is not None:
                 self._restart_if_silent(member, member.begun_s, polled_s)
             elif member.hello_call is not None and polled_s - member.requested_s >= begin_s:
-                self._restart_unstarted(member, polled_s, begin_s)
+                self._restart_hung_at_startup(member, polled_s, begin_s)
             for ref in (member.stay_call, member.hello_call):
                 if ref is not None:
                     pending[ref] = member
@@ -284,7 +284,9 @@ class ActorWatcher:
             member.is_broken = member.missed_s is not None
             self._handle_exit(member, error, _ANEW_S)
 
-    def _restart_unstarted(self, member: WatchedActor, polled_s: float, begin_s: float) -> None:
+    def _restart_hung_at_startup(
+        self, member: WatchedActor, polled_s: float, begin_s: float
+    ) -> None:
         """Restart a process that has never responded, because it may have hung while starting."""
         if self._is_ending or member.handle is None or not is_current_process():
             return

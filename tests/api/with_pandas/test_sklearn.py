@@ -85,7 +85,7 @@ def test_classifier_matches_a_model_with_the_same_settings():
     "convert",
     [pl.from_pandas, pa.Table.from_pandas, pd.DataFrame.to_numpy, lambda X: X.to_numpy().tolist()],
 )
-def test_all_containers_give_the_same_predictions(convert):
+def test_all_input_data_types_give_the_same_predictions(convert):
     X, y = clicks(300)
     expected = Classifier().fit(X, y).predict_proba(X)
     assert np.array_equal(Classifier().fit(convert(X), y).predict_proba(convert(X)), expected)

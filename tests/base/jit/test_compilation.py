@@ -27,7 +27,7 @@ def compile_a_kernel():
     assert outer(1) == outer(1) == 2
 
 
-def test_only_the_outermost_kernel_is_announced_and_only_once():
+def test_compile_callback_fires_once_for_the_outermost_kernel():
     seen = []
     with on_compile(lambda name: seen.append((name, is_compiling()))):
         compile_a_kernel()

@@ -133,14 +133,14 @@ def test_any_kernel_source_change_changes_the_version(tmp_path, monkeypatch) -> 
     assert len(seen) == 8
 
 
-def test_refilling_keeps_compatible_kernels_and_unrelated_files(folder) -> None:
+def test_reopened_folder_keeps_compatible_kernels_and_unrelated_files(folder) -> None:
     (folder / "own.kernel").write_text("somebody's")
     assert len(WritableKernelFolder(folder, native_target()).files()) == 1
     assert not WritableKernelFolder(folder, Target("another")).files()
     assert {path.name for path in folder.iterdir()} == {"kernels.json", "own.kernel"}
 
 
-def test_unrelated_kernel_list_is_not_overwritten(tmp_path) -> None:
+def test_unrelated_kernels_json_file_is_not_overwritten(tmp_path) -> None:
     (tmp_path / "kernels.json").write_text("[]")
     with pytest.raises(KernelFolderError, match="did not write"):
         WritableKernelFolder(tmp_path, native_target())

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from trilith.base.jit.compilation import task_progress
-from trilith.base.jit.parallel import run_compiling
+from trilith.base.jit.parallel import run_with_parallel_jit
 
 ROOT = Path(__file__).parents[3]
 # Prints whether this process compiled a kernel itself, and both results.
@@ -18,7 +18,7 @@ _PROGRAM = """
 import sys, threading
 import numpy as np
 from numba.core import event
-from trilith.base.jit.parallel import run_compiling
+from trilith.base.jit.parallel import run_with_parallel_jit
 from trilith.model.kernels.sigmoid import sigmoids, sigmoids_small
 from trilith.ps.kernels.magnitude import largest_magnitude
 
@@ -38,7 +38,7 @@ def second():
     both.wait()
 
 with event.install_recorder("numba:compile") as compiled:
-    run_compiling([first, second], processes=2)
+    run_with_parallel_jit([first, second], processes=2)
 print(bool(compiled.buffer), *sorted(map(float, found)))
 """
 
@@ -49,7 +49,7 @@ def test_tasks_that_compile_nothing_run_in_order_in_this_thread():
     def task(number):
         seen.append((number, threading.current_thread(), task_progress()))
 
-    run_compiling([partial(task, number) for number in range(3)], processes=4)
+    run_with_parallel_jit([partial(task, number) for number in range(3)], processes=4)
     assert seen == [(n, threading.current_thread(), (n, 3)) for n in range(3)]
     assert task_progress() is None
 
@@ -57,7 +57,7 @@ def test_tasks_that_compile_nothing_run_in_order_in_this_thread():
 def test_an_error_of_a_task_is_raised_and_ends_the_run():
     later = []
     with pytest.raises(ZeroDivisionError):
-        run_compiling([lambda: 1 / 0, partial(later.append, 1)])
+        run_with_parallel_jit([lambda: 1 / 0, partial(later.append, 1)])
     assert not later
 
 

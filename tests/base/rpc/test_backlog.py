@@ -26,7 +26,7 @@ class Queue:
     def longest(self) -> int:
         """How many may wait so that one more is taken in."""
         for self.waiting in range(10_000):
-            if self.backlog.is_too_long:
+            if self.backlog.exceeds_deadlines:
                 return self.waiting - 1
         return self.waiting
 

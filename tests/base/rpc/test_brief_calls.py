@@ -106,7 +106,7 @@ def test_no_call_runs_inline_while_a_thread_may_hold_the_permit(calls: Calls) ->
     assert calls.ran_inline(2) == [False, False]
 
 
-def test_a_brief_call_in_a_thread_does_not_send_later_calls_to_threads(calls: Calls) -> None:
+def test_fast_call_in_a_thread_does_not_stop_later_calls_running_inline(calls: Calls) -> None:
     first, second = threading.Event(), threading.Event()
     calls.begin("Recommend", work=first.wait)
     calls.begin(work=second.wait)

@@ -51,7 +51,7 @@ def test_member_names_and_numbers_are_read_in_any_spelling(members) -> None:
 
 
 @pytest.mark.parametrize("bound", [math.inf, 1e300, 2.5, (1 << 53) + 1])
-def test_the_bound_of_a_filter_stays_exact(bound: float) -> None:
+def test_numeric_filter_bound_is_parsed_without_precision_loss(bound: float) -> None:
     for written in (bound, str(bound)):
         assert recommend(where={"n": {"atMost": written}}).where["n"].at_most == bound
 

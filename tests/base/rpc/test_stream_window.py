@@ -47,7 +47,7 @@ def test_stream_limit_never_drops_to_zero() -> None:
     assert taken == {"a": STREAMS - LEAST}
 
 
-def test_withheld_streams_are_capped_across_all_connections(monkeypatch: Any) -> None:
+def test_stream_limit_reductions_are_capped_across_all_connections(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", 50)
     windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
     for peer in ("a", "b"):
@@ -61,7 +61,7 @@ def test_withheld_streams_are_capped_across_all_connections(monkeypatch: Any) ->
     assert not windows.is_any_reduced
 
 
-def test_rejections_beyond_the_cap_are_cleared_once_the_queue_is_empty(monkeypatch: Any) -> None:
+def test_stream_limit_can_be_reduced_again_after_limits_are_raised(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", STREAMS)
     windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
     reject(windows, 2 * STREAMS, taken)
@@ -70,7 +70,7 @@ def test_rejections_beyond_the_cap_are_cleared_once_the_queue_is_empty(monkeypat
     assert windows.can_reduce_limit
 
 
-def test_withheld_streams_of_closed_connections_are_released(monkeypatch: Any) -> None:
+def test_stream_limit_reductions_of_closed_connections_are_released(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", 50)
     clock, taken = ManualClock(), dict[str, int]()
     windows = StreamLimits(STREAMS, clock)
@@ -85,7 +85,7 @@ def test_withheld_streams_of_closed_connections_are_released(monkeypatch: Any) -
     assert windows.can_reduce_limit
 
 
-def test_calls_of_unknown_connections_are_held_until_the_queue_is_empty() -> None:
+def test_limit_reductions_of_unknown_peers_last_until_limits_are_raised() -> None:
     clock, taken = ManualClock(), dict[str, int]()
     windows = StreamLimits(STREAMS, clock)
     reject(windows, 10, taken, peer="")

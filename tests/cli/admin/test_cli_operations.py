@@ -197,7 +197,7 @@ def test_a_slot_is_found_by_its_number_or_by_a_feature(
     assert job.calls == [("inspect_fid", 65_535 << 48 | 42, None, "user")]
 
 
-def test_scale_sends_only_the_given_numbers_and_reports_idle_workers() -> None:
+def test_scale_sends_only_the_given_counts_and_reports_idle_workers() -> None:
     job = RecordingJob()
     with AdminServer(job) as server:
         scale = ("scale", "-t", server.address)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 import pytest
 
 from trilith.cluster.admin import admin_pb2 as pb
-from trilith.cluster.admin.messages import PAIRS, ReportCodec, to_message, to_report
+from trilith.cluster.admin.messages import PAIRS, ReportCodec, report_from_proto, report_to_proto
 from trilith.cluster.coordinator.reports import Problem
 
 
@@ -32,4 +32,4 @@ def test_field_without_a_protobuf_counterpart_is_rejected() -> None:
 
 def test_problem_round_trips_with_all_fields() -> None:
     problem = Problem("bad", "shard 1 is away", "look at its log", "shard", "ml-2 is down")
-    assert to_report(Problem, to_message(pb.Problem, problem)) == problem
+    assert report_from_proto(Problem, report_to_proto(pb.Problem, problem)) == problem

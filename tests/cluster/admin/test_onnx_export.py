@@ -142,7 +142,7 @@ def test_export_parses_values_like_trilith_or_rejects_them(tmp_path) -> None:
     assert wrong == []
 
 
-def test_export_rejects_other_time_units_and_nulls_that_a_server_fills_in(
+def test_export_rejects_wrong_time_units_and_null_server_filled_features(
     tmp_path,
 ) -> None:
     job = shop_job(

@@ -265,7 +265,7 @@ def test_status_and_cancel_respond_while_many_operations_wait(
     ]
 
 
-def test_a_rollback_is_awaited_until_the_store_fails(server, job, monkeypatch) -> None:
+def test_client_waits_for_a_rollback_until_the_store_is_failing(server, job, monkeypatch) -> None:
     job.gate, states = threading.Event(), ["failing", "ok", "ok"]
     monkeypatch.setattr("trilith.cluster.admin.client.LONG_S", 0.01)
     monkeypatch.setattr(

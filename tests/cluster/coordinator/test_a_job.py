@@ -78,7 +78,7 @@ def test_a_standby_takes_over_with_unsaved_updates(make_world: Callable[..., Wor
     world.finish_and_check()
 
 
-def test_a_successor_adopts_the_running_leaders(make_world: Callable[..., World]) -> None:
+def test_new_coordinator_adopts_the_running_shard_leaders(make_world: Callable[..., World]) -> None:
     world = make_world(standbys=1, workers=2)
     first = world.start()
     world.train_past(10)

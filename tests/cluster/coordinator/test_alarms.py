@@ -41,7 +41,7 @@ def step_at(world, guard, offset):
     return at
 
 
-def test_good_checkpoint_is_the_newest_before_the_last_good_window(started):
+def test_guard_reverts_to_the_newest_checkpoint_before_the_last_good_window(started):
     world, guard = started()
     made = [step_at(world, guard, offset) for offset in (5, 10, 12, 15, 17)]
     world.cluster.has_bad_data = True
@@ -51,7 +51,9 @@ def test_good_checkpoint_is_the_newest_before_the_last_good_window(started):
 
 
 @pytest.mark.parametrize(("last_good", "index"), [(2, 0), (4, 0), (5, 3), (7, 5)])
-def test_late_windows_keep_the_oldest_and_three_newest_checkpoints(started, last_good, index):
+def test_guard_keeps_oldest_and_three_newest_checkpoints_if_windows_are_late(
+    started, last_good, index
+):
     world, guard = started()
     guard._windows.closed = lambda _: []
     made = [step_at(world, guard, 5 * window) for window in range(1, 7)]
@@ -78,7 +80,7 @@ def test_guard_rolls_back_again_only_if_the_data_turns_bad_again(started):
     assert sum("rolled back" in message for message in world.messages) == 2
 
 
-def test_operator_can_end_a_hold_while_the_data_is_still_anomalous(started):
+def test_operator_can_resume_publishing_while_the_data_is_still_anomalous(started):
     world, guard = started()
     world.cluster.has_bad_data = True
     guard.step()

@@ -89,15 +89,15 @@ def test_the_first_assignment_waits_three_seconds_for_missing_workers():
 @pytest.mark.parametrize(("is_live", "every_s"), [(False, 10.0), (True, 1.0)])
 def test_live_source_is_listed_every_second_and_others_every_ten_seconds(is_live, every_s):
     job = Job(ManualClock(5_000_000), workers=1, names="", is_live=is_live)
-    assert not job.ownership.is_empty
+    assert not job.ownership.is_source_empty
     review(job)
-    assert job.ownership.is_empty != is_live
+    assert job.ownership.is_source_empty != is_live
     job.source.names.append("p")
     assert [review(job, seconds) for seconds in (every_s - 0.25, 0.25)] == [[], [0]]
-    assert not job.ownership.is_empty
+    assert not job.ownership.is_source_empty
 
 
-def test_only_a_new_worker_with_all_partitions_continues_the_metrics():
+def test_only_a_new_worker_with_all_partitions_inherits_the_metrics():
     job = Job(ManualClock(), workers=2, names="pqr")
     for processes, changed, continues in (
         ({0: "a"}, [0], True),
@@ -117,7 +117,7 @@ def test_only_a_new_worker_with_all_partitions_continues_the_metrics():
     assert job.ownership.assignment_for(0, "a") is None
 
 
-def test_sole_reader_is_reassigned_for_the_second_partition_not_the_fourth():
+def test_new_partition_reassigns_its_owner_and_a_formerly_sole_reader():
     job = Job(ManualClock(), workers=2, names="p")
     assert (review(job), job.ownership.active) == ([0, 1], (1, "the stream has 1 partition(s)"))
     for name, changed in (("q", [0, 1]), ("r", [0]), ("s", [1])):

@@ -23,7 +23,7 @@ from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.engine.checkpoint_store import CheckpointStore
-from trilith.ingest.sources.passes import name_in_pass
+from trilith.ingest.sources.passes import partition_name_in_pass
 from trilith.ps.block.block import Cursor
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.lease import StoreLease
@@ -104,7 +104,7 @@ class Saving:
         (1, {"p": 5}, {}, {"p": 5}, 0),
         (1, {"p": 5}, {"p": 4}, {"p": 4}, 2),
         (1, {"p": 1}, {}, {}, 2),
-        (1, {name_in_pass("p", 1): 1}, {}, {}, 2),
+        (1, {partition_name_in_pass("p", 1): 1}, {}, {}, 2),
         (1, {"p": 5}, {"p": 5}, {}, 0),
         (1, {"p": 4}, {"p": 5}, {}, 0),
         (1, {"of a dead worker": 5, "unowned": 5}, {}, {}, 0),
@@ -157,7 +157,9 @@ def test_hung_shard_is_suspected_and_excluded_from_the_checkpoint(scheduler, cal
 
 
 @pytest.mark.parametrize(("deadline_s", "suspected"), [(9.5, [0]), (10.0, []), (11.0, [])])
-def test_only_a_periodic_version_times_out_on_a_progressing_shard(scheduler, deadline_s, suspected):
+def test_only_periodic_publishing_times_out_on_a_slow_but_active_shard(
+    scheduler, deadline_s, suspected
+):
     job = Job(scheduler)
     saving = Saving(job)
     job.instances[0][0].report(idle_s={"seal": 0.0})
@@ -217,7 +219,7 @@ def test_full_checkpoint_needs_the_same_leaders_until_its_commit(scheduler):
 @pytest.mark.parametrize(
     ("stored", "counted", "commits"), [(5, 5, 0), (4, 5, 1), (5, 4, 1), (None, 5, 0), (5, None, 0)]
 )
-def test_late_metrics_get_a_checkpoint_of_their_own(scheduler, stored, counted, commits):
+def test_metrics_that_arrive_late_trigger_an_extra_checkpoint(scheduler, stored, counted, commits):
     job, metrics = (
         Job(scheduler),
         ProgressiveMetrics(MetricsSpec(total_bins=2, frozen_s=None)).to_dict(),

@@ -77,7 +77,9 @@ def test_an_idle_job_commits_no_checkpoints(make_world: Callable[..., World]) ->
     world.finish_and_check()
 
 
-def test_a_successor_continues_above_unsaved_epochs(make_world: Callable[..., World]) -> None:
+def test_new_coordinator_continues_after_the_newest_unsaved_model_version(
+    make_world: Callable[..., World],
+) -> None:
     world = make_world(checkpoint_every_s=NEVER_S)
     coordinator = world.start()
     coordinator.job.epochs.record(5_000)
@@ -88,7 +90,9 @@ def test_a_successor_continues_above_unsaved_epochs(make_world: Callable[..., Wo
     assert world.finish_and_check().at.epoch > 5_000
 
 
-def test_a_shard_with_a_gap_in_its_blocks_is_restored(make_world: Callable[..., World]) -> None:
+def test_shard_with_a_missing_delta_block_is_restored_from_the_store(
+    make_world: Callable[..., World],
+) -> None:
     world = make_world(checkpoint_every_s=NEVER_S)
     world.stream.limit = 10
     coordinator = world.start()
@@ -147,7 +151,7 @@ def test_a_failing_store_delays_only_checkpoints(
     world.finish_and_check()
 
 
-def test_only_a_successor_can_replace_a_running_coordinator(
+def test_only_a_successor_of_the_same_job_can_replace_a_running_coordinator(
     make_world: Callable[..., World],
 ) -> None:
     world = make_world()

@@ -93,7 +93,7 @@ def test_every_protocol_has_crash_points() -> None:
 
 
 @pytest.mark.parametrize(("operation", "mark", "standbys"), CRASHES)
-def test_a_successor_finishes_the_job_after_a_crash_at_any_step(
+def test_new_coordinator_finishes_the_job_after_a_crash_at_any_step(
     make_world: Callable[..., World],
     operation: str,
     mark: Mark,

@@ -94,7 +94,7 @@ def test_most_up_to_date_candidate_is_elected(
     assert (choice.how, choice.candidate.instance.name) == expected
 
 
-def test_election_restores_if_in_memory_state_may_not_be_kept() -> None:
+def test_election_restores_from_the_store_if_memory_state_must_be_discarded() -> None:
     choice = elect_leader([process("a", "leading", (12, 3))], 0, 2, SAVED, may_keep=False)
     assert choice is not None
     assert choice.how == "restore"
@@ -134,7 +134,7 @@ def test_suspended_election_waits_and_restores_if_any_request_requires_it(
 ):
     job = Job(scheduler)
     leadership, port = LeaderElector(job), job.instances[0][0].port
-    with leadership.suspended(1.0):
+    with leadership.suspend_elections(1.0):
         for may_keep in requests:
             leadership.ensure_leader(0, may_keep=may_keep)
         leadership.ensure_leader(1)  # a resharding has removed this shard
@@ -168,7 +168,7 @@ def test_an_operation_cannot_suspend_elections_while_a_restore_hangs(scheduler):
     scheduler.sleep(1.0)
 
     def suspend():
-        with pytest.raises(JobBusyError, match="more than 3 s"), leadership.suspended(3.0):
+        with pytest.raises(JobBusyError, match="more than 3 s"), leadership.suspend_elections(3.0):
             pass
 
     assert (virtual_duration_s(scheduler, suspend), leadership.is_suspended) == (3, False)
@@ -193,7 +193,7 @@ def test_only_the_first_three_restores_of_an_election_count_as_progress(
     assert countdown() == pytest.approx(left_s, abs=0.01)
 
 
-def test_avoided_process_is_used_only_if_no_other_responds_in_five_seconds(scheduler):
+def test_avoided_process_is_a_candidate_only_if_no_other_responds_in_time(scheduler):
     job = Job(scheduler, standbys=1)
     (leader, standby), leadership = job.instances[0], LeaderElector(job)
 

@@ -169,7 +169,7 @@ def test_a_barrier_waits_for_each_live_worker_that_may_still_train(scheduler, fi
 
 
 @pytest.mark.parametrize("fault", ["behind", "ahead", "fails"])
-def test_workers_train_for_half_a_second_between_alignment_attempts(scheduler, fault):
+def test_workers_train_for_half_a_second_between_attempts_to_align_offsets(scheduler, fault):
     job = Job(scheduler, shards=2)
     [first], [second] = job.instances
     if fault == "fails":
@@ -194,7 +194,7 @@ def test_a_barrier_gives_up_at_once_if_the_coordinator_has_stopped(scheduler, fa
     assert scheduler.now_s < 0.5
 
 
-def test_overlapping_pauses_share_a_number_and_the_next_gets_a_new_one():
+def test_overlapping_pauses_share_a_request_id_and_the_next_gets_a_new_one():
     barrier = PauseBarrier(10)
     assert [barrier.request_pause(), barrier.request_pause()] == [11, 11]
     for number in (11, None):

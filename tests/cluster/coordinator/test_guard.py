@@ -66,7 +66,7 @@ def test_the_guard_survives_a_source_error_and_reports_it_once(
     assert len([message for message in world.messages if "the disk hangs" in message]) == 1
 
 
-def test_predictions_served_during_a_hold_neither_extend_nor_renew_it(make_world, monkeypatch):
+def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(make_world, monkeypatch):
     coordinator = make_world().start()
     job, settings = coordinator.job, GuardSection(window_s=60.0, warm_up_s=900.0)
     plan = coordinator.plan
@@ -116,7 +116,7 @@ def make_holds(job, held=None, other=None):
     return holds.HoldManager(job, models, Mock()), models
 
 
-def test_failed_hold_save_is_retried_with_backoff_by_one_thread(scheduler):
+def test_failed_save_of_a_publishing_hold_is_retried_with_backoff(scheduler):
     job = Job(scheduler)
     state, models = make_holds(job)
     attempts = models.save_hold = Attempts(scheduler, StoreUnavailableError("down"))
@@ -134,7 +134,7 @@ def test_failed_hold_save_is_retried_with_backoff_by_one_thread(scheduler):
     ("epoch", "is_successor", "message"),
     [(5, False, "still paused"), (0, True, "still paused"), (0, False, "no longer paused")],
 )
-def test_pause_survives_a_restart_only_if_its_checkpoint_fits_the_model(
+def test_publishing_pause_survives_a_restart_only_with_a_matching_checkpoint(
     scheduler, epoch, is_successor, message
 ):
     job, at = Job(scheduler), Cursor(epoch, 1)
@@ -147,7 +147,7 @@ def test_pause_survives_a_restart_only_if_its_checkpoint_fits_the_model(
 @pytest.mark.parametrize(
     ("guard", "replicas", "is_held"), [("guard", 1, True), (None, 1, False), ("guard", 0, False)]
 )
-def test_hold_survives_a_restart_only_if_guard_and_serving_stay_enabled(
+def test_publishing_hold_survives_a_restart_only_with_guard_and_replicas(
     scheduler, guard, replicas, is_held
 ):
     job = Job(scheduler)
@@ -169,7 +169,7 @@ def test_hold_survives_a_restart_only_if_guard_and_serving_stay_enabled(
         (99, None, 99, 1, True),
     ],
 )
-def test_challenger_reverts_to_its_last_checkpoint_before_hold_and_bad_data(
+def test_alarm_reverts_a_challenger_to_its_last_checkpoint_before_bad_data(
     scheduler, monkeypatch, since_us, before, good_us, epoch, warns
 ):
     job, store = Job(scheduler), MemoryStore(scheduler)
@@ -197,7 +197,9 @@ def test_challenger_reverts_to_its_last_checkpoint_before_hold_and_bad_data(
 
 
 @pytest.mark.parametrize(("waited_s", "commits"), [(0.9, 1), (1.1, 0)])
-def test_a_pause_commits_a_checkpoint_only_within_its_first_second(scheduler, waited_s, commits):
+def test_publishing_pause_commits_a_checkpoint_only_in_its_first_second(
+    scheduler, waited_s, commits
+):
     job = Job(scheduler)
     state, _ = make_holds(job)
     state._checkpoints.alone = lambda: nullcontext(scheduler.sleep(waited_s))
@@ -236,7 +238,7 @@ def scripted_guard(scheduler, monkeypatch):
         ({"observed": None}, 1, False),
     ],
 )
-def test_windows_wait_only_for_workers_that_train_and_report(
+def test_guard_windows_wait_only_for_workers_that_train_and_send_heartbeats(
     scheduler, scripted_guard, fields, silent_s, is_active
 ):
     job, guard = scripted_guard
@@ -252,7 +254,7 @@ def test_windows_wait_only_for_workers_that_train_and_report(
     ] * is_active
 
 
-def test_an_alarm_in_an_open_window_holds_publishing_at_the_next_poll(scheduler, scripted_guard):
+def test_alarm_in_an_open_window_suspends_publishing_at_the_next_poll(scheduler, scripted_guard):
     job, guard = scripted_guard
     attempts = Attempts(scheduler)
     guard._windows.open.return_value, guard._guard.look = (3, Mock(), 0.5), attempts
@@ -279,7 +281,7 @@ def test_an_alarm_in_an_open_window_holds_publishing_at_the_next_poll(scheduler,
         ({"job": None}, "job", False, 5),
     ],
 )
-def test_hold_is_served_once_replicas_revert_the_primary_and_live_models(
+def test_guard_reports_its_version_once_replicas_revert_their_active_models(
     scripted_guard, served, live, ready, epoch
 ):
     job, guard = scripted_guard

@@ -11,7 +11,7 @@ from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.cluster.coordinator.context import Lifecycle
 from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.passes import name_in_pass
+from trilith.ingest.sources.passes import partition_name_in_pass
 from trilith.worker.metrics.progress import HistoryProgress
 
 HISTORY = "history@300000000/a"
@@ -99,10 +99,14 @@ def test_time_left_uses_the_speed_since_the_start_or_last_rollback(scheduler):
     assert job.switch.progress() is None
 
 
-def test_later_passes_are_measured_in_records(scheduler):
+def test_backfill_progress_in_later_passes_is_measured_in_records(scheduler):
     job = Job(scheduler, passes=4).run(1.0)
     job.times_us = [2 * UNTIL_US]
-    job.counted = {HISTORY: 10, name_in_pass(HISTORY, 1): 10, name_in_pass(HISTORY, 2): 5}
+    job.counted = {
+        HISTORY: 10,
+        partition_name_in_pass(HISTORY, 1): 10,
+        partition_name_in_pass(HISTORY, 2): 5,
+    }
     assert job.switch.progress().share == 2.5 / 4
 
 
@@ -110,7 +114,7 @@ def test_later_passes_are_measured_in_records(scheduler):
     ("live_us", "warnings"),
     [(UNTIL_US, 0), (1, 0), (None, 0), ("unreadable", 0), (UNTIL_US + 1, 1)],
 )
-def test_a_gap_before_the_live_stream_is_reported_once(scheduler, live_us, warnings):
+def test_gap_between_backfill_and_live_stream_is_reported_once(scheduler, live_us, warnings):
     job = Job(scheduler, live_us=live_us).run(5.0)
     assert ["are not trained on" in message for message in job.messages] == [True] * warnings
 
@@ -124,7 +128,9 @@ def test_a_gap_before_the_live_stream_is_reported_once(scheduler, live_us, warni
         (None, {}, True),
     ],
 )
-def test_the_job_goes_live_only_if_the_checkpoint_has_all_records(scheduler, store, saved, is_live):
+def test_live_stream_starts_only_once_the_whole_backfill_is_checkpointed(
+    scheduler, store, saved, is_live
+):
     job = Job(scheduler, store=store)
     job.counted, job.saved = {HISTORY: 1, "history@300000000/empty": 0}, saved
     assert not job.switch.step()
@@ -137,7 +143,7 @@ def test_the_job_goes_live_only_if_the_checkpoint_has_all_records(scheduler, sto
 
 
 @pytest.mark.parametrize("error", [StoreUnavailableError("down"), SourceError("live", 0, "down")])
-def test_a_switch_that_fails_is_reported_once_and_retried(scheduler, error):
+def test_failed_switch_to_the_live_stream_is_reported_once_and_retried(scheduler, error):
     job = Job(scheduler)
     job.has_read_all, job.error = True, error
     assert not job.switch.step()
@@ -148,7 +154,7 @@ def test_a_switch_that_fails_is_reported_once_and_retried(scheduler, error):
     assert "continuing with the live stream" in success
 
 
-def test_a_replaced_coordinator_stops_instead_of_switching(scheduler):
+def test_replaced_coordinator_does_not_switch_to_the_live_stream(scheduler):
     job = Job(scheduler)
     job.has_read_all, job.error = True, FencedError("store", 1, 2)
     (message,) = job.run(3.0).messages
@@ -156,7 +162,7 @@ def test_a_replaced_coordinator_stops_instead_of_switching(scheduler):
     assert job.is_in_history
 
 
-def test_a_job_that_is_rolled_back_into_its_history_goes_live_again(scheduler):
+def test_job_rolled_back_into_its_backfill_switches_to_the_live_stream_again(scheduler):
     job = Job(scheduler)
     job.has_read_all = True
     assert not job.run(3.5).is_in_history

@@ -80,7 +80,7 @@ def fail_reads(world, is_failing):
 
 @pytest.mark.parametrize("restarted", ["replica", "coordinator", "job"])
 @pytest.mark.parametrize("every_s", [0.25, 3_600.0])
-def test_pause_survives_pruning_and_a_restart(started, restarted, every_s):
+def test_publishing_pause_survives_pruning_and_a_restart(started, restarted, every_s):
     world = started(checkpoint_every_s=every_s, keep_checkpoints=1)
     world.target.pause("publishing")
     world.train_to(40)
@@ -101,7 +101,7 @@ def test_pause_survives_pruning_and_a_restart(started, restarted, every_s):
     assert world.replace_coordinator().job.publishing.is_enabled
 
 
-def test_a_pause_takes_effect_while_the_store_is_down_and_is_saved_later(started):
+def test_publishing_pause_applies_while_the_store_is_down_and_is_saved_later(started):
     world = started()
     world.train_to(10, saved=True)
     wait_for_served_offset(world, 10)
@@ -119,7 +119,7 @@ def test_a_pause_takes_effect_while_the_store_is_down_and_is_saved_later(started
 
 
 @pytest.mark.parametrize("pauses_first", [True, False])
-def test_a_pause_keeps_the_last_good_checkpoint_after_the_alarm(started, pauses_first):
+def test_publishing_pause_keeps_the_last_good_checkpoint_after_an_alarm_ends(started, pauses_first):
     world = started()
     good, holding = snapshot(world), world.coordinator.holds
     world.train_to(40)
@@ -133,7 +133,7 @@ def test_a_pause_keeps_the_last_good_checkpoint_after_the_alarm(started, pauses_
     assert pins(world) == ["good", f"held-by-job_{good.epoch}"]
 
 
-def test_alarm_does_not_advance_the_paused_checkpoint(started):
+def test_alarm_during_a_publishing_pause_does_not_serve_a_newer_checkpoint(started):
     world = started()
     world.target.pause("publishing")
     world.train_to(40)
@@ -264,7 +264,7 @@ def test_the_guard_does_not_undo_an_operators_rollback(started):
     world.finish_and_check({"p": ((10, 20),)})
 
 
-def test_a_replica_that_is_added_during_a_pause_serves_its_checkpoint(started):
+def test_replica_added_during_a_publishing_pause_serves_the_pinned_version(started):
     world = started()
     world.target.pause("publishing")
     world.train_to(40, saved=True)
@@ -272,7 +272,7 @@ def test_a_replica_that_is_added_during_a_pause_serves_its_checkpoint(started):
     wait_for_served_offset(world, 10, world.cluster.replica_instances[1].program.replica)
 
 
-def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(started):
+def test_pruning_keeps_the_served_checkpoint_until_a_publishing_pause_pins_it(started):
     world = started(keep_checkpoints=1, prune_after_checkpoints=1)
     world.train_to(10, saved=True)
     world.cluster.store.is_down = True
@@ -288,7 +288,7 @@ def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(sta
     wait_for_served_offset(world, 10)
 
 
-def test_frozen_server_respects_a_pause_and_other_readers_do_not(started, monkeypatch):
+def test_only_frozen_servers_load_the_checkpoint_of_a_publishing_pause(started, monkeypatch):
     world, messages = started(), []
     world.target.pause("publishing")
     world.train_to(40, saved=True)
@@ -306,7 +306,7 @@ def test_frozen_server_respects_a_pause_and_other_readers_do_not(started, monkey
     assert len(messages) == 1
 
 
-def test_serving_record_keeps_the_released_format_while_publishing(started):
+def test_serving_record_stays_backward_compatible_unless_publishing_is_paused(started):
     world = started()
     fields = [3, "other", [["job", 250_000]], [["other", "text", "job.yaml", ".", None, 2]]]
     released = encode_record(FileKind.SERVING, fields)
@@ -354,7 +354,7 @@ def test_promoted_model_respects_pauses_and_alarms(started):
     assert pins(world, store) == []
 
 
-def test_a_model_that_is_removed_during_a_pause_leaves_no_checkpoint_behind(started):
+def test_removing_a_model_during_a_publishing_pause_unpins_its_checkpoint(started):
     world = started(has_challenger=True)
     world.train_to(10, saved=True)
     world.target.add_model(SOURCE, 0.0, new_columns=False)

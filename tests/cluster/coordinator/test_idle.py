@@ -48,7 +48,7 @@ def test_first_batch_after_idling_is_served_within_the_sync_interval(idle, later
     assert served_counts(replica, LENGTHS) == expected_counts({"p": 20}, {})
 
 
-def test_a_nudged_worker_stops_waiting_for_its_stream(idle):
+def test_checkpoint_wakes_a_worker_that_waits_on_an_idle_stream(idle):
     world = idle(is_local=True, checkpoint_every_s=60.0)
     for _ in range(5):
         began_s = world.scheduler.monotonic_s()

@@ -104,7 +104,7 @@ def test_counted_offsets_never_decrease(scheduler):
     members = Members(scheduler)
     members.record(worker(0, counted={"p": 7, "q": 0}, event_ts_us=3))
     members.record(worker(1, counted={"p": 5}, event_ts_us=9))
-    assert (members.counted_positions, members.progress()) == ({"p": 7, "q": 0}, (0, 9))
+    assert (members.metrics_positions, members.progress()) == ({"p": 7, "q": 0}, (0, 9))
     assert members.wait_for_metrics({"p": 7, "unread": 0}, 0.0)
     assert members.wait_for_metrics({"p": 6}, 0.0)
     assert not members.wait_for_metrics({"p": 8}, 0.0)
@@ -189,7 +189,7 @@ def test_a_run_with_too_many_invalid_records_is_not_saved_in_its_first_minute(
     training = TrainingState(job)
     state.examples, state.quarantine.records = 530, 500 + unusable
     job.clock.advance_s(seconds)
-    assert training.is_worth_saving() == is_saved
+    assert training.has_enough_valid_records() == is_saved
 
 
 def heartbeats_of(job):
@@ -197,7 +197,7 @@ def heartbeats_of(job):
     return HeartbeatHandler(job, supervisor, checkpoints, Mock()), supervisor
 
 
-def test_a_worker_gets_the_state_of_its_assignment_until_it_confirms_it():
+def test_assignment_state_is_resent_until_the_worker_acknowledges_it():
     job = Job(ManualClock(), workers=1)
     job.members.reset(WorkerState(METRICS, examples=9), 0)
     heartbeats, _ = heartbeats_of(job)
@@ -239,7 +239,7 @@ def test_a_surplus_replaced_or_incompatible_worker_is_not_recorded(sent):
     )
 
 
-def test_only_shards_with_a_leader_are_suspected():
+def test_only_shards_with_a_leader_are_reported_as_unresponsive():
     job = Job(ManualClock(), workers=1, shards=2)
     heartbeats, supervisor = heartbeats_of(job)
     job.leaders.remove_leader(0)
@@ -276,7 +276,7 @@ def test_only_heartbeats_with_new_examples_or_offsets_count_as_changes():
     assert changes == [1, 1, 2, 3, 3, 4]
 
 
-def test_states_are_merged_again_only_after_a_heartbeat():
+def test_merged_worker_state_is_cached_until_the_next_heartbeat():
     members = Members(ManualClock())
     assert (members.merged_state(), members.progress()) == (None, (0, 0))
     for number in range(3):

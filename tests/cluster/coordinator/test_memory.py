@@ -15,7 +15,7 @@ def status(fill):
     return ShardStatus(0, 1, 1, 0, {}, 0, 0, 0, 0, memory_limit_bytes=1 << 30, memory_fill=fill)
 
 
-def test_a_growing_shard_warns_once_at_each_level():
+def test_growing_shard_warns_once_at_each_memory_threshold():
     logged = []
     forecast = MemoryForecast(logged.append)
     for now_s in range(0, 3_000, 10):
@@ -50,7 +50,7 @@ def test_shard_warns_at_80_percent_or_at_50_if_full_within_a_day(fill, left_s, t
     assert found is None if text is None else re.search(text, found.text)
 
 
-def test_a_full_shard_has_no_time_left_and_warns_once_an_hour():
+def test_full_shard_reports_zero_time_until_full_and_warns_once_an_hour():
     logged = []
     forecast = MemoryForecast(logged.append)
     for now_s, fill, warnings in ((5, 1.0, 1), (3_604.5, 1.5, 1), (3_605, 1.5, 2), (3_606, 1.5, 2)):

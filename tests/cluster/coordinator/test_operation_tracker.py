@@ -212,12 +212,15 @@ def test_an_operation_waits_for_another_until_a_timeout(scheduler: Scheduler) ->
     def roll_back() -> None:
         with (
             operations.track("rollback to epoch 7") as operation,
-            operations.exclusive(operation, "rolling back"),
+            operations.hold_operation_lock(operation, "rolling back"),
         ):
             released.wait()
 
     def expire() -> str:
-        with operations.track("expire") as operation, operations.exclusive(operation, None):
+        with (
+            operations.track("expire") as operation,
+            operations.hold_operation_lock(operation, None),
+        ):
             return "expired"
 
     def is_waiting() -> bool:
@@ -250,11 +253,14 @@ def test_cancel_chooses_the_later_of_two_operations_with_one_name(scheduler: Sch
     def fail_over() -> None:
         with (
             operations.track("failover of shard 1") as operation,
-            operations.exclusive(operation, None),
+            operations.hold_operation_lock(operation, None),
         ):
             raise AssertionError("the second operation got the lock")
 
-    with operations.track("failover of shard 1") as first, operations.exclusive(first, None):
+    with (
+        operations.track("failover of shard 1") as first,
+        operations.hold_operation_lock(first, None),
+    ):
         first.mark_uncancelable()
         second = ThreadPoolExecutor(1).submit(fail_over)
         assert scheduler.until(lambda: len(operations.list_running()) == 2, TIMEOUT_S)

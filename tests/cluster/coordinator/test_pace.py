@@ -22,24 +22,27 @@ if TYPE_CHECKING:
 
 
 def test_heartbeats_slow_down_beyond_32_workers_without_causing_timeouts() -> None:
-    assert pace.heartbeat_s(32) == 0.25
-    assert pace.heartbeat_s(256) == 4.8
-    assert pace.heartbeat_s(1_024) < SILENT_S / 2
+    assert pace.heartbeat_interval_s(32) == 0.25
+    assert pace.heartbeat_interval_s(256) == 4.8
+    assert pace.heartbeat_interval_s(1_024) < SILENT_S / 2
 
 
-def test_checkpoints_and_reviews_slow_down_with_the_heartbeats() -> None:
-    assert (pace.checkpoint_interval_s(32, 0.1), pace.review_interval_s(32)) == (0.1, 0.0)
-    assert (pace.checkpoint_interval_s(256, 1.0), pace.review_interval_s(256)) == (12.0, 1.5)
+def test_checkpoint_and_rebalance_intervals_grow_with_the_worker_count() -> None:
+    assert (pace.checkpoint_interval_s(32, 0.1), pace.heartbeat_scan_interval_s(32)) == (0.1, 0.0)
+    assert (pace.checkpoint_interval_s(256, 1.0), pace.heartbeat_scan_interval_s(256)) == (
+        12.0,
+        1.5,
+    )
     assert pace.checkpoint_interval_s(256, 60.0) == 60.0
 
 
-def test_seals_and_polls_slow_down_only_beyond_16_shards() -> None:
+def test_publish_and_poll_intervals_grow_only_beyond_16_shards() -> None:
     assert (pace.seal_interval_s(16, 0.05), pace.shard_poll_interval_s(16)) == (0.05, 0.0)
     assert (pace.seal_interval_s(64, 0.25), pace.shard_poll_interval_s(64)) == (1.0, 4.0)
     assert pace.seal_interval_s(64, 5.0) == 5.0
 
 
-def test_job_with_slow_heartbeats_saves_its_counts(
+def test_job_with_slow_heartbeats_checkpoints_up_to_date_worker_offsets(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # 2 workers then report every 2 s, as 128 do.
@@ -58,7 +61,7 @@ def test_job_with_slow_heartbeats_saves_its_counts(
     world.finish_and_check()
 
 
-def test_a_status_may_lag_only_while_many_workers_train() -> None:
+def test_cached_metrics_may_be_stale_only_while_many_workers_train() -> None:
     clock = ManualClock()
     members = Members(clock)
     metrics = ProgressiveMetrics(MetricsSpec(total_bins=8, frozen_s=None)).to_dict()
@@ -84,7 +87,7 @@ def test_a_status_may_lag_only_while_many_workers_train() -> None:
 
 
 def test_job_intervals_grow_with_job_size():
-    assert [pace.heartbeat_s(workers) for workers in (1, 33, 100)] == [0.25, 0.66, 2]
-    assert [pace.review_interval_s(workers) for workers in (1, 50)] == [0, 0.5]
+    assert [pace.heartbeat_interval_s(workers) for workers in (1, 33, 100)] == [0.25, 0.66, 2]
+    assert [pace.heartbeat_scan_interval_s(workers) for workers in (1, 50)] == [0, 0.5]
     assert [pace.shard_poll_interval_s(shards) for shards in (1, 17)] == [0, 17 / 16]
     assert [pace.max_metrics_age_s(workers) for workers in (1, 4, 5, 40)] == [0, 0, 0.25, 2]

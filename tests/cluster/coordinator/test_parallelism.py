@@ -37,19 +37,19 @@ def test_active_workers_double_as_training_progresses(batch_size, age):
     assert not limits[-1].reason
 
 
-def test_sparse_stream_gets_one_worker_per_batch_per_minute():
+def test_low_rate_stream_gets_one_worker_per_batch_per_minute():
     training = Training()
     assert training.active_after(2.5) == [2]
     assert "sparse" in training.parallelism.worker_limit(8).reason
     assert Training(max_drift_s=600.0).active_after(2.5) == [8]
 
 
-def test_only_a_lasting_change_of_density_changes_the_workers():
+def test_only_a_lasting_change_in_event_rate_changes_the_worker_count():
     assert Training().active_after(50, 1, 1, 50, 1, 1, 1, 50, 50, 50) == [8] * 6 + [1] * 3 + [8]
 
 
 @pytest.mark.parametrize(("passes", "active"), [(1, 8), (2, 1)])
-def test_a_constant_event_time_is_dense_unless_it_may_be_a_later_pass(passes, active):
+def test_constant_event_time_counts_as_a_high_rate_only_with_a_single_pass(passes, active):
     assert Training(passes=passes).active_after(1, *[float("inf")] * 3)[-1] == active
 
 
@@ -63,12 +63,12 @@ def test_threads_are_limited_to_the_cpus():
     assert Training(cpus=3).parallelism.worker_limit(8) == (3, "this process can use 3 CPU(s)")
 
 
-def test_all_workers_are_active_on_request():
+def test_active_workers_all_setting_activates_every_worker():
     assert Training(0, cpus=1, active_workers="all").active_after(0.1) == [8]
 
 
 @pytest.mark.parametrize(("batches", "active"), [(15.99, 8), (16, 1)])
-def test_density_is_sampled_over_at_least_sixteen_batches(batches, active):
+def test_event_rate_is_sampled_over_at_least_sixteen_batches(batches, active):
     training = Training()
     training.parallelism.observe(
         training.examples + int(batches * BATCH), training.time_us + 10**10
@@ -85,7 +85,7 @@ def test_all_workers_are_active_if_each_gets_a_batch_in_a_minute(density, worker
     assert training.parallelism.worker_limit(workers).workers == active
 
 
-def test_unknown_or_earlier_event_times_do_not_make_a_stream_sparse():
+def test_unknown_or_earlier_event_times_do_not_count_as_a_low_event_rate():
     parallelism = Parallelism(TrainSection(batch_size=BATCH), None)
     assert parallelism.worker_limit(8) == (
         1,

@@ -14,9 +14,9 @@ from trilith.cluster.coordinator.reports import ScaleReport, summarize_reasons
 from trilith.cluster.coordinator.status import standby_faults, unusable_processes
 from trilith.cluster.coordinator.stream_state import (
     describe_metric_resets,
+    misaligned_in_checkpoint,
     restore_metrics,
     summarize_metrics,
-    uneven_partitions,
 )
 from trilith.ps.store.manifest import ShardChain
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -240,7 +240,7 @@ def test_a_resumed_job_reports_where_it_continues(started):
         ("abcdefg", "a; b; c; and 4 more"),
     ],
 )
-def test_an_alarm_lists_three_reasons(reasons, text):
+def test_alarm_summary_lists_at_most_three_reasons(reasons, text):
     assert summarize_reasons(reasons) == text
 
 
@@ -264,7 +264,7 @@ def test_unreadable_worker_state_resets_the_metrics_with_a_note():
 def test_a_partition_is_uneven_if_any_shard_is_at_another_offset():
     reached = [{"same": 5, "ahead": 6, "begun": 1, "unread": 0}, {"same": 5, "ahead": 5}]
     chains = [ShardChain(shard, None, (), positions) for shard, positions in enumerate(reached)]
-    assert uneven_partitions(make_manifest(1, chains)) == {"ahead", "begun"}
+    assert misaligned_in_checkpoint(make_manifest(1, chains)) == {"ahead", "begun"}
 
 
 @pytest.mark.parametrize("spec", [{}, {"impressions": True}, {"of_numbers": True}])
@@ -287,7 +287,7 @@ def test_a_summary_has_the_metrics_of_a_window_once_one_has_closed(spec):
         assert (first[name], second[name]) == (None, pytest.approx(total))
 
 
-def test_coverage_is_reported_only_in_total():
+def test_catalog_coverage_is_reported_in_total_but_not_per_window():
     names = summarize_metrics(ProgressiveMetrics(MetricsSpec(top_k=5, has_labels=False))).keys()
     assert {"hr@5", "hr@5_margin", "window_hr@5", "coverage@5"} <= names
     assert not {"window_coverage@5", "auc", "served_share"} & names

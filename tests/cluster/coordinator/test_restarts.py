@@ -40,7 +40,7 @@ def held(make_world, monkeypatch):
     return world
 
 
-def test_webhook_receives_the_reasons_and_checkpoint_of_a_hold(held):
+def test_webhook_receives_the_reasons_and_checkpoint_of_a_guard_alarm(held):
     hold = held.coordinator.job.publishing.hold
     held.cluster.has_bad_data = False
     held.until(lambda: held.events[1:], "the hold has ended")
@@ -53,7 +53,7 @@ def test_webhook_receives_the_reasons_and_checkpoint_of_a_hold(held):
 
 
 @pytest.mark.parametrize("has_record", [True, False])
-def test_a_successor_keeps_the_hold_even_if_only_its_snapshot_was_saved(held, has_record):
+def test_new_coordinator_restores_a_publishing_hold_from_its_snapshot_alone(held, has_record):
     hold = held.coordinator.job.publishing.hold
     if not has_record:
         held.cluster.store.delete([SERVING])
@@ -112,7 +112,7 @@ def partitions(*, is_staged, history=("history@5/a",)):
         (["history@5/a", "live@5/a"], ["live@5/a"]),
     ],
 )
-def test_a_job_resumes_in_the_stage_of_its_checkpoint(saved, names):
+def test_job_resumes_in_the_backfill_or_live_stage_of_its_checkpoint(saved, names):
     found, _ = partitions(is_staged=True)
     found.stage = "live"
     found.resume_at(dict.fromkeys(saved, 1), 0, 1)
@@ -120,7 +120,7 @@ def test_a_job_resumes_in_the_stage_of_its_checkpoint(saved, names):
     assert found.names(()) == names
 
 
-def test_stages_cannot_be_added_or_removed_and_need_a_history():
+def test_backfill_stage_cannot_be_added_or_removed_on_resume_or_be_empty():
     for is_staged, saved, why in ((True, "a", "without stages"), (False, "live@5/a", "in stages")):
         with pytest.raises(SpecError, match=f"trained {why}"):
             partitions(is_staged=is_staged)[0].resume_at({saved: 1}, 0, 1)
@@ -134,7 +134,7 @@ def test_stages_cannot_be_added_or_removed_and_need_a_history():
 @pytest.mark.parametrize(
     ("passes", "is_staged", "offset"), [(1, False, 7), (2, False, 0), (2, True, 7)]
 )
-def test_a_source_keeps_all_records_only_for_a_later_pass(passes, is_staged, offset):
+def test_source_retains_trained_records_only_if_a_later_pass_needs_them(passes, is_staged, offset):
     found, source = partitions(is_staged=is_staged)
     found.keep("job", {"a": 7}, passes)
     assert source.kept == ("job", {"a": offset, "b": 0})
@@ -158,7 +158,7 @@ def test_only_a_resume_from_an_earlier_checkpoint_is_committed_at_once(make_worl
     ("stage", "names"),
     [("history", ["history@5/a", "history@5/gone"]), ("live", ["live@5/a", "live@5/gone"])],
 )
-def test_a_deleted_partition_is_assigned_in_its_stage_if_shards_differ_in_it(stage, names):
+def test_deleted_partition_with_uneven_offsets_is_assigned_only_in_its_stage(stage, names):
     found, _ = partitions(is_staged=True)
     found.stage, found.uneven = stage, frozenset({"history@5/gone", "live@5/gone", "live@5/a"})
     assert found.names(()) == names
@@ -222,10 +222,10 @@ def test_a_job_that_lacks_a_leader_names_the_shard_and_the_reason(make_world):
     assert virtual_duration_s(world.scheduler, wait) == 3
 
 
-def test_stage_change_relists_partitions_and_forgets_uneven_ones():
+def test_switch_between_backfill_and_live_stream_relists_partitions():
     job = Job(ManualClock(), workers=1)
     job.ownership._partitions, _ = partitions(is_staged=True)
-    job.ownership.record_uneven(frozenset({"history@5/gone"}))
+    job.ownership.record_offset_mismatch(frozenset({"history@5/gone"}))
     job.send_heartbeat()
     for stage, names in (
         (None, ("history@5/a", "history@5/gone")),

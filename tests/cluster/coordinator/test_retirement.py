@@ -7,8 +7,8 @@ from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.operations import retirement
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.diff import diff_checkpoints
-from trilith.ps.store.names import RETIRED, retired_files
-from trilith.ps.store.retired import load_retired
+from trilith.ps.store.names import RETIRED, retired_offset_files
+from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.verify import verify_store
 from trilith.worker.state import read_worker_state
 
@@ -41,17 +41,17 @@ def retire(world):
     return world.checker.newest
 
 
-def test_only_the_sum_of_retired_offsets_stays_in_a_checkpoint(trained):
+def test_checkpoint_keeps_only_the_sum_of_the_offsets_of_deleted_files(trained):
     world = trained(replicas=1)
     newest, store = retire(world), world.cluster.store
-    [file] = retired_files(newest.positions)
+    [file] = retired_offset_files(newest.positions)
     assert newest.positions == {C: 5, D: 5, file: 10}
     assert (read_worker_state(newest).positions, read_worker_state(newest).examples) == (
         {C: 5, D: 5},
         20,
     )
     assert A not in read_block(store, 0, newest.shards[0].cursor).owners
-    assert load_retired(store, newest.positions) == dict.fromkeys(FILES, 5)
+    assert load_retired_offsets(store, newest.positions) == dict.fromkeys(FILES, 5)
     list_only(world, *FILES)
     world.train_to(None)
     world.until(lambda: world.checker.replicas_serve_all({}), "the replica has all records")
@@ -107,7 +107,7 @@ def test_a_replaced_leader_catches_up_on_a_deleted_file(make_world):
     world.until(lambda: A not in world.coordinator.job.ownership.owned(), "it is dropped again")
 
 
-def test_an_empty_listing_retires_nothing(trained):
+def test_empty_source_listing_retires_no_offsets(trained):
     world = trained()
     list_only(world)
     world.scheduler.sleep(3)
@@ -121,7 +121,7 @@ def test_offset_files_are_pruned_and_verified(trained):
     retire(world)
     list_only(world, *FILES)
     world.train_to(6, saved=True)
-    [file], store = retired_files(retire(world).positions), world.cluster.store
+    [file], store = retired_offset_files(retire(world).positions), world.cluster.store
     world.coordinator.job.store.prune(dry_run=False)
     world.coordinator.stop()
     assert [info.name for info in store.list(RETIRED)] == [file]
@@ -131,7 +131,7 @@ def test_offset_files_are_pruned_and_verified(trained):
     assert ([problem.name for problem in found.problems], found.newest_intact) == ([file], None)
 
 
-def test_workers_read_the_stream_with_the_retired_offsets(trained, monkeypatch):
+def test_workers_resume_the_stream_with_the_offsets_of_deleted_files(trained, monkeypatch):
     """A table needs them to recognize the rows of files that were compacted."""
     world, learned = trained(), []
     retire(world)
@@ -143,7 +143,7 @@ def test_workers_read_the_stream_with_the_retired_offsets(trained, monkeypatch):
     assert learned[-1] == dict.fromkeys(FILES, 5)
 
 
-def test_retired_records_count_as_trained_in_a_checkpoint(trained):
+def test_records_of_deleted_files_count_as_trained_in_a_checkpoint(trained):
     world = trained()
     before, retired = world.checker.newest, retire(world)
     assert diff_checkpoints(world.cluster.store, before, retired).positions == {}

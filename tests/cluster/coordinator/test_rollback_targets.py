@@ -77,7 +77,7 @@ def test_guard_rolls_back_to_an_unaligned_checkpoint_and_keeps_later_skips(start
     world.finish_and_check({"p": ((20, 40), (50, 55))})
 
 
-def test_a_job_starts_on_the_shards_of_an_unaligned_checkpoint(started):
+def test_resume_from_an_unaligned_checkpoint_keeps_its_shard_count(started):
     world = started()
     world.target.reshard(3, dry_run=False)
     epoch = unaligned_checkpoint(world).at.epoch

@@ -34,10 +34,10 @@ from trilith.cluster.coordinator.operations import (
 )
 from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
 from trilith.cluster.coordinator.reports import Operation
-from trilith.cluster.coordinator.skip_ranges import merge_skips, skips_since
+from trilith.cluster.coordinator.skip_ranges import merge_skip_ranges, skip_ranges_since
 from trilith.cluster.coordinator.status import job_status, standby_faults
 from trilith.cluster.coordinator.supervisor import Supervisor
-from trilith.ingest.sources.passes import name_in_pass
+from trilith.ingest.sources.passes import partition_name_in_pass
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.block.block import Cursor
 from trilith.ps.shard.spec import ShardSpec
@@ -58,18 +58,18 @@ def checkpoint(*reached, skips=None, event_ts_us=0):
     )
 
 
-def test_guard_skips_from_the_furthest_shard_to_now_and_keeps_later_skips():
+def test_guard_rollback_skips_records_since_the_checkpoint_and_keeps_skips():
     good = checkpoint({"p": 3, "done": 4}, {"p": 5, "done": 4}, event_ts_us=9)
     skips = {"p": ((20, 30),), "gone": ((1, 2),), EVENT_TIME: ((10, 12),)}
     present = checkpoint({"p": 8, "done": 4, "new": 1, "unread": 0}, skips=skips)
-    assert skips_since(Mock(), good, present) == {
+    assert skip_ranges_since(Mock(), good, present) == {
         "p": ((5, 8), (20, 30)),
         "new": ((0, 1),),
         EVENT_TIME: ((10, 12),),
     }
     for trained in ({"p": ((4, 6),)}, {EVENT_TIME: ((9, 12),)}):
         with pytest.raises(SpecError, match="not rolling back"):
-            skips_since(Mock(), good, replace(present, skips=trained))
+            skip_ranges_since(Mock(), good, replace(present, skips=trained))
 
 
 def skipped_ranges(names, target, skips, passes=1, event_time=None):
@@ -78,10 +78,10 @@ def skipped_ranges(names, target, skips, passes=1, event_time=None):
     store = Mock(
         present=lambda: target, reading=lambda: nullcontext(Mock(take_inventory=Inventory))
     )
-    return merge_skips(job.plan, store, target, skips)
+    return merge_skip_ranges(job.plan, store, target, skips)
 
 
-def test_a_file_is_skipped_by_its_name_unless_several_partitions_have_it():
+def test_skip_range_accepts_a_file_name_unless_it_is_ambiguous():
     first, second, other = "a.csv@aaaaaaaaaaaa", "a.csv@bbbbbbbbbbbb", "b.csv@cccccccccccc"
     target, ranges = checkpoint({"deleted": 1}, skips={other: ((7, 8),)}), ((1, 2),)
     found = skipped_ranges([first, other], target, {"a.csv": ranges, "deleted": ranges})
@@ -100,7 +100,7 @@ def test_a_file_is_skipped_by_its_name_unless_several_partitions_have_it():
 
 
 def test_records_that_any_pass_has_trained_on_cannot_be_skipped():
-    later, ranges = name_in_pass("p", 1), ((4, 6),)
+    later, ranges = partition_name_in_pass("p", 1), ((4, 6),)
     assert skipped_ranges("p", checkpoint({}), {later: ranges}, passes=2) == {later: ranges}
     with pytest.raises(SpecError, match="has no partition"):
         skipped_ranges("p", checkpoint({}), {later: ranges})
@@ -133,7 +133,7 @@ def make_retirement(deleted, error):
         (0, "1h", True, True),
     ],
 )
-def test_offsets_move_at_100_unused_or_a_returning_file_with_all_leaders_up(
+def test_offsets_are_retired_at_100_deleted_files_or_if_a_file_reappears(
     deleted, delay, returned, is_due
 ):
     job, retirement, attempts = make_retirement(deleted, OperationCancelledError("cancelled"))
@@ -147,7 +147,7 @@ def test_offsets_move_at_100_unused_or_a_returning_file_with_all_leaders_up(
     assert (retirement.step({"p"}), len(attempts.times_s)) == (False, is_due)
 
 
-def test_moving_offsets_is_retried_after_5_to_600_seconds():
+def test_retiring_offsets_is_retried_with_backoff_from_5_to_600_seconds():
     job, retirement, attempts = make_retirement(101, StoreUnavailableError("down"))
     errors = 0
     for _ in range(1_840):
@@ -159,7 +159,7 @@ def test_moving_offsets_is_retried_after_5_to_600_seconds():
     assert (attempts.delays_s, errors) == ([5, 10, 20, 40, 80, 160, 320, 600, 600], 10)
 
 
-def test_each_wait_of_two_seconds_is_logged_once():
+def test_operation_that_waits_two_seconds_logs_the_reason_once():
     clock, messages = ManualClock(5_000_000), []
     operations = OperationTracker(clock, messages.append)
     with operations.track("reshard to 3") as running:
@@ -202,7 +202,7 @@ def test_an_operation_waits_ten_seconds_for_an_automatic_one(scheduler):
         with (
             operations.track("expire") as running,
             pytest.raises(JobBusyError, match="an automatic operation is in progress"),
-            operations.exclusive(running, None),
+            operations.hold_operation_lock(running, None),
         ):
             pass
 
@@ -233,7 +233,7 @@ def test_operation_is_rejected_if_shards_are_at_different_offsets():
     coordinator = Mock()
     coordinator.checkpoints.commit.return_value = replace(make_manifest(7), aligned=False)
     with pytest.raises(JobBusyError, match="different stream offsets at model version 7"):
-        snapshot.commit_current(coordinator)
+        snapshot.commit_current_state(coordinator)
     assert coordinator.checkpoints.commit.call_args.kwargs["whole"]
 
 
@@ -382,7 +382,7 @@ def test_a_change_of_the_fleet_wakes_supervision_and_elections(scheduler):
 
 
 @pytest.mark.parametrize("error", [NoCheckpointError("pruned"), StoreUnavailableError("down")])
-def test_a_pause_ends_if_its_checkpoint_is_gone_but_not_if_the_store_is_down(error):
+def test_restart_ends_a_publishing_pause_only_if_its_checkpoint_is_gone(error):
     job, record = Job(ManualClock()), ServingRecord(held=HeldModels(7, True, (), Cursor(5, 1), {}))
     job.store.require_store = lambda _: Mock(manifest_at=Mock(side_effect=error))
     is_down = isinstance(error, StoreUnavailableError)

@@ -84,7 +84,7 @@ def test_impossible_requests_are_rejected(make_world, replicas, wanted, message)
         (None, 1, (2, 3), False),
     ],
 )
-def test_scaling_replicates_each_part_and_pauses_only_to_remove_workers(
+def test_scaling_replicates_embedding_shards_and_pauses_only_to_remove_workers(
     scheduler, workers, copies, size, pauses
 ):
     job, barriers = Job(scheduler, workers=2), []

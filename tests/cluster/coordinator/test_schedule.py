@@ -22,7 +22,7 @@ def due_polls(every_s: float, polls: list[float]) -> list[float]:
 
 
 @given(jitter=st.lists(st.floats(-0.15, 0.15), min_size=1, max_size=60))
-def test_every_poll_is_due_if_polls_are_one_interval_apart(jitter: list[float]) -> None:
+def test_task_runs_at_every_poll_if_polls_are_one_interval_apart(jitter: list[float]) -> None:
     polls = [1.0 + i + late for i, late in enumerate(jitter)]
     assert due_polls(1.0, polls) == polls
 
@@ -48,7 +48,7 @@ def test_missed_ticks_do_not_cause_a_burst(every: float, gaps: list[float]) -> N
 
 
 @pytest.mark.parametrize("every", [0.0, 0.001])
-def test_every_poll_is_due_if_the_interval_is_shorter_than_the_poll_gap(every: float) -> None:
+def test_task_runs_at_every_poll_if_its_interval_is_shorter_than_the_poll_gap(every: float) -> None:
     polls = [i / 7 for i in range(1, 50)]
     assert due_polls(every, polls) == polls
 
@@ -64,7 +64,7 @@ def test_every_poll_is_due_if_the_interval_is_shorter_than_the_poll_gap(every: f
         (list(range(100, 117)), [100, 105, 115]),
     ],
 )
-def test_poll_closest_to_the_due_time_is_due(polls, due):
+def test_task_runs_at_the_poll_closest_to_its_due_time(polls, due):
     assert due_polls(10.0, polls) == due
 
 
@@ -130,7 +130,7 @@ class Seals(Attempts):
     ("every_s", "takes_s", "delay_s", "deadline_s"),
     [(0.25, 0, 0.25, 1), (4, 1, 4, 4), (4, 3, 5, 4)],
 )
-def test_versions_follow_the_sync_interval_but_leave_half_of_it_to_training(
+def test_publishing_follows_the_sync_interval_but_leaves_half_for_training(
     scheduler, every_s, takes_s, delay_s, deadline_s
 ):
     job = Job(scheduler)
@@ -140,7 +140,9 @@ def test_versions_follow_the_sync_interval_but_leave_half_of_it_to_training(
 
 
 @pytest.mark.parametrize(("after_s", "delay_s"), [(1.9, 4), (2.1, 6.1), (3.5, 7.5)])
-def test_checkpoint_late_in_the_interval_replaces_the_next_version(scheduler, after_s, delay_s):
+def test_checkpoint_late_in_the_sync_interval_replaces_the_next_publish(
+    scheduler, after_s, delay_s
+):
     job = Job(scheduler)
     job.plan.serve.sync_interval_s, seals = 4.0, Seals(job)
     run_schedule_task(job, "seal", seals, 4 + after_s)

@@ -130,7 +130,9 @@ def test_trainer_state_is_unknown_without_a_lease(location: Location) -> None:
 @pytest.mark.parametrize(
     ("every_s", "silent_s"), [(None, 42), (3.5, 42), (4.0, 10), (5.0, 12), (30.0, 42)]
 )
-def test_a_job_is_silent_two_seconds_after_its_second_missed_renewal(location, every_s, silent_s):
+def test_trainer_is_unresponsive_two_seconds_after_two_missed_lease_renewals(
+    location, every_s, silent_s
+):
     clock = ManualClock(1_000_000_000)
     lease, signs = (
         take_over_lease(location, clock, remote_holder()),
@@ -151,7 +153,7 @@ def test_a_job_is_silent_two_seconds_after_its_second_missed_renewal(location, e
         assert signs.poll().state == state
 
 
-def test_a_new_process_does_not_inherit_the_renewal_interval(location):
+def test_new_lease_holder_does_not_inherit_the_renewal_interval(location):
     clock = ManualClock(1_000_000_000)
     signs = TrainerLeaseMonitor("candidate", location, clock)
     for nonce in "bca":
@@ -175,7 +177,7 @@ def test_a_new_process_does_not_inherit_the_renewal_interval(location):
         (True, 30, "vanished"),
     ],
 )
-def test_the_silence_of_a_job_on_this_machine_counts_from_its_last_renewal(
+def test_unresponsive_time_of_a_local_trainer_counts_from_its_last_renewal(
     location, is_dead, ago_s, state
 ):
     holder = local_holder(is_replaced=True)
@@ -213,7 +215,7 @@ def test_trainer_is_polled_every_second_while_its_model_is_served(scheduler, mon
         WorkerState({"spec": MetricsSpec().to_dict()}).encode(),
     ],
 )
-def test_a_challenger_whose_metrics_are_unreadable_has_no_windows_to_compare(location, worker):
+def test_challenger_with_unreadable_metrics_has_no_metric_windows_to_compare(location, worker):
     made = replace(make_manifest(1, [chain(0, None, ())]), worker=worker or b"")
     if worker is not None:
         location.write(manifest_name(made.at), [encode_manifest(made)])

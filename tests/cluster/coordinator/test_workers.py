@@ -99,7 +99,7 @@ def test_the_coordinator_reports_the_error_of_a_failed_worker(
 
     monkeypatch.setattr(world.stream, "read", fail)
     coordinator = world.start()
-    world.until(lambda: coordinator.failed_heartbeat, "the failure is reported")
-    error = coordinator.failed_heartbeat.error
+    world.until(lambda: coordinator.failed_worker_heartbeat, "the failure is reported")
+    error = coordinator.failed_worker_heartbeat.error
     assert isinstance(error, SourceError)
     assert str(error) == "p at record 7: the source is gone"

@@ -391,7 +391,7 @@ def test_invalid_operations_are_rejected(
     assert target.prune(dry_run=True).dry_run
 
 
-def test_stop_saves_everything_and_either_fleet_can_resume(
+def test_stop_saves_everything_and_the_job_can_resume_locally(
     shared_job: SharedJob, request: pytest.FixtureRequest
 ) -> None:
     """It also shows that the earlier tests on this job have lost nothing, and counted nothing twice."""

@@ -73,7 +73,7 @@ def test_hung_leader_is_the_cause_of_stale_weights_and_stalled_training() -> Non
     assert {problem.cause for problem in others} == {cause.text}
 
 
-def test_stale_weights_are_not_reported_during_a_pause_or_hold() -> None:
+def test_stale_weights_are_not_reported_while_publishing_is_suspended() -> None:
     old = [
         replace(replica, status=replace(replica.status, age_s=90.0)) for replica in WELL.replicas
     ]

@@ -182,7 +182,7 @@ def test_stale_weights_are_not_a_problem_without_new_training() -> None:
     assert "42 s old" in problem.text
 
 
-def test_job_catching_up_on_history_still_reports_leaderless_shards() -> None:
+def test_backfilling_job_still_reports_leaderless_shards() -> None:
     """What users get is as old as that history meanwhile, which is no fault."""
     state = str(HistoryProgress(0.63, 240.0))
     assert (

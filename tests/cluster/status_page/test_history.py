@@ -9,7 +9,7 @@ import pytest
 from numpy.random import default_rng
 
 from tests.cluster.status_page.synthetic import healthy_job, job_at
-from trilith.base.metrics import summed
+from trilith.base.metrics import sum_records
 from trilith.cluster.status_page.history import EVERY_S, StatusHistory
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
 
@@ -55,7 +55,7 @@ def test_percentiles_are_computed_from_histogram_buckets() -> None:
     by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
     for seconds in took_s:
         by_latency[next(i for i, bound in enumerate(LATENCY_BUCKETS_S) if seconds <= bound)] += 1
-    counts = summed(RequestCounts, [RequestCounts({"OK": 1_000}, tuple(by_latency))])
+    counts = sum_records(RequestCounts, [RequestCounts({"OK": 1_000}, tuple(by_latency))])
     assert counts.percentile_s(50) == pytest.approx(0.0055, rel=0.05)
     assert counts.percentile_s(99) == pytest.approx(0.0099, rel=0.05)
     assert RequestCounts().percentile_s(99) is None

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.status_page.test_health import WELL
 from trilith.base.clock import ManualClock
-from trilith.base.metrics import summed
+from trilith.base.metrics import sum_records
 from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.records import JoinCounts
@@ -28,10 +28,12 @@ def job_with(total, lately):
     ("written", "is_current", "levels"),
     [(4_994, False, ["warning"]), (4_995, False, []), (4_995, True, ["bad"])],
 )
-def test_drops_are_reported_while_they_happen_or_are_a_notable_share(written, is_current, levels):
+def test_dropped_impressions_are_reported_if_ongoing_or_a_notable_share(
+    written, is_current, levels
+):
     total = counts(written, {"too large": 1, "write failed": 4})
     before = counts(written, {"too large": 1}) if is_current else total
-    found = find_problems(job_with(total, summed(RequestCounts, [total.since(before)])))
+    found = find_problems(job_with(total, sum_records(RequestCounts, [total.since(before)])))
     assert [problem.level for problem in found] == levels
     for problem in found:
         reasons = "(write failed: 4, too large: 1)"
@@ -55,7 +57,7 @@ def test_the_joiners_drops_are_reported_but_not_its_duplicates():
 
 
 @pytest.mark.parametrize("old_losses", [0, 10**8])
-def test_joiner_drops_are_reported_for_ten_minutes_regardless_of_history(old_losses):
+def test_joiner_drops_are_reported_for_ten_minutes_regardless_of_older_drops(old_losses):
     clock, joined = ManualClock(), JoinCounts(10**9, too_late=old_losses)
     watch, texts = JoinStallDetector(clock), {}
     for second in range(0, 1_000, 5):

@@ -84,7 +84,9 @@ def test_page_shows_a_healthy_job_at_a_glance(browser: Browser, look: Look) -> N
 
 
 @pytest.mark.parametrize("look", ["light", "phone"])
-def test_a_feed_shows_its_coverage_waits_and_sources(browser: Browser, look: Look) -> None:
+def test_recommender_page_shows_coverage_wait_times_and_candidate_sources(
+    browser: Browser, look: Look
+) -> None:
     job, history, incidents = healthy_job()
     metrics = {**job.status.metrics, **small_metrics().earnings.metrics()}
     job = replace(job, status=replace(job.status, metrics=metrics))

@@ -39,7 +39,7 @@ def test_counters_increase_only_with_new_work(is_resumed, readings, exported):
     assert found == [{value} for value in exported]
 
 
-def test_a_resumed_job_counts_the_first_records_of_a_new_reason():
+def test_resumed_job_counts_the_first_records_of_a_new_quarantine_reason():
     first = healthy_job()[0]
     metrics = JobMetrics(lambda: job)
     for state, quarantined in (("starting", {}), (T, {"old": 900}), (T, {"old": 902, "new": 500})):

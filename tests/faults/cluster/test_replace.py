@@ -199,7 +199,7 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, serve, ports)
     )
 
 
-def test_a_full_closed_loop_in_parts_scales_and_reshards(tmp_path, serve, ports) -> None:
+def test_closed_loop_with_sharded_serving_scales_and_reshards(tmp_path, serve, ports) -> None:
     job = write_job(
         tmp_path,
         source={"format": "log", "path": "events/examples"},

@@ -118,7 +118,7 @@ def test_reader_survives_a_service_restart(tmp_path: Path) -> None:
         assert len(source.partitions()) == 1
 
 
-def test_deleted_records_end_the_source_or_are_skipped(server: EventsServer) -> None:
+def test_reading_deleted_records_raises_unless_skip_lost_is_set(server: EventsServer) -> None:
     log = server.streams.stream("clicks")
     log.append(numbered(0, 100))
     [old] = open_served_log(server).partitions()
@@ -203,7 +203,9 @@ def test_readers_are_limited_to_leave_capacity_for_appends(tmp_path: Path) -> No
             assert take(source.read(partition, 0), 200_000) == list(range(200_000))
 
 
-def test_only_a_request_for_the_columns_scans_the_log(server: EventsServer, monkeypatch) -> None:
+def test_log_is_scanned_only_when_known_columns_is_called(
+    server: EventsServer, monkeypatch
+) -> None:
     server.streams.stream("clicks").append(numbered(0, 3))
     scan = Mock(return_value=["n"])
     monkeypatch.setattr(LogSource, "known_columns", scan)

@@ -257,7 +257,9 @@ def test_full_disk_is_a_retryable_error(
     assert read(tmp_path / "clicks") == [1, 2]
 
 
-def test_a_stream_of_another_process_is_unavailable(server: EventsServer, tmp_path: Path) -> None:
+def test_append_to_a_stream_locked_by_another_writer_returns_unavailable(
+    server: EventsServer, tmp_path: Path
+) -> None:
     with LogWriter(tmp_path / "clicks", ManualClock()):
         code, details = rejection(server, json_lines=b'{"n": 1}')
         assert code is grpc.StatusCode.UNAVAILABLE

@@ -23,7 +23,7 @@ ACTED = [Action("r", item, 7, "click", value) for item, value in enumerate(VALUE
 CLICK = LabelSpec("click", "click", 10)
 
 
-def test_each_label_reads_the_value_in_its_own_way():
+def test_each_label_applies_its_own_action_value_mode():
     labels = {
         name: {"action": "click", "window": "1s", "value": name}
         for name in ("occurred", "ignored", "last")

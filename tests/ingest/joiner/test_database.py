@@ -54,7 +54,7 @@ def test_due_rows_are_prefetched_in_blocks_and_lookups_are_not(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize(("is_temporary", "first_mib", "remaps"), [(False, 64, 2), (True, 1, 256)])
-def test_map_starts_small_doubles_when_full_and_releases_pages_regularly(
+def test_lmdb_map_starts_small_doubles_when_full_and_is_remapped_regularly(
     tmp_path, is_temporary, first_mib, remaps
 ):
     with closing(Database(tmp_path / "file", is_temporary=is_temporary)) as opened:
@@ -90,7 +90,7 @@ def test_each_database_error_describes_the_failure(tmp_path, error, reading, wri
             opened.write(Mock(side_effect=error))
 
 
-def test_parked_rows_are_taken_by_whole_ticks_until_there_are_enough(tmp_path):
+def test_take_due_returns_whole_time_buckets_until_it_has_enough_rows(tmp_path):
     tick_us, rows = 1 << 16, np.zeros(5, ROW)
     rows["low"] = rows["high"] = np.array([1, 2, 3, (1 << 44) - 1, 5], np.uint64) << np.uint64(20)
     rows["due_us"] = [tick_us, 2 * tick_us - 1, 2 * tick_us, 3 * tick_us, 4 * tick_us]

@@ -21,7 +21,7 @@ from trilith.ingest.joiner.delayed import (
 
 
 @pytest.mark.parametrize("memory_bytes", [0, 1 << 20])
-def test_records_are_released_in_the_order_of_their_labels(monkeypatch, tmp_path, memory_bytes):
+def test_records_are_released_in_label_arrival_order(monkeypatch, tmp_path, memory_bytes):
     monkeypatch.setattr(segments, "SEGMENT_ROWS", 8)
     monkeypatch.setattr(delayed, "DEFAULT_CHUNK_ROWS", 4)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))

@@ -51,10 +51,10 @@ class Durable:
         state = JoinState(watermark_us=joiner.watermark_us, counts=joiner.counts, eras=eras)
         full, newest = [*joiner.segments.full_segments(self.first_open)], joiner.segments.newest
         self.store.commit(
-            state, changes, None, newest=newest, full=full, oldest_us=joiner.remembered_since_us
+            state, changes, None, newest=newest, full=full, oldest_us=joiner.dedup_horizon_us
         )
         self.first_open = newest
-        joiner.evict(0)
+        joiner.evict_columns(0)
         return joined
 
     def close(self):
@@ -188,7 +188,7 @@ def test_new_settings_and_reused_keys_lose_and_duplicate_no_impression(tmp_path,
 
 
 @pytest.mark.parametrize("seed", SEEDS[3:4] + SEEDS[8:24])
-def test_restarts_do_not_change_count_only_records_or_reported_examples(tmp_path, rng, seed):
+def test_restarts_do_not_change_count_only_records_or_shown_item_examples(tmp_path, rng, seed):
     spec = replace(SPECS[seed % 4], tallied=frozenset({"request_id", "item"}))
     steady, steps = Joiner(spec), traffic(rng)
     for rows, _ in steps:
@@ -242,7 +242,7 @@ def test_an_action_without_an_impression_is_counted_once_and_still_labels_it(tmp
     assert outcomes(joined) == [("a", 0, "example"), ("a", 0, "click")]
 
 
-def test_earlier_settings_do_not_apply_after_all_their_segments_are_deleted(tmp_path):
+def test_old_join_settings_stop_applying_once_their_segments_are_deleted(tmp_path):
     with closing(Durable(tmp_path, SPECS[3])) as durable:
         durable.step([record("a", 5, item=0)], 1_000)
         for rows in [], [record("b", 1_000, item=0)]:
@@ -253,7 +253,7 @@ def test_earlier_settings_do_not_apply_after_all_their_segments_are_deleted(tmp_
 
 
 @pytest.mark.parametrize("is_from_release", [False, True])
-def test_longer_remember_period_accepts_only_undeleted_impression_keys(
+def test_longer_deduplication_window_rejects_times_whose_keys_were_deleted(
     tmp_path, monkeypatch, is_from_release
 ):
     monkeypatch.setattr(segments, "SEGMENT_ROWS", 1)
@@ -285,14 +285,14 @@ def test_late_impression_accepted_under_earlier_longer_windows_is_kept(tmp_path)
         assert outcomes(durable.step([], AFTER_ALL)) == [("a", 0, "example")]
 
 
-def test_action_missed_by_the_first_example_is_late_if_its_time_matters():
+def test_action_after_its_example_is_written_is_late_if_the_label_records_delay():
     joiner = Joiner(replace(SPECS[2], labels=(LabelSpec("click", "click", 60, delay=True),)))
     step(joiner, [record("a", 5)], 40)
     assert step(joiner, [record("a", 35, action="click")], AFTER_ALL).examples is None
     assert joiner.counts.actions_late == 1
 
 
-def test_a_report_waits_for_as_long_as_its_candidates_are_accepted(monkeypatch):
+def test_shown_items_report_is_kept_while_its_candidates_can_still_arrive(monkeypatch):
     shrink(monkeypatch, 16)
     minute_us = 60_000_000
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", 100 * minute_us),)))

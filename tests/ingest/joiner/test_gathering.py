@@ -17,11 +17,11 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.joiner import segments, written_keys
 from trilith.ingest.joiner.process import JoinerProcess
 from trilith.ingest.joiner.records import JoinCounts
-from trilith.model.columns.packed import pack_column, packed_name
+from trilith.model.columns.packed import pack_column, packed_column_name
 
 pytestmark = pytest.mark.system
 
-PACKED = [packed_name(["a", "b"]), packed_name(["b", "c"])]
+PACKED = [packed_column_name(["a", "b"]), packed_column_name(["b", "c"])]
 
 
 def served(time_us):

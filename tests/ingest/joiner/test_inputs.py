@@ -20,7 +20,7 @@ from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import EventChunk, quiet_chunk
+from trilith.ingest.stream.events import EventChunk, idle_marker_chunk
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def inputs(clock: ManualClock, *sources: LiveSource) -> JoinInputs:
 
 @pytest.mark.parametrize("error_s", [7_200, 20 * 86_400])
 @pytest.mark.parametrize("wrong", [[0], [50], [99], [0, 50, 51, 98, 99]])
-def test_few_future_times_do_not_move_the_watermark_but_a_gap_does(
+def test_watermark_ignores_a_few_future_timestamps_but_follows_a_real_time_gap(
     error_s: int, wrong: list[int]
 ) -> None:
     times = [at + error_s * (at in wrong) for at in range(100)]
@@ -199,7 +199,7 @@ def test_closing_ends_the_reader_of_a_stream_whose_writer_has_stopped() -> None:
                 while not self.is_over:
                     is_read.set()
                     time.sleep(0.001)
-                    yield quiet_chunk(partition, begin, is_silent=True)
+                    yield idle_marker_chunk(partition, begin, is_silent=True)
             finally:
                 has_ended.set()
 

@@ -133,7 +133,7 @@ def test_partitioned_joiners_match_a_single_joiner(
     assert sum(joiner.counts.impressions for joiner, _ in results) == len(split(steps)[0])
 
 
-def test_late_impression_is_joined_once_within_the_remember_period() -> None:
+def test_late_impression_is_joined_once_within_the_deduplication_window() -> None:
     spec = JoinSpec((LabelSpec("click", "click", 10),), remember_us=100)
     joiner = Joiner(spec)
     late, acted = Impression("a", 1, 5), Action("a", 1, 7, "click")

@@ -19,9 +19,9 @@ from trilith.ingest.joiner.records import (
     JoinCounts,
     event_times,
     extract_actions,
+    not_shown_reports,
     null_future_times,
     shown_reports,
-    unused_reports,
     with_timestamps,
 )
 from trilith.ingest.joiner.segments import Segments
@@ -61,7 +61,7 @@ def test_a_join_has_1_to_32_labels_and_positive_windows():
             JoinSpec(*arguments)
 
 
-def test_the_32nd_label_is_corrected_once():
+def test_last_of_32_labels_gets_exactly_one_correction():
     labels = tuple(LabelSpec(f"label{n}", f"action{n}", 10) for n in range(32))
     joiner = Joiner(JoinSpec(labels, "fake_negatives"))
     shown = {"request_id": ["r"], "event_ts_us": [1]}
@@ -88,7 +88,7 @@ def test_the_weight_of_a_correction_is_from_1_to_100():
         ([-1e30, -5.0, 9.0, 10.0, float("nan"), float("inf"), None], [0, 1, 1, 0, 0, 0, 0]),
     ],
 )
-def test_an_event_time_is_usable_up_to_the_latest_allowed(times, usable):
+def test_event_times_after_the_allowed_maximum_are_invalid(times, usable):
     times_us, found = event_times(pa.record_batch({"event_ts_us": times}), 9)
     assert found.tolist() == usable
     assert times_us[found].tolist() == [
@@ -117,10 +117,10 @@ def test_an_action_needs_a_request_a_time_and_a_finite_value():
     assert (usable.tolist(), found.values[usable].tolist()) == ([1, 1, 0, 0, 0], [2.5, 1.0])
     assert not extract_actions(pa.record_batch(records).drop_columns("action"), [CLICK], 9)[1].any()
     unused = pa.record_batch({**records, "action": ["unused"] * 6})
-    assert unused_reports(unused, 9)[1].tolist() == [1, 1, 1, 0, 0, 1]
+    assert not_shown_reports(unused, 9)[1].tolist() == [1, 1, 1, 0, 0, 1]
 
 
-def test_a_report_needs_a_request_a_time_and_a_list_and_skips_null_items():
+def test_shown_items_report_needs_request_id_time_and_items_and_skips_nulls():
     records = {
         "request_id": ["r", "", "r", "r", "s"],
         "event_ts_us": [1, 1, None, 1, 2],
@@ -132,13 +132,13 @@ def test_a_report_needs_a_request_a_time_and_a_list_and_skips_null_items():
     assert (found.values[5:].tolist(), found.times_us[5:].tolist()) == ([3, 0, 2], [2, 2, 2])
 
 
-def test_an_update_gets_its_own_time_or_else_that_of_its_arrival():
+def test_catalog_update_without_a_timestamp_gets_its_arrival_time():
     records = {"event_ts_us": [5, 5, 5, None, None], "at": ["7", None, "never", "7", None]}
     found = with_timestamps(pa.record_batch(records), EventTimeSpec("at", "s"))["at"]
     assert found.cast(pa.int64()).to_pylist() == [7_000_000, 5, None, 7_000_000, None]
 
 
-def test_every_outcome_of_an_impression_ends_its_wait():
+def test_waiting_count_excludes_impressions_with_any_final_outcome():
     ended = {
         "examples": 1,
         "duplicates": 2,
@@ -164,7 +164,7 @@ def test_key_is_forgotten_only_when_its_whole_bucket_expires():
     known.add(keys, np.array([9, 10, 20]))
     for before_us, left in ((9, [1, 1, 1]), (10, [0, 1, 1]), (19, [0, 1, 1]), (25, [0, 0, 1])):
         known.drop_before(before_us)
-        assert known.ever_contains(keys).tolist() == left
+        assert known.contains_at_any_time(keys).tolist() == left
 
 
 def test_newest_full_segments_are_evicted_until_the_rest_fits(monkeypatch):
@@ -189,10 +189,14 @@ def test_newest_full_segments_are_evicted_until_the_rest_fits(monkeypatch):
         assert stored.take(*places[order].T)["n"].to_pylist() == order
     assert (loaded, stored.n_bytes) == ([1, 2], 56)
     stored.release(places[1:, 0])
-    assert (stored.take_released(), stored.take_released(), stored.n_bytes) == ([1, 2], [], 24)
+    assert (stored.take_released_segments(), stored.take_released_segments(), stored.n_bytes) == (
+        [1, 2],
+        [],
+        24,
+    )
 
 
-def test_a_stall_begins_after_five_seconds_in_a_step_or_after_the_timeout():
+def test_stall_is_detected_after_a_5_second_step_or_the_watermark_timeout():
     clock = ManualClock(1_000_000)
     watch = JoinStallDetector(clock)
     assert (watch.state.stalled_s, watch.state.earlier) == (0, None)
@@ -217,16 +221,16 @@ def test_recent_counts_cover_the_last_ten_minutes():
         clock.advance_s(1.0)
 
 
-def test_earlier_settings_cover_their_segments_and_times_up_to_their_ends():
+def test_settings_era_covers_only_segments_and_times_before_its_end():
     era, shown_us = SettingsEra(10, 30, (), 100, end=5), np.array([70, 71, 90, 91])
     assert (era.written_mask(shown_us).tolist(), era.finalized_mask(shown_us).tolist()) == (
         [1, 1, 1, 0],
         [1, 0, 0, 0],
     )
-    assert [era.covers(segment) for segment in (4, 5, 6)] == [True, False, False]
+    assert [era.covers_segment(segment) for segment in (4, 5, 6)] == [True, False, False]
 
 
-def test_state_versions_2_to_4_are_read_and_4_is_written_only_after_reports():
+def test_state_versions_2_to_4_are_read_and_only_item_reports_require_version_4():
     plain, reporting = JoinState(sequence=3), JoinState(counts=JoinCounts(reports=1))
     assert [msgpack.unpackb(state.encode())["version"] for state in (plain, reporting)] == [3, 4]
     assert JoinState.decode(reporting.encode()) == reporting

@@ -71,7 +71,9 @@ def output(folder, spec, steps, restarts):
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("seed", [*range(4), *extra_cases((n,) for n in range(4, 40))])
-def test_parking_changes_neither_examples_nor_their_order(tmp_path, monkeypatch, seed, restarts):
+def test_spilling_to_disk_changes_neither_examples_nor_their_order(
+    tmp_path, monkeypatch, seed, restarts
+):
     spec = replace(SPECS[seed % 4], remember_us=1_000, tallied=frozenset({"request_id", "item"}))
     wanted = output(tmp_path / "large", spec, traffic(seed), restarts)
     shrink(monkeypatch, 16)
@@ -83,7 +85,7 @@ def test_parking_changes_neither_examples_nor_their_order(tmp_path, monkeypatch,
     assert sorted(path.name for path in (tmp_path / "small").iterdir()) == ["data.mdb", "lock"]
 
 
-def test_memory_holds_a_bounded_table_and_an_address_per_waiting_request(tmp_path, monkeypatch):
+def test_in_memory_join_table_and_spill_index_stay_bounded(tmp_path, monkeypatch):
     shrink(monkeypatch, 400)
     monkeypatch.setattr("trilith.ingest.joiner.joiner.MOST_EXAMPLES", 100)
     with closing(JoinStore(tmp_path)) as opened:
@@ -107,7 +109,7 @@ def test_step_advances_the_watermark_to_the_due_time_of_its_last_example(disorde
     assert joiner.watermark_us == np.sort(times_us)[1 << 14] + 400
 
 
-def test_only_the_slices_with_wanted_rows_are_read(tmp_path, monkeypatch):
+def test_load_columns_decodes_only_slices_with_requested_rows(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "_SLICE_BYTES", 81)
     decoded, decode = [], store._decode_rows
     monkeypatch.setattr(store, "_decode_rows", lambda data: decoded.append(data) or decode(data))
@@ -123,7 +125,7 @@ def test_only_the_slices_with_wanted_rows_are_read(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("count", [1, 8, 9, 200])
-def test_parked_rows_round_trip_with_or_without_compression(tmp_path, count):
+def test_spilled_rows_round_trip_with_or_without_compression(tmp_path, count):
     rows = np.zeros(2 * count, ROW)
     rows["low"] = np.random.default_rng(count).integers(1 << 62, size=len(rows))
     with closing(Database(tmp_path / "parked", is_temporary=True)) as database:

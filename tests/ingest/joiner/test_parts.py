@@ -55,7 +55,7 @@ def test_examples_are_merged_by_time_and_ties_keep_their_order(batches, expected
     assert (merge_by_due_time(due)["n"].to_pylist(), merge_by_due_time([])) == (expected, None)
 
 
-def test_an_action_at_the_time_of_its_impression_counts_and_a_weight_is_kept():
+def test_zero_delay_action_is_joined_and_impression_weight_is_kept():
     label = LabelSpec("click", "click", 10, delay=True)
     joiner, shown = Joiner(JoinSpec((label,))), {"request_id": ["r"], "event_ts_us": [5]}
     found = joiner.step(
@@ -81,7 +81,7 @@ def test_missing_or_unreadable_time_column_gives_no_event_time():
     assert (marked.schema.names, marked["tally"].to_pylist()) == (["a", "z", "tally"], ["outside"])
 
 
-def test_a_stall_restarts_after_a_compilation_and_ends_with_a_fault():
+def test_stall_timer_resets_after_a_compilation_or_a_failure():
     clock = ManualClock(1_000_000)
     watch = JoinStallDetector(clock)
     watch.mark_started(25.0)
@@ -114,9 +114,14 @@ def test_a_finished_segment_is_dropped_once_it_can_get_no_more_rows(monkeypatch)
     stored, row = Segments(), pa.record_batch({"n": [1]})
     for number, waiting in ((4, 1), (2, 0)):
         stored.restore(number, waiting)
-    assert (stored.take_released(), stored.add(row)) == ([2], (5, 0))
+    assert (stored.take_released_segments(), stored.add(row)) == ([2], (5, 0))
     stored.release(np.array([5]))
-    assert (stored.take_released(), stored.add(row), stored.take_released(), stored.n_bytes) == (
+    assert (
+        stored.take_released_segments(),
+        stored.add(row),
+        stored.take_released_segments(),
+        stored.n_bytes,
+    ) == (
         [],
         (6, 0),
         [5],
@@ -199,10 +204,10 @@ def test_step_reloads_overdue_segments_then_a_few_due_or_recent_ones(
 ):
     monkeypatch.setattr("trilith.ingest.joiner.reloading.ROWS_PER_STEP", 2)
     saved = saved_impressions([(1, 20, 0)], [(2, 10, 0)], [(3, 40, 0)], [(4, 30, 0)])
-    assert [rows["segments"].item() for rows in saved.take_next(overdue_us, due_us)] == segments
+    assert [rows["segments"].item() for rows in saved.take_next_due(overdue_us, due_us)] == segments
 
 
-def test_a_report_without_candidates_counts_as_unmatched_after_thirty_seconds():
+def test_shown_items_report_without_candidates_is_unmatched_after_30_seconds():
     joiner = Joiner(JoinSpec((CLICK,)))
     report = {"request_id": ["r"], "event_ts_us": [5], "items": [[7, 8]], "action": ["shown_items"]}
     joiner.step(None, pa.record_batch(report), 0)
@@ -211,7 +216,7 @@ def test_a_report_without_candidates_counts_as_unmatched_after_thirty_seconds():
         assert (joiner.counts.reports, joiner.counts.reports_unmatched) == (1, unmatched)
 
 
-def test_new_partition_is_compared_with_others_until_it_has_its_own_times():
+def test_new_partition_uses_other_partitions_to_detect_outlier_timestamps():
     now_us, day_us = 10**15, 86_400_000_000
     ahead = now_us + day_us + np.arange(64)
     assert RecentTimes().add_times(ahead[:1], now_us, now_us) == BEFORE_ALL
@@ -238,11 +243,11 @@ def test_keys_stay_known_after_a_partial_disk_write(monkeypatch, tmp_path):
     ):
         known.add(added, np.zeros(len(added), np.int64))
         assert (file.stat().st_size if file.exists() else None) == size
-        assert known.ever_contains(keys).tolist() == (keys <= added[-1]).tolist()
+        assert known.contains_at_any_time(keys).tolist() == (keys <= added[-1]).tolist()
 
 
 @pytest.mark.parametrize(("commits", "pieces"), [(5, 5), (6, 1)])
-def test_a_full_segment_of_more_than_five_pieces_is_saved_again_as_one(tmp_path, commits, pieces):
+def test_full_segment_saved_in_more_than_five_commits_is_compacted(tmp_path, commits, pieces):
     joiner = Joiner(JoinSpec((CLICK,)))
     with closing(JoinStore(tmp_path)) as store:
         for number in range(commits):
@@ -266,7 +271,7 @@ def test_a_full_segment_of_more_than_five_pieces_is_saved_again_as_one(tmp_path,
         assert [acted.times_us.tolist() for _, acted in store.actions()] == [[0, 1]]
 
 
-def test_a_folder_of_an_earlier_release_may_have_lost_any_expired_key(tmp_path):
+def test_legacy_state_folder_treats_all_expired_keys_as_deleted(tmp_path):
     with closing(JoinStore(tmp_path)) as store:
         store._database.write(lambda transaction: transaction.put(b"s", JoinState().encode()))
         store.commit(
@@ -290,7 +295,7 @@ def test_impressions_are_copied_only_if_they_retain_10_percent_extra_memory(rows
 
 
 @pytest.mark.parametrize("action", ["click", "view"])
-def test_reports_of_shown_and_unused_items_work_beside_any_label(action):
+def test_shown_items_and_unused_actions_work_with_any_label_action(action):
     joiner = Joiner(JoinSpec((LabelSpec("label", action, 10),)))
     shown = {"request_id": ["r", "s"], "event_ts_us": [5, 5]}
     acted = {**shown, "action": ["unused", "shown_items"], "items": [None, [7]]}

@@ -56,7 +56,7 @@ def output_rows(joined, *columns):
     return [tuple(row.get(name) for name in columns) for row in rows]
 
 
-def test_only_reported_items_are_written_and_moved_ones_lose_propensity():
+def test_only_shown_items_are_written_and_reordered_ones_lose_their_propensity():
     joiner, columns = Joiner(AT_ONCE), ("item", "position", "propensity")
     assert output_rows(step(joiner, [*candidates("a"), record("plain", item=9)]), "item") == [(9,)]
     found = output_rows(step(joiner, [report("a", [0, "4", None, 1, 0])]), *columns)
@@ -81,7 +81,9 @@ def test_only_reported_items_are_written_and_moved_ones_lose_propensity():
         ([[], [0], [], [1]], [0, 1]),
     ],
 )
-def test_additional_report_continues_after_the_earlier_ones(tmp_path, how, lists, positions):
+def test_later_shown_items_report_continues_the_positions_of_earlier_ones(
+    tmp_path, how, lists, positions
+):
     steps = [
         [report("a", items, 6 + at), report("b", [1, 0], 6 + at)] for at, items in enumerate(lists)
     ]
@@ -101,7 +103,7 @@ def test_additional_report_continues_after_the_earlier_ones(tmp_path, how, lists
     ]
 
 
-def test_full_report_extends_one_that_was_saved_without_its_length():
+def test_shown_items_report_extends_one_restored_without_its_length():
     joiner = Joiner(AT_ONCE)
     saved = step(Joiner(AT_ONCE), [report("a", [0, 1])]).acted
     joiner.restore_actions(saved._replace(values=np.array([0.0, 0.0, 1.0])))
@@ -129,7 +131,7 @@ def test_item_listed_twice_keeps_the_propensity_of_its_slate_candidate():
         ([record("a", action="shown_items")], [], (0, 0, 1)),
     ],
 )
-def test_reports_that_are_missing_or_have_no_effect_are_counted(early, late, counts):
+def test_missing_unmatched_and_invalid_shown_items_reports_are_counted(early, late, counts):
     joiner = Joiner(AT_ONCE)
     step(joiner, early, 200)
     assert step(joiner, late, MINUTE_US).examples is None
@@ -173,14 +175,14 @@ def test_candidates_indistinguishable_from_duplicates_count_as_too_late():
     assert (counts.reports_missing, counts.too_late, counts.waiting_count) == (1, 5, 0)
 
 
-def test_a_report_waits_for_late_candidates():
+def test_shown_items_report_is_joined_with_candidates_that_arrive_later():
     joiner = Joiner(AT_ONCE)
     step(joiner, [report("a", [3])], MINUTE_US)
     assert output_rows(step(joiner, candidates("a")), "item") == [(3,)]
 
 
 @pytest.mark.parametrize("action", ["shown", "shown_items"])
-def test_label_keeps_its_action_and_state_stays_backward_compatible(action):
+def test_label_on_a_reserved_action_works_and_keeps_state_version_3(action):
     joiner = Joiner(JoinSpec((LabelSpec("seen", action, 10),)))
     rows = [record("a", item=1), record("a", item=1, action=action, items=[2])]
     assert output_rows(step(joiner, rows, AFTER_ALL), "item", "seen") == [(1, 1)]
@@ -199,13 +201,13 @@ def restarted_step(folder, spec, rows, watermark_us, part=0, parts=1):
         state = JoinState(watermark_us=joiner.watermark_us, counts=joiner.counts, eras=eras)
         newest = joiner.segments.newest
         store.commit(
-            state, changes, None, newest=newest, full=[], oldest_us=joiner.remembered_since_us
+            state, changes, None, newest=newest, full=[], oldest_us=joiner.dedup_horizon_us
         )
     return joined, joiner
 
 
 @pytest.mark.parametrize("seed", range(len(SPECS)))
-def test_reports_give_the_same_output_as_logging_only_the_shown_items(tmp_path, seed):
+def test_shown_items_reports_give_the_same_output_as_logging_only_shown_items(tmp_path, seed):
     """Records are duplicated and shuffled, and each of two joiners restarts after every step."""
     rng = np.random.default_rng(seed)
     spec = replace(SPECS[seed], tallied=frozenset({"request_id", "item", "position"}))
@@ -237,7 +239,7 @@ def test_reports_give_the_same_output_as_logging_only_the_shown_items(tmp_path, 
     assert missing == 6
 
 
-def test_candidates_survive_a_change_of_policy_and_labels(tmp_path):
+def test_pending_candidates_survive_a_restart_with_different_join_settings(tmp_path):
     waits = JoinSpec((LabelSpec("buy", "buy", 200), *CLICK))
     restarted_step(tmp_path, AT_ONCE, [*candidates("a"), report("b", [4])], 10)
     restarted_step(tmp_path, waits, [*candidates("b", 7), report("a", [2])], 20)

@@ -48,7 +48,7 @@ opened.close()
 """
 
 
-def test_the_map_grows_in_the_middle_of_commits(
+def test_lmdb_map_grows_during_commits_without_losing_examples(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database, "_FIRST_MAP_BYTES", 1 << 13)
@@ -59,7 +59,7 @@ def test_the_map_grows_in_the_middle_of_commits(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces RLIMIT_AS")
-def test_a_state_with_a_map_of_a_terabyte_opens_in_little_address_space(
+def test_state_with_a_terabyte_lmdb_map_opens_in_limited_address_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Earlier releases recorded this size in the file.

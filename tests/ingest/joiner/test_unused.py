@@ -37,7 +37,7 @@ def join_to_rows(joiner: Joiner, *steps: tuple[Any, Any], columns: Sequence[str]
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_a_report_discards_a_request_or_one_item(*, is_early: bool) -> None:
+def test_unused_action_discards_a_request_or_one_item(*, is_early: bool) -> None:
     joiner = Joiner(JoinSpec(CLICK))
     steps = [(SHOWN, None), (None, reports(("a", None), ("b", "2"), (None, None)))]
     assert join_to_rows(joiner, *steps[:: -1 if is_early else 1], (SHOWN, None)) == [("b", 1)]
@@ -46,7 +46,7 @@ def test_a_report_discards_a_request_or_one_item(*, is_early: bool) -> None:
     assert counts.waiting_count == joiner.waiting == 0
 
 
-def test_an_early_report_also_stops_fake_negatives_and_counted_views() -> None:
+def test_early_unused_action_also_suppresses_fake_negatives_and_view_counts() -> None:
     spec = JoinSpec(CLICK, "fake_negatives", tallied=frozenset({"request_id", "item"}))
     steps = (None, reports(("a", None), ("b", 2))), (SHOWN, None)
     assert join_to_rows(Joiner(spec), *steps, columns=["tally"]) == [
@@ -55,7 +55,7 @@ def test_an_early_report_also_stops_fake_negatives_and_counted_views() -> None:
     ]
 
 
-def test_a_label_of_the_same_name_keeps_its_action() -> None:
+def test_label_on_the_unused_action_takes_precedence_over_discarding() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("unused", "unused", 10),)))
     found = join_to_rows(joiner, (SHOWN, reports(("b", 2))), columns=["unused"])
     assert found == [("a", 1, 0), ("a", 2, 0), ("b", 1, 0), ("b", 2, 1)]

@@ -168,7 +168,7 @@ def test_example_is_written_after_default_lateness_and_frees_its_records(schedul
             assert job.shown.kept == [("joiner", positions) for positions in kept]
 
 
-def test_a_loss_is_logged_whenever_its_count_has_doubled(scheduler, tmp_path):
+def test_late_impression_warning_is_logged_whenever_the_count_doubles(scheduler, tmp_path):
     job = Joining(scheduler, tmp_path, lateness_us=0)
     with job.process:
         job.shown.add(100)
@@ -337,7 +337,7 @@ def test_restart_adds_the_downtime_to_the_watermark_holdback(
         ({"partitions": 2}, None, "wrote 2 partitions of examples, but only 1 are open"),
     ],
 )
-def test_a_state_with_another_split_is_rejected_and_its_folder_is_released(
+def test_state_with_different_partitioning_is_rejected_and_its_folder_unlocked(
     tmp_path, monkeypatch, saved, partitioner, why
 ):
     with closing(JoinStore(tmp_path)) as store:
@@ -355,7 +355,7 @@ def test_an_idle_stream_is_polled_less_often_after_a_hundred_empty_polls(schedul
     assert waits_s[:102] == [0.05] * 100 + [0.25] * 2
 
 
-def test_shared_source_forwards_its_own_records_and_announces_partitions(scheduler):
+def test_shared_source_filters_records_per_joiner_and_signals_new_partitions(scheduler):
     source = Live(scheduler)
     source.has_new_partitions, source.own = False, lambda chunk: ("own", chunk.columns.num_rows)
     inputs = open_inputs(scheduler, source)
@@ -370,7 +370,7 @@ def test_shared_source_forwards_its_own_records_and_announces_partitions(schedul
     assert inputs.positions == {0: {"0": 2, "1": 0}}
 
 
-def test_a_loss_of_several_impressions_at_once_is_logged(scheduler, tmp_path):
+def test_several_late_impressions_at_once_are_logged_in_one_warning(scheduler, tmp_path):
     job = Joining(scheduler, tmp_path, lateness_us=0)
     with job.process:
         job.acted.add(100, action=["click"])

@@ -34,7 +34,7 @@ def test_keys_are_known_until_their_bucket_expires(monkeypatch, spill):
         known.add(keys[rows], times[rows])
     assert (known.contains(keys, times) == is_added).all()
     known.drop_before(350)
-    assert (known.ever_contains(keys) == is_added & (times >= 300)).all()
+    assert (known.contains_at_any_time(keys) == is_added & (times >= 300)).all()
 
 
 def test_memory_does_not_grow_with_the_number_of_keys(monkeypatch):

@@ -87,7 +87,7 @@ def decoded(topic: KafkaTopic, registry: Contexts, schema_id: int, *columns: str
 
 
 @pytest.mark.parametrize("has_namesake", [True, False])
-def test_an_id_is_looked_up_in_the_context_of_the_topic(
+def test_schema_id_is_looked_up_in_the_registry_context_of_the_topic(
     topic: KafkaTopic, registry: Contexts, has_namesake: bool
 ) -> None:
     schema_id = registry.add(":.eu:", f"{topic.topic}-value", avro_record("Click", **RIGHT))
@@ -97,7 +97,7 @@ def test_an_id_is_looked_up_in_the_context_of_the_topic(
 
 
 @pytest.mark.parametrize(("prefix", "context"), [("", ":.eu:"), (":.shared:", ":.shared:")])
-def test_a_reference_is_looked_up_in_the_context_of_its_parent(
+def test_schema_reference_is_looked_up_in_the_registry_context_of_its_parent(
     topic: KafkaTopic, registry: Contexts, prefix: str, context: str
 ) -> None:
     for qualifier in ("", ":.eu:", ":.shared:"):
@@ -111,7 +111,7 @@ def test_a_reference_is_looked_up_in_the_context_of_its_parent(
 
 
 @pytest.mark.parametrize("code", [40403, 40401, 40301])
-def test_a_subject_that_is_named_after_the_record_is_found_by_its_id(
+def test_schema_with_a_record_name_subject_is_found_by_id(
     topic: KafkaTopic, registry: Contexts, code: int
 ) -> None:
     registry.rejection = code // 100, {"error_code": code, "message": "no"}

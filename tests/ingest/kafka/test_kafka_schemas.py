@@ -168,7 +168,7 @@ def test_schema_with_a_single_public_import_resolves_to_that_file(
         assert reasons(chunks) == {0: "of a type of message that its schema does not have"}
 
 
-def test_a_column_that_only_the_newest_version_has_is_known(topics: Topics) -> None:
+def test_known_columns_include_one_added_in_the_newest_schema_version(topics: Topics) -> None:
     old = topics.registry.avro(avro_record("V", id="int"))({"id": 1})
     new = topics.registry.avro(avro_record("V", id="int", shop="int"))({"id": 1, "shop": 2})
     known = topics.source("avro", [old] * 8_200 + [new], ["id", "shop", "town"]).known_columns()
@@ -185,7 +185,9 @@ def test_a_number_among_timestamps_is_not_taken_for_microseconds(topics: Topics)
 
 
 @pytest.mark.parametrize("payload", ["avro", "protobuf"])
-def test_a_header_may_name_the_schema(topics: Topics, shop: Any, payload: str) -> None:
+def test_schema_can_be_identified_by_a_message_header(
+    topics: Topics, shop: Any, payload: str
+) -> None:
     from confluent_kafka.schema_registry import header_schema_id_serializer
 
     settings = {"schema.id.serializer": header_schema_id_serializer}

@@ -178,7 +178,7 @@ def test_a_sink_does_not_write_past_an_open_transaction(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("situation", ["whole", "followed by others", "partly expired"])
-def test_an_append_far_longer_than_a_search_step_is_not_sent_again(
+def test_restarted_sink_finds_its_last_sequence_number_after_a_large_append(
     cluster: MockCluster, monkeypatch: pytest.MonkeyPatch, situation: str
 ) -> None:
     monkeypatch.setattr(kafka_sink, "_FIRST_STEP", 8)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_work_of_many_threads_is_done_once_and_one_group_at_a_time() -> None:
+def test_concurrent_submissions_are_committed_once_and_one_group_at_a_time() -> None:
     done: list[tuple[int, int]] = []
     busy = threading.Lock()
     seen: set[tuple[int, int]] = set()

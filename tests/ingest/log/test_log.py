@@ -175,7 +175,7 @@ def test_unstorable_records_are_rejected_and_nothing_is_written(tmp_path: Path) 
         assert (log.end_offset, log.last_sequence("one")) == (0, 0)
 
 
-def test_records_that_do_not_fit_leave_the_log_unchanged(
+def test_records_that_fail_to_encode_leave_the_log_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = pa.record_batch({"n": pa.array([1.5])})
@@ -273,7 +273,7 @@ def test_retention_by_age_uses_the_append_time(tmp_path: Path) -> None:
         assert LogReader(tmp_path).first_offset == list_segments(tmp_path)[-1].first > 300
 
 
-def test_a_producer_is_remembered_beyond_the_segment_it_wrote_to(tmp_path: Path) -> None:
+def test_producer_sequence_number_survives_deletion_of_its_segment(tmp_path: Path) -> None:
     with make_filled_log(tmp_path, Retention(size_bytes=0)) as log:
         log.append(numbered(400), "one", 7)
         for n in range(401, 800, 10):

@@ -12,7 +12,7 @@ import pytest
 
 from tests.ingest.sources.reading import files, rows
 from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
-from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_values
+from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_partition_values
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.jsonl import JsonLinesReader
 
@@ -53,8 +53,8 @@ def write(file: Path, **columns: list[Any]) -> None:
 
 def test_hive_partition_folders_are_parsed_into_column_values() -> None:
     path = "/lake/day=2026-03-02/city=S%C3%A3o%20Paulo/shop=__HIVE_DEFAULT_PARTITION__/a=b.csv"
-    assert hive_values(path) == {"day": "2026-03-02", "city": "São Paulo", "shop": None}
-    assert hive_values("/lake/=1/clicks.csv") == {}
+    assert hive_partition_values(path) == {"day": "2026-03-02", "city": "São Paulo", "shop": None}
+    assert hive_partition_values("/lake/=1/clicks.csv") == {}
 
 
 @pytest.mark.parametrize("kind", READERS)

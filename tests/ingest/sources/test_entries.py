@@ -94,7 +94,7 @@ def test_members_of_a_json_object_in_a_csv_field_can_be_selected(kept: Any, tmp_
     ],
     ids=["entries", "map", "text"],
 )
-def test_entries_in_columnar_files_keep_their_types(column: Any, tmp_path: Path) -> None:
+def test_key_value_entries_in_columnar_files_keep_their_types(column: Any, tmp_path: Path) -> None:
     table = pa.table({"id": [1, 2, 3, 4], "sent": column})
     pq.write_table(table, tmp_path / "events.parquet")
     feather.write_feather(table, tmp_path / "events.arrow")

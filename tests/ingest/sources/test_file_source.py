@@ -46,7 +46,7 @@ def day(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_log_keeps_its_name_when_it_is_renamed_moved_or_compressed(day: Path) -> None:
+def test_file_keeps_its_partition_name_when_renamed_moved_or_compressed(day: Path) -> None:
     [name] = source(day).partitions()
     assert display_name(name) == "day.csv"
     (day / "old").mkdir()
@@ -62,7 +62,7 @@ def test_a_log_keeps_its_name_when_it_is_renamed_moved_or_compressed(day: Path) 
 
 
 @pytest.mark.parametrize("before", [1, 100, 20_000])
-def test_grown_log_keeps_its_identity(day: Path, before: int) -> None:
+def test_appended_file_keeps_its_partition_name(day: Path, before: int) -> None:
     write(day / "day.csv", 0, before)
     [name] = source(day).partitions()
     write(day / "day.csv", 0, before + 50)
@@ -140,7 +140,7 @@ def test_empty_file_is_skipped_and_reported(day: Path) -> None:
     assert all("holds no records" in note for note in notes)
 
 
-def test_a_note_is_returned_once_however_often_files_are_matched(day: Path) -> None:
+def test_skipped_file_warning_is_returned_only_once(day: Path) -> None:
     (day / "empty.csv").touch()
     found = FileSource(find_files(str(day)), DelimitedReader())
     known = found.partitions()

@@ -214,7 +214,7 @@ def test_a_folder_may_be_empty_at_first(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["a folder", "a store"])
-def test_renamed_file_keeps_its_name_even_if_listed_before_recognition(
+def test_renamed_file_regains_its_partition_name_even_if_listed_before_matching(
     place: str, tmp_path: Path
 ) -> None:
     """A job that starts again looks at its data before it tells which names are in use, and files come meanwhile."""

@@ -86,7 +86,9 @@ def training_view(chunks, ids):
 
 
 @pytest.mark.parametrize("run", [0, *extra_cases(range(1, 20))])
-def test_id_fields_give_the_same_ids_as_strings(tmp_path, monkeypatch, run):
+def test_parsing_id_columns_directly_gives_the_same_ids_as_parsing_strings(
+    tmp_path, monkeypatch, run
+):
     monkeypatch.setattr(delimited_text, "_LEAST_FOR_IDS", 1)
     print("seed", seed := seed_of(run))
     rng, kinds = random.Random(seed), []  # noqa: S311  # test data
@@ -108,7 +110,7 @@ def test_id_fields_give_the_same_ids_as_strings(tmp_path, monkeypatch, run):
 @pytest.mark.parametrize(
     ("quote", "line_end"), [("", "\n"), ('"', "\n"), ("", "\r\n"), ('"', "\r\n")]
 )
-def test_plain_lines_need_no_full_parser(quote, line_end):
+def test_fast_id_parser_handles_simple_csv_lines(quote, line_end):
     digits = [f"{first}{'1234567890987654321'[:size]}" for size in range(20) for first in "019-"]
     values = [
         *USUAL,

@@ -68,7 +68,7 @@ def test_delta_table_reads_only_the_files_in_its_log(tmp_path: Path) -> None:
     assert column(source, "day") == [date(2026, 3, 2)] * 4
 
 
-def test_deleted_records_keep_their_offsets_and_columns_use_table_names(
+def test_deleted_rows_keep_offsets_stable_and_columns_use_logical_names(
     tmp_path: Path,
 ) -> None:
     pytest.importorskip("deltalake", reason="deltalake is not installed")

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.worker.streams import UNTIMED, ListSource, assert_chunk_consistent
-from trilith.ingest.sources.passes import SourcePass, skips_in_pass
+from trilith.ingest.sources.passes import SourcePass, skipped_ranges_in_pass
 from trilith.worker.stream.reader import StreamReader
-from trilith.worker.stream.skip_ranges import drop_skipped
+from trilith.worker.stream.skip_ranges import drop_skipped_records
 
 if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
@@ -34,15 +34,15 @@ def test_each_pass_reads_the_same_records_under_its_own_partition_names() -> Non
 
 def test_skipped_range_applies_to_every_pass() -> None:
     skips: Skips = {"a": ((2, 4),), "a#2": ((3, 6),)}
-    assert skips_in_pass(skips, 0) == skips
+    assert skipped_ranges_in_pass(skips, 0) == skips
     found: dict[str, list[int]] = {}
     for number in (1, 2):
         source = SourcePass(ListSource({"a": 7, "b": 5}), number)
         stream = StreamReader(source, UNTIMED, columns=("value",), batch_size=4)
         batches = stream.read(source.partitions(), ())
-        for batch in drop_skipped(batches, skips_in_pass(skips, number)):
+        for batch in drop_skipped_records(batches, skipped_ranges_in_pass(skips, number)):
             for place in batch.places.tolist():
-                name, offset = batch.source_of(place)
+                name, offset = batch.partition_and_offset_at(place)
                 found.setdefault(name, []).append(offset)
     assert found == {
         "a#1": [0, 1, 4, 5, 6], "b#1": [0, 1, 2, 3, 4],

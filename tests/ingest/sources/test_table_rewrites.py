@@ -250,7 +250,7 @@ def test_the_rest_of_a_vacuumed_file_is_not_lost(tmp_path: Path, timed: bool) ->
     assert ("Skipping 4 rows" if timed else "are trained on again") in runs.notes[0]
 
 
-def test_repeated_row_counts_as_new(tmp_path: Path) -> None:
+def test_duplicate_row_appended_before_compaction_is_trained_on(tmp_path: Path) -> None:
     assert trained_and_compacted(Delta(tmp_path), [10, 10], timed=True).run() == [10, 10]
 
 
@@ -279,7 +279,7 @@ def test_an_iceberg_replace_snapshot_needs_no_old_files(tmp_path: Path) -> None:
     assert (runs.run(), runs.notes) == ([], [])
 
 
-def test_a_worker_reads_files_of_another_version_than_its_own(tmp_path: Path) -> None:
+def test_worker_reads_a_partition_from_a_different_table_version(tmp_path: Path) -> None:
     lake = Delta(tmp_path)
     runs = Runs(lake)
     empty = runs.open()
@@ -335,7 +335,7 @@ def job_of(tmp_path: Path, lake: Delta, **keys: Any) -> Path:
     )
 
 
-def test_a_worker_learns_from_the_shards_which_rows_are_old(tmp_path: Path) -> None:
+def test_worker_skips_already_trained_rows_using_positions_from_the_shards(tmp_path: Path) -> None:
     """On a cluster, a worker has its own source, which the coordinator never calls."""
     lake = Delta(tmp_path)
     runs = trained_and_compacted(lake, [30, 31], timed=True)

@@ -10,8 +10,8 @@ import pytest
 
 from tests.worker.streams import TIMED, timed_source
 from trilith.base.clock import ManualClock
-from trilith.ingest.stream.event_times import TimeContext, timed_chunks
-from trilith.ingest.stream.events import NO_TIME, EventChunk, quiet_chunk, replace_bad_times
+from trilith.ingest.stream.event_times import TimeContext, iter_timed_chunks
+from trilith.ingest.stream.events import NO_TIME, EventChunk, idle_marker_chunk, replace_bad_times
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamReader
@@ -42,7 +42,7 @@ def checked_times(
     now_us: int = NOW,
     counter: Sequence[str] | None = None,
 ) -> I64:
-    """Return the times as timed_chunks() yields them. A live partition is quiet after each chunk."""
+    """Return the times as iter_timed_chunks() yields them. A live partition is quiet after each chunk."""
 
     def read(offset: int) -> Iterator[EventChunk]:
         for at in range(offset, len(times), chunk):
@@ -50,11 +50,11 @@ def checked_times(
             columns = {"ts": times[at:end], **({"tally": counter[at:end]} if counter else {})}
             yield EventChunk(Span("p", at, end), np.arange(at, end), pa.record_batch(columns))
             if live:
-                yield quiet_chunk("p", end)
+                yield idle_marker_chunk("p", end)
 
     context = TimeContext(lambda: now_us, lambda: times[:16])
     return np.concatenate(
-        [chunk.event_ts_us for chunk in timed_chunks(read, begin, TIMED, 30 * DAY, context)]
+        [chunk.event_ts_us for chunk in iter_timed_chunks(read, begin, TIMED, 30 * DAY, context)]
     )
 
 
@@ -108,7 +108,7 @@ def test_a_live_record_that_arrives_alone_is_kept(error: int) -> None:
     assert replace_bad_times(found)[60] == times[59]
 
 
-def test_the_wall_clock_decides_at_the_end_of_a_live_stream() -> None:
+def test_wall_clock_validates_trailing_timestamps_of_a_live_stream() -> None:
     times = log(100)
     times[90:] += 8 * HOUR
     assert invalid_time_rows(checked_times(times, 1, live=True, now_us=int(times[90]))) == []
@@ -151,7 +151,7 @@ def test_ordinary_logs_keep_all_their_times(name: str) -> None:
     assert invalid_time_rows(checked_times(ordinary_logs()[name])) == []
 
 
-def test_count_only_records_are_compared_only_with_each_other() -> None:
+def test_count_only_timestamps_are_checked_separately_from_example_timestamps() -> None:
     is_counter = np.arange(2_000) % 10 == 0
     times = log(2_000) - ~is_counter * DAY
     times[1_000] += 2 * HOUR

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.worker.streams import TIMED, UNTIMED, assert_chunk_consistent, timed_source
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, timed_chunks
+from trilith.ingest.stream.event_times import BEFORE_ALL, iter_timed_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,7 +30,9 @@ seeds = st.integers(0, 10**6)
 
 
 def read(source: ListSource, begin: int = 0, max_jump_us: int | None = JUMP) -> list[TimedChunk]:
-    return list(timed_chunks(lambda offset: source.read("p", offset), begin, TIMED, max_jump_us))
+    return list(
+        iter_timed_chunks(lambda offset: source.read("p", offset), begin, TIMED, max_jump_us)
+    )
 
 
 def outlier_offsets(
@@ -175,7 +177,7 @@ stretches = st.lists(
     begin=st.integers(0, 4_000),
 )
 @settings(max_examples=40)
-def test_long_conflicting_runs_are_judged_independently_of_chunks_and_offset(
+def test_long_outlier_runs_are_detected_independently_of_chunks_and_offset(
     stretches: list[tuple[int, int]], chunks: list[int], begin: int
 ) -> None:
     times = [level + second for level, count in stretches for second in range(count)]
@@ -194,9 +196,9 @@ def test_two_logs_in_the_wrong_order_keep_their_timestamps(
     assert outlier_offsets(times) == set()
 
 
-def test_only_the_first_chunk_of_a_long_run_needs_lookahead() -> None:
+def test_outlier_detection_reads_ahead_only_for_the_first_chunk() -> None:
     source = timed_source({"p": log_of(1, 5_000).tolist()}, [700])
-    stream = timed_chunks(lambda offset: source.read("p", offset), 0, TIMED, JUMP)
+    stream = iter_timed_chunks(lambda offset: source.read("p", offset), 0, TIMED, JUMP)
     read_upto = []
     for _ in range(4):
         next(stream)
@@ -215,7 +217,7 @@ def test_sort_keys_never_decrease_and_invalid_times_take_the_previous_key() -> N
 
 def test_a_stream_without_times_keeps_its_order() -> None:
     source = timed_source({"p": [9, 8, 7, 6]}, [3])
-    found = list(timed_chunks(lambda offset: source.read("p", offset), 1, UNTIMED, JUMP))
+    found = list(iter_timed_chunks(lambda offset: source.read("p", offset), 1, UNTIMED, JUMP))
     assert [timed_chunk.keys.tolist() for timed_chunk in found] == [[0, 0, 0]]
 
 
@@ -224,7 +226,7 @@ def test_records_read_before_an_error_are_delivered_first() -> None:
     source.breaks["p"] = 9
     found: list[TimedChunk] = []
     with pytest.raises(SourceError, match="p at record 9: torn"):
-        found.extend(timed_chunks(lambda offset: source.read("p", offset), 0, TIMED, JUMP))
+        found.extend(iter_timed_chunks(lambda offset: source.read("p", offset), 0, TIMED, JUMP))
     assert [
         offset for timed_chunk in found for offset in timed_chunk.chunk.offsets.tolist()
     ] == list(range(9))
@@ -240,4 +242,4 @@ def test_truncated_partition_is_a_source_error() -> None:
         return source.read("p", offset)
 
     with pytest.raises(SourceError, match="ends at 1990"):
-        list(timed_chunks(opened, 1_995, TIMED, JUMP))
+        list(iter_timed_chunks(opened, 1_995, TIMED, JUMP))

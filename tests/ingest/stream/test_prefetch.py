@@ -81,13 +81,13 @@ def test_next_within_returns_idle_while_nothing_is_ready() -> None:
         yield 2
 
     with Prefetcher(quiet()) as ahead:
-        assert ahead.next_within(60.0) == 1
-        assert ahead.next_within(0.0) is IDLE
-        assert ahead.next_within(0.01) is IDLE
+        assert ahead.next_with_timeout(60.0) == 1
+        assert ahead.next_with_timeout(0.0) is IDLE
+        assert ahead.next_with_timeout(0.01) is IDLE
         released.set()
-        assert ahead.next_within(60.0) == 2
+        assert ahead.next_with_timeout(60.0) == 2
         with pytest.raises(StopIteration):
-            ahead.next_within(60.0)
+            ahead.next_with_timeout(60.0)
 
 
 def test_closing_does_not_wait_for_a_source_that_blocks(caplog: pytest.LogCaptureFixture) -> None:

@@ -25,7 +25,7 @@ def recommended_items(model, *user, **request):
     return {*map(int, model.recommend(*user, k=99, **request).items)}
 
 
-def test_pages_cover_all_items_that_are_neither_seen_nor_hidden(tmp_path):
+def test_pagination_covers_all_items_that_are_neither_seen_nor_hidden(tmp_path):
     log = events("bo", range(700)) + events("ada", range(100))
     log += events("ada", range(600, 700), "dislike")
     model = trilith.Model("recommender", **TYPES).fit(log)
@@ -98,7 +98,7 @@ def test_late_events_do_not_change_next_item_recommendations():
 
 
 @pytest.mark.parametrize(("batch_size", "users"), [(256, 400), (256, 150), (4, 400)])
-def test_the_order_within_random_baskets_gives_no_hits(batch_size, users):
+def test_item_order_within_random_baskets_does_not_inflate_hit_rate(batch_size, users):
     random, order = np.random.default_rng(0), np.arange(3_200) // 8
     items = np.sort([random.choice(150, 8, replace=False) for _ in range(400)]).ravel()
     model = trilith.Model("recommender", time="time", batch_size=batch_size)

@@ -44,7 +44,7 @@ def play(model, likes, rounds, first=0, context=lambda _: {}):
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-def test_a_feed_finds_the_liked_items_of_a_catalog_without_events(shards):
+def test_feed_learns_liked_items_from_a_cold_start_catalog(shards):
     model = feed(200, shards=shards)
     assert play(model, lambda _, item: item % 20 == 3, 10) >= 3.8  # random slates get 0.25
     assert model.metrics["examples"] == 1_000
@@ -87,7 +87,7 @@ def test_the_click_model_trains_on_the_inputs_that_were_served():
     assert model.metrics["log_loss"] == pytest.approx(-np.log(chances).mean(), rel=1e-4)
 
 
-def test_single_records_train_a_feed():
+def test_feed_can_be_trained_with_learn_one():
     model = feed(4)
     slate = model.recommend("ada", 2)
     for at, item in enumerate(slate.items):

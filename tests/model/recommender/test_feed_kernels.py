@@ -32,7 +32,7 @@ def views():
     return as_uint32(rows), rows.shape[1]
 
 
-def test_the_first_unseen_items_keep_their_order():
+def test_write_first_unseen_skips_seen_items_and_keeps_order():
     out = np.empty((3, 3), np.int64)
     write_first_unseen(*views(), np.array([LARGE, 4, 3, 7]), out.reshape(-1))
     assert out.tolist() == [[4, 7, -1], [LARGE, 3, 7], [LARGE, 4, 3]]
@@ -94,7 +94,7 @@ def test_inputs_include_scores_normalized_per_request():
         assert pytest.approx(np.array([0 * shares[0], *shares, *x[:, own]]), abs=1e-5) == out[own].T
 
 
-def test_promising_item_is_replaced_after_its_score_drops():
+def test_top_item_list_evicts_an_item_after_its_score_drops():
     rows = np.zeros((1, 8), np.float32)
     entries = pack_entries(np.array([1, 2, 1, 3]), np.array([9.0, 5.0, 2.0, 4.0]))
     KeepBestLatest().add(rows, np.zeros(4, np.int64), entries)

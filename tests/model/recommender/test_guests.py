@@ -57,7 +57,7 @@ def test_each_event_belongs_to_exactly_one_guest_or_user(batch_size, history):
         listed = {i: n for i, n in zip(found.items[0], found.counts[0], strict=True) if i >= 0}
         assert listed == Counter(items) if history == 50 else {*listed} <= {*items}
         if owner >> 48 == state.user_slot:
-            seen = pull({SEEN: state.seen_keys(key, np.arange(40))})[SEEN][:, 0]
+            seen = pull({SEEN: state.seen_item_keys(key, np.arange(40))})[SEEN][:, 0]
             assert {*np.flatnonzero(seen)} == {*items}
 
 

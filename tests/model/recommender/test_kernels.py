@@ -52,7 +52,7 @@ def history_row(events, size=24):
 
 
 @pytest.mark.parametrize("count", [5, 200, 3_000])
-def test_list_decays_and_evicts_its_lowest_weight_entry(count):
+def test_neighbor_list_decays_and_evicts_its_lowest_weight_entry(count):
     random = np.random.default_rng(count)
     pairs = [(ITEMS[-min(random.zipf(1.5), 32)], random.uniform(1, 9)) for _ in range(count)]
     kept, total = {}, 0.0
@@ -107,7 +107,7 @@ def test_the_best_items_are_kept_with_their_highest_scores(entries):
 @given(
     st.lists(st.tuples(st.integers(0, 1), items, st.sampled_from([1, 2])), min_size=1, max_size=70)
 )
-def test_an_event_is_paired_with_its_users_earlier_items(events):
+def test_event_forms_cooccurrence_pairs_with_the_users_earlier_items(events):
     earlier, expected, before_first = defaultdict(list), [], []
     for user, item, weight in events:
         before_first.append([*earlier[user]])
@@ -139,7 +139,7 @@ def test_an_event_is_paired_with_its_users_earlier_items(events):
         ((2, 20), {(1, 2): 1}),  # a replay
     ],
 )
-def test_a_late_event_is_paired_with_the_items_around_its_time(late, expected):
+def test_late_event_forms_cooccurrence_pairs_with_items_near_its_time(late, expected):
     row, one = history_row([(1, 10, 1), (2, 20, 1), (3, 30, 1)], 3), np.ones(1, np.float32)
     entry = tables.history_entries(*np.array(late)[:, None], one)
     found = zeros(50), zeros(50), np.zeros(50, np.float32)
@@ -151,7 +151,7 @@ def test_a_late_event_is_paired_with_the_items_around_its_time(late, expected):
 
 
 @given(st.lists(st.lists(items | st.just(-1), min_size=12, max_size=12), min_size=1, max_size=3))
-def test_a_pool_takes_distinct_items_up_to_the_limit(rows):
+def test_candidate_pool_adds_distinct_items_up_to_the_limit(rows):
     given = np.array(rows)
     pool = CandidatePool(len(rows), 5, given[:, :2])
     numbers = np.hstack([pool.add(given[:, 2:7], 3), pool.add(given[:, 7:], 5)])
@@ -172,7 +172,9 @@ def test_neighbor_scores_sum_normalized_weights_over_recent_items(seed, monkeypa
         for item in ITEMS
         for side in (0, 1)
     }
-    stored = dict(zip(STATE.list_keys(np.array([*lists])).tolist(), lists.values(), strict=True))
+    stored = dict(
+        zip(STATE.neighbor_list_keys(np.array([*lists])).tolist(), lists.values(), strict=True)
+    )
     histories = [random.permutation(ITEMS)[:length].tolist() for length in (3, 0, 22)]
     rows = np.vstack([history_row([(key, 0, 1) for key in own[::-1]]) for own in histories])
     requests = Requests.from_rows(np.ones(3, np.uint64), np.zeros(3), rows)

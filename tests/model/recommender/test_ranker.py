@@ -12,7 +12,7 @@ def inputs(random, count):
     return np.vstack([np.ones(count), random.normal(size=(2, count))]).astype(np.float32)
 
 
-def test_a_step_follows_the_gradient_of_the_softmax_loss():
+def test_ranker_update_follows_the_softmax_loss_gradient():
     x, offsets = inputs(np.random.default_rng(0), 9), np.array([0, 4, 4, 6, 9])
     targets, weights = np.array([2, -1, -1, 8]), np.array([1, 1, 1, 3], np.float32)
     before = RANKER.dense_shape(1).initial.astype(np.float64)
@@ -32,7 +32,7 @@ def test_a_step_follows_the_gradient_of_the_softmax_loss():
     np.testing.assert_allclose(after[:, :65], expected, atol=1e-5)
 
 
-def test_the_ranker_learns_a_choice_that_no_linear_model_can():
+def test_ranker_learns_a_nonlinear_preference():
     x, parameters = inputs(np.random.default_rng(0), 40_000), RANKER.dense_shape(1).initial.copy()
     offsets = np.arange(0, 40_001, 10)
     targets = offsets[:-1] + np.abs(x[1]).reshape(-1, 10).argmin(axis=1)

@@ -116,7 +116,7 @@ def test_newer_generation_replaces_the_previous_generation() -> None:
         log.append(make_block(6, generation=0))
 
 
-def test_a_cursor_of_this_generation_may_be_ahead_of_the_log() -> None:
+def test_reading_ahead_of_the_log_in_the_same_generation_returns_no_blocks() -> None:
     """A base block can be made between a seal and its append."""
     log = fill_log(BlockLog(), 1, 2)
     assert log.read(Cursor(3, 0)) == []

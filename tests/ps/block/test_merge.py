@@ -21,7 +21,7 @@ from tests.ps.store.blocks_by_hand import (
 )
 from trilith.base.errors import BlockGapError, ForeignBlockError, ShapeError, SpecError
 from trilith.ps.block.block import Block, Cursor, TableDelta
-from trilith.ps.block.header import block_header, fold_header, to_base_header
+from trilith.ps.block.header import block_header, merge_headers, to_base_header
 from trilith.ps.block.merge import ChangeSet, merge_blocks
 from trilith.ps.kernels.routing import BUCKETS
 from trilith.ps.shard.buckets import fid_buckets
@@ -137,12 +137,12 @@ def test_merged_headers_keep_the_newest_value_of_each_field() -> None:
     )
 
 
-def test_base_snapshot_filter_drops_expired_lines() -> None:
+def test_merge_into_base_snapshot_drops_expired_admission_filter_lines() -> None:
     base = to_base_header(make_block(1))
     assert base.base
     base = replace(base, filters={"users": filter_delta(RNG, 5, range(40))})
     block = replace(make_block(2), filters={"users": filter_delta(RNG, 7, range(30, 50))})
-    found = fold_header(base, block).filters["users"]
+    found = merge_headers(base, block).filters["users"]
     newest = {
         int(line): int(np.frombuffer(bytes(cells[:8]), "<i8")[0])
         for change in (base.filters["users"], block.filters["users"])

@@ -21,7 +21,7 @@ def decoded(
 ) -> list[wire.ArrayMessage]:
     """Decode a frame as a channel does. A channel would wait for missing bytes instead."""
     head, body = frame[: wire.FRAME.size], memoryview(bytearray(frame[wire.FRAME.size :]))
-    size, checksum = wire.read_prelude(memoryview(head))
+    size, checksum = wire.read_size_and_checksum(memoryview(head))
     if len(body) < size:
         raise CorruptMessageError("the frame is incomplete")
     return wire.split_messages(body[:size], checksum, {} if layouts is None else layouts)

@@ -17,7 +17,7 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.serving.replica.follower import Follower
-from trilith.serving.replica.served_blocks import build_replica, served_selection
+from trilith.serving.replica.served_blocks import build_replica, replication_selection
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,7 +48,7 @@ class Reader:
             leaders.routing_table,
             leaders.connect,
             store=stored_blocks(leaders) if store else None,
-            selection=served_selection(leaders.specs),
+            selection=replication_selection(leaders.specs),
             wait_s=WAIT_S,
         )
         delays = RetryDelays(first_s=0.005, max_s=0.02)

@@ -126,7 +126,7 @@ def ticketed_connection(address: str, tls: Tls | None = None) -> Iterator[socket
     """Yield a connection for pushes and pulls that has presented its ticket, and nothing else."""
     with open_channel(address, tls) as control:
         call = control.unary_stream(connection.grpc_method_path(connection.OPEN))(
-            messages.encode_open(messages.TargetShard(0, 1)),
+            messages.encode_open_request(messages.TargetShard(0, 1)),
             metadata=bearer_metadata(TOKEN),
             timeout=DEADLINE_S,
         )

@@ -171,7 +171,9 @@ def test_a_standby_follows_through_the_store_and_a_leader(leaders: Leaders) -> N
     assert standby.digest() == leader.shard.digest()
 
 
-def test_a_damaged_base_snapshot_is_replaced_midway_by_its_blocks(leaders: Leaders) -> None:
+def test_replica_falls_back_to_blocks_if_a_base_snapshot_is_corrupt_midway(
+    leaders: Leaders,
+) -> None:
     leaders.learn(5)
     leaders.save()
     leaders.compact()

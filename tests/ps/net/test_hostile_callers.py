@@ -113,7 +113,7 @@ def is_dropped(connected: socket.socket) -> bool:
     return True
 
 
-def test_only_an_unused_ticket_opens_a_connection() -> None:
+def test_connection_ticket_is_single_use_and_expires() -> None:
     with closing(stream_port.StreamPort("127.0.0.1", SystemClock())) as port:
 
         def presented(ticket: bytes) -> socket.socket:
@@ -149,7 +149,7 @@ def test_idle_connections_are_limited_in_number_and_duration(monkeypatch) -> Non
 
 
 @pytest.mark.parametrize("lacks", ["nothing", "token", "certificate", "TLS"])
-def test_a_ticket_replaces_neither_the_token_nor_the_certificate(held, lacks) -> None:
+def test_connection_with_a_ticket_still_needs_the_token_and_certificate(held, lacks) -> None:
     tls = DataAccess.generate(SystemClock(), encrypt=True).tls
     token = TOKEN[::-1] if lacks == "token" else TOKEN
     own = {"certificate": replace(tls, cert=None, key=None), "TLS": None}.get(lacks, tls)

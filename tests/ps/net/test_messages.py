@@ -148,7 +148,7 @@ def test_small_messages_round_trip(
         requested,
         None,
     )
-    assert messages.decode_open_request(messages.encode_open(requested)) == requested
+    assert messages.decode_open_request(messages.encode_open_request(requested)) == requested
     after = Cursor(epoch, generation)
     read = messages.encode_read_request(requested, after, wait_ms)
     assert messages.decode_read_request(read) == (requested, after, wait_ms, None)

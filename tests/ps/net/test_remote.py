@@ -279,7 +279,7 @@ def test_fence_rejects_former_partition_owners(held: ConcurrentShard, handle: Re
         handle.push(make_push(1, 0, 10, generation=4))
     assert (raised.value.partition, raised.value.current, raised.value.sent) == ("p", 5, 4)
     assert handle.push(make_push(1, 0, 10, generation=5)).applied
-    assert client.all_positions() == ({"p": 10},)
+    assert client.positions_by_shard() == ({"p": 10},)
 
 
 @pytest.mark.parametrize(("shard", "shards"), [(1, 2), (0, 2), (1, 1)])

@@ -262,9 +262,9 @@ def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
         )
         with connections.cancelable_handles([leader]) as (handle,):
             pull = handle.begin_pull(EVERYTHING, dense=True)
-            connections.close_replaced(RoutingTable((1, 1), (leader,)))
+            connections.close_replaced_leaders(RoutingTable((1, 1), (leader,)))
             assert pull.outcome is None
-            connections.close_replaced(RoutingTable((1, 2), (None,)))
+            connections.close_replaced_leaders(RoutingTable((1, 2), (None,)))
             with pytest.raises(ShardUnavailableError, match="closed"):
                 pull.result()
 

@@ -144,7 +144,7 @@ def test_lead_command_is_idempotent_within_a_generation(world: World) -> None:
         server.lead(1, world.generation - 1, epoch=50)
 
 
-def test_a_command_of_an_earlier_term_is_rejected(world: World) -> None:
+def test_command_from_an_earlier_coordinator_term_is_rejected(world: World) -> None:
     server = world.start_leader("a")
     push(server, 1, 0)
     assert server.step_down(5).role == "following"
@@ -186,7 +186,7 @@ def test_sealed_epoch_is_not_sealed_again(world: World) -> None:
     assert (block.cursor, block.previous_cursor) == (Cursor(5, 1), Cursor(0, 0))
 
 
-def test_saving_with_a_gap_to_the_store_raises(world: World) -> None:
+def test_save_with_a_mismatched_store_cursor_raises_a_gap_error(world: World) -> None:
     server = world.start_leader("a")
     push(server, 1, 0)
     world.seal(server)

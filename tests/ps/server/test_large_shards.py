@@ -113,7 +113,7 @@ def test_a_rollback_that_is_too_large_for_one_update_changes_nothing(world):
     assert leader.digest() == world.restored().digest()
 
 
-def test_a_push_during_the_comparison_cancels_the_rollback(world, monkeypatch):
+def test_push_while_computing_the_rollback_diff_cancels_the_rollback(world, monkeypatch):
     train_leader(world, 3)
     leader, read = world.servers["a"], world.location.read
     monkeypatch.setattr(world.location, "read", lambda name: (push(leader, 1, 3), read(name))[1])
@@ -123,7 +123,7 @@ def test_a_push_during_the_comparison_cancels_the_rollback(world, monkeypatch):
 
 
 @pytest.mark.parametrize("how", ["restore", pytest.param("follow", marks=pytest.mark.system)])
-def test_the_old_copy_is_freed_before_the_new_one_loads(world, monkeypatch, how):
+def test_old_shard_is_freed_before_its_replacement_loads(world, monkeypatch, how):
     train_leader(world, 2)
     server, successor, load, freed = world.servers["a"], world.start_leader("b"), Shard.load, set()
     old = server._held.look(lambda shard: weakref.ref(shard.table(SPEC.tables[0].name)))

@@ -67,7 +67,7 @@ def wait_until_blocked(shard):
 
 
 @pytest.mark.system
-def test_a_pull_does_not_wait_and_reads_the_earlier_outputs(shard, halfway):
+def test_pull_during_output_stage_training_returns_old_weights_without_waiting(shard, halfway):
     threads, _ = halfway
     pulled = threads.submit(shard.pull, {}, dense=True).result(DEADLINE_S / 2)
     assert pulled.dense["out"].tolist() == [0, 0]
@@ -78,7 +78,7 @@ def test_a_pull_does_not_wait_and_reads_the_earlier_outputs(shard, halfway):
 @pytest.mark.parametrize(
     ("changes", "records"), [({}, 20), ({"statistics": STEP, "observed": lambda *_: {}}, 10)]
 )
-def test_the_next_push_trains_its_rows_unless_it_changes_the_outputs_at_once(
+def test_next_push_overlaps_output_stage_training_unless_it_changes_the_outputs(
     shard, halfway, changes, records
 ):
     threads, resume = halfway
@@ -102,7 +102,7 @@ def test_model_version_includes_the_whole_push(shard, halfway):
     assert (block.positions, block.dense["out"].weights.tolist()) == ({"p": 10}, [1, 1])
 
 
-def test_a_repeated_push_does_not_train_the_outputs_again(shard):
+def test_duplicate_push_does_not_train_the_output_stages_again(shard):
     assert shard.train_examples(batch(0)) is not None
     assert shard.train_examples(batch(0)) is None
     assert output_weights(shard) == [1, 1]

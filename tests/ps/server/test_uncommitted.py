@@ -122,7 +122,7 @@ def test_merges_are_amortized() -> None:
     assert len(held) < 40
 
 
-def test_blocks_are_quiet_if_only_epoch_numbers_changed() -> None:
+def test_has_no_data_changes_is_true_if_only_version_numbers_changed() -> None:
     shard = make_shard()
     shard.push(make_push(1, 0, 1))
     before = shard.seal(0)

@@ -117,7 +117,7 @@ def test_clock_jump_in_an_earlier_process_deletes_no_checkpoints() -> None:
     assert epochs_to_prune(manifests, clock, CheckpointAges(clock)) == ([], 5)
 
 
-def test_without_a_running_job_ages_use_timestamps_unless_inconsistent() -> None:
+def test_offline_pruning_uses_checkpoint_timestamps_unless_inconsistent() -> None:
     clock = SteppingClock()
     manifests = [make_manifest(n, [], created_us=START_US + n * 1_000_000) for n in range(1, 6)]
     clock.advance_time(3 + LIMIT_S)

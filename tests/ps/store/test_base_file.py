@@ -240,7 +240,7 @@ def test_forged_footer_with_a_valid_checksum_is_reported_as_corrupt(footer: obje
         trailer = base_format._TRAILER.pack(
             base_format._footer_checksum(packed), len(packed), base_format._END
         )
-        files.files[NAME] = base_format.current_prelude() + packed + trailer
+        files.files[NAME] = base_format.current_file_prefix() + packed + trailer
         with pytest.raises(CorruptFileError):
             read_all(location)
 

@@ -108,7 +108,7 @@ def test_a_damaged_manifest_is_skipped_and_reported(location: Location) -> None:
 
 
 @pytest.mark.system
-def test_a_snapshot_replaces_its_missing_manifest(location: Location) -> None:
+def test_snapshot_is_the_fallback_for_a_missing_or_corrupt_manifest(location: Location) -> None:
     put(location, make_manifest(1), make_manifest(2))
     location.write(
         "snapshots/good.snapshot", [encode_snapshot(Snapshot("good", 1, make_manifest(2)))]
@@ -208,7 +208,7 @@ HISTORY = [
 def test_corrupt_base_snapshot_falls_back_to_its_source_files(
     damaged: set[str], expected: tuple[int | None, list[int]] | None
 ) -> None:
-    found = inventory(HISTORY).manifest_without(HISTORY[-1], damaged)
+    found = inventory(HISTORY).manifest_avoiding_damage(HISTORY[-1], damaged)
     if expected is None:
         assert found is None
     else:
@@ -218,23 +218,23 @@ def test_corrupt_base_snapshot_falls_back_to_its_source_files(
 def test_a_missing_file_counts_as_damaged() -> None:
     whole = inventory(HISTORY)
     bases = {key: size for key, size in whole.bases.items() if key != (0, Cursor(5, 1))}
-    found = dataclasses.replace(whole, bases=bases).manifest_without(HISTORY[-1], set())
+    found = dataclasses.replace(whole, bases=bases).manifest_avoiding_damage(HISTORY[-1], set())
     assert found == one_shard(6, 2, [3, 4, 5, 6])
 
 
 def test_base_snapshot_replaces_earlier_corrupt_blocks() -> None:
     history = [one_shard(6, None, [1, 2, 3, 4, 5, 6])]
-    found = inventory(history, bases=[2, 4]).manifest_without(history[0], blocks(1, 3))
+    found = inventory(history, bases=[2, 4]).manifest_avoiding_damage(history[0], blocks(1, 3))
     assert found == one_shard(6, 4, [5, 6])
-    assert inventory(history, bases=[2, 4]).manifest_without(history[0], blocks(5)) is None
-    at_the_end = inventory(history, bases=[6]).manifest_without(history[0], blocks(6))
+    assert inventory(history, bases=[2, 4]).manifest_avoiding_damage(history[0], blocks(5)) is None
+    at_the_end = inventory(history, bases=[6]).manifest_avoiding_damage(history[0], blocks(6))
     assert at_the_end == one_shard(6, 6, [])
 
 
 def test_chains_with_a_different_shard_count_are_not_used_as_fallback() -> None:
     two = make_manifest(5, [chain(0, None, [4, 5]), chain(1, None, [4, 5])])
     whole = inventory([two, one_shard(6, 5, [6])])
-    assert whole.manifest_without(one_shard(6, 5, [6]), base_names(5)) is None
+    assert whole.manifest_avoiding_damage(one_shard(6, 5, [6]), base_names(5)) is None
 
 
 def test_newest_intact_checkpoint_avoids_corrupt_files() -> None:
@@ -264,7 +264,7 @@ def test_long_chains_are_walked_without_recursion() -> None:
         one_shard(4000, 2000, list(range(2001, 4001))),
         one_shard(2000, None, list(range(1, 2001))),
     ]
-    found = inventory(history).manifest_without(history[0], base_names(2000))
+    found = inventory(history).manifest_avoiding_damage(history[0], base_names(2000))
     assert found is not None
     assert len(found.shards[0].blocks) == 4000
 
@@ -328,7 +328,7 @@ def test_a_second_poller_of_a_remote_store_lists_it_once(tmp_path, monkeypatch) 
     assert listed == ["commits"]
 
 
-def test_polls_become_cheap_although_a_commit_follows_each_listing(tmp_path, monkeypatch) -> None:
+def test_polls_avoid_full_listings_despite_concurrent_commits(tmp_path, monkeypatch) -> None:
     location, epochs, folders = open_location(str(tmp_path)), iter(range(21, 99)), []
     put(location, *map(base_only_manifest, range(1, 21)))
     poller, list_all = NewestCheckpointPoller(location), location.list

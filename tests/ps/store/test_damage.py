@@ -46,7 +46,7 @@ from trilith.ps.store.names import (
     block_name,
     lease_name,
     manifest_name,
-    merged_cursor,
+    merged_block_cursor,
     retired_offsets_name,
     snapshot_file_name,
 )
@@ -125,7 +125,7 @@ def test_base_snapshot_is_not_written_from_inconsistent_parts(store, write, faul
     assert store.list() == store.list_unfinished() == []
 
 
-def test_a_large_block_is_read_twice_and_counted_once(store, monkeypatch):
+def test_large_block_read_in_pieces_reports_its_bytes_once(store, monkeypatch):
     monkeypatch.setattr(block_file, "PIECE_BYTES", 100)
     reports, counted = [], []
     size = write_block(store, block := make_block(1, ROWS), lambda: reports.append(1))
@@ -222,7 +222,7 @@ def test_process_that_loses_the_lease_race_reports_the_winner(store, clock, monk
         take_lease(store, clock)
 
 
-def test_a_token_that_the_store_rejects_but_does_not_list_is_not_issued(store, clock, monkeypatch):
+def test_fencing_token_is_not_issued_if_its_lease_file_cannot_be_created(store, clock, monkeypatch):
     with take_lease(store, clock) as lease:
         monkeypatch.setattr(store, "create", lambda *_: False)
         with pytest.raises(StoreUnavailableError, match="does not list it"):
@@ -269,7 +269,7 @@ def test_file_name_and_metadata_formats_are_stable():
     at = Cursor(42, 2)
     assert [
         block_name(3, at),
-        block_name(3, merged_cursor(at)),
+        block_name(3, merged_block_cursor(at)),
         base_name(3, at),
         manifest_name(at),
     ] == [
@@ -281,7 +281,7 @@ def test_file_name_and_metadata_formats_are_stable():
     kinds = "IDENTITY", "LEASE", "MANIFEST", "SNAPSHOT", "SERVING", "DEFINITION", "RETIRED"
     for number, kind in enumerate(kinds, 1):
         assert encode_record(FileKind[kind], [])[:-16] == b"TLRC\2\0%c\0\1\0\0\0\x90" % number
-    assert base_format.current_prelude()[:-16] == b"TLBS\1" + bytes(43)
+    assert base_format.current_file_prefix()[:-16] == b"TLBS\1" + bytes(43)
     assert [base_format.padded_size(size) for size in (0, 1, 64, 65)] == [0, 64, 64, 128]
 
 
@@ -303,7 +303,7 @@ def test_each_metadata_file_is_written_with_its_kind_code(store):
 
 
 @pytest.mark.parametrize("declared", [0, 1])
-def test_a_record_must_declare_the_size_of_its_payload(declared):
+def test_record_with_a_wrong_declared_payload_size_is_rejected(declared):
     content = bytearray(encode_record(FileKind.LEASE, [7])[:-16])
     content[8] = declared
     with pytest.raises(CorruptFileError, match=f"payload of 2 bytes, but declares {declared}"):
@@ -342,7 +342,9 @@ def test_next_section_is_prefetched(store, monkeypatch, sections):
 @pytest.mark.parametrize(
     ("folder", "files", "listings"), [("a/", 12, 0), ("a/", 13, 1), ("", 13, 0)]
 )
-def test_sizes_come_from_a_listing_only_if_that_is_cheaper(monkeypatch, folder, files, listings):
+def test_file_sizes_come_from_a_listing_only_if_that_is_cheaper(
+    monkeypatch, folder, files, listings
+):
     remote, calls = open_location(f"memory://sizes-{len(folder)}-{files}"), []
     sizes = {f"{folder}{number:02d}": number for number in range(files)}
     for name, size in sizes.items():
@@ -375,13 +377,13 @@ def test_a_footer_must_fit_between_the_prelude_and_the_trailer(file_bytes, lengt
 
 
 @pytest.mark.parametrize("checksum", [bytes(16), b"\xff" * 16])
-def test_checksum_mismatch_is_detected_in_both_directions(store, checksum):
+def test_checksum_mismatch_is_detected_in_footer_prelude_record_and_section(store, checksum):
     with pytest.raises(CorruptFileError, match="does not match its checksum"):
         base_format.decode_footer(
             "file", b"\x90", base_format._TRAILER.pack(checksum, 1, b"TLBS.end"), 1
         )
     with pytest.raises(CorruptFileError, match=r"not a base snapshot: it begins with b'TLBS'$"):
-        base_format.check_prelude("file", base_format.current_prelude()[:-16] + checksum)
+        base_format.check_prelude("file", base_format.current_file_prefix()[:-16] + checksum)
     with pytest.raises(CorruptFileError, match="have checksum"):
         decode_record(FileKind.LEASE, encode_record(FileKind.LEASE, [7])[:-16] + checksum, "file")
     write_base(store, block := make_block(1, ROWS, base=True))
@@ -460,7 +462,7 @@ def test_checkpoint_with_missing_files_has_its_remaining_files_verified(store):
     assert (found.newest_intact, found.orphans, found.strangers) == (None, (), ())
 
 
-def test_dry_run_keeps_snapshots_and_last_good_marks_a_hold(store):
+def test_dry_run_keeps_snapshots_and_last_good_snapshot_pauses_publishing(store):
     fill(store)
     create_snapshot(CheckpointCatalog(store), "unrelated", Cursor(3, 1), now_us=0)
     assert not is_publishing_paused(store)
@@ -475,13 +477,13 @@ def test_dry_run_keeps_snapshots_and_last_good_marks_a_hold(store):
             create_snapshot(CheckpointCatalog(store), "good", Cursor(epoch, 1), now_us=0)
 
 
-def test_a_named_checkpoint_avoids_missing_files_if_it_can(store):
+def test_read_named_falls_back_to_blocks_if_the_base_snapshot_is_missing(store):
     fill(store)
     catalog, base = CheckpointCatalog(store), base_name(0, Cursor(3, 1))
     store.delete([base])
-    assert base not in manifest_file_names(catalog.read_named("4"))
+    assert base not in manifest_file_names(catalog.read_by_name_or_epoch("4"))
     store.delete([block_name(0, Cursor(2, 1))])
-    assert base in manifest_file_names(catalog.read_named("4"))
+    assert base in manifest_file_names(catalog.read_by_name_or_epoch("4"))
     assert [info.missing_files for info in catalog.checkpoints()] == [0, 1, 1, 1, 1]
 
 
@@ -507,7 +509,7 @@ def test_files_that_only_resemble_those_of_a_store_are_not_counted(store):
     )
 
 
-def test_hold_record_round_trips(store):
+def test_serving_record_with_held_models_round_trips(store):
     held = HeldModels(5, True, ("a", "b"), Cursor(2, 1), {"other": Cursor(4, 3)})
     write_serving_record(
         store, record := ServingRecord(0, "", {}, (ModelSource("other", "text"),), held)

@@ -52,7 +52,7 @@ def expand_to_parts(values: F32, parts: Parts) -> F32:
 
 @pytest.mark.parametrize("optimizer", sorted(OPTIMIZERS))
 @given(parts=st.permutations([*PARTS, ("new", 2)]), is_wider=st.booleans())
-def test_training_continues_unchanged_after_dense_parts_are_rearranged(
+def test_training_continues_unchanged_after_dense_variable_slices_are_reordered(
     optimizer: str, parts: list[tuple[str, int]], is_wider: bool
 ) -> None:
     wanted = tuple(part for part in parts if is_wider or part[0] != "new")
@@ -81,7 +81,7 @@ def test_training_continues_unchanged_after_dense_parts_are_rearranged(
     )
 
 
-def test_reset_part_is_initialized_as_in_a_new_model() -> None:
+def test_reset_dense_variable_slice_is_initialized_as_in_a_new_model() -> None:
     spec = spec_of(PARTS, "adam")
     shard = ShardSpec("m", (), (spec,), seed=3)
     learned = DenseStore([spec], seed=3)

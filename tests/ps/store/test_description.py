@@ -122,7 +122,7 @@ def test_each_difference_is_described_in_a_sentence(job: ShardSpec, sentences: l
     assert differences_to(job) == sentences
 
 
-def test_reset_parts_may_differ() -> None:
+def test_reset_tables_slots_and_variables_are_not_reported_as_differences() -> None:
     job = spec((dataclasses.replace(USERS, width=3),), (BIAS,))
     assert len(differences_to(job)) == 3
     assert differences_to(job, "users", "items") == [

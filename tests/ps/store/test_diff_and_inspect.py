@@ -251,7 +251,7 @@ def test_a_checkpoint_has_as_many_expired_rows_as_its_shards(
 
 
 @pytest.mark.parametrize("after", [3, 1000])
-def test_occurrences_equal_the_kernels_counts(after: int) -> None:
+def test_estimate_occurrences_matches_the_admission_filter_counts(after: int) -> None:
     rng = np.random.default_rng(after)
     counting = AdmissionFilter({0: AdmitAfter(after)}, remembered_fids=64, window_s=20)
     fids = rng.integers(0, 1 << 48, 60, dtype=np.uint64)
@@ -264,7 +264,7 @@ def test_occurrences_equal_the_kernels_counts(after: int) -> None:
         for at in range(0, len(fids), 4):
             copy = AdmissionFilter({0: AdmitAfter(after)}, remembered_fids=64, window_s=20)
             copy.apply(state, replace=True)
-            copy.arrays[5][2] = 1 << 40  # no fid ends the period
+            copy.kernel_arrays[5][2] = 1 << 40  # no fid ends the period
             assert estimate_occurrences(state, int(fids[at])) == add(copy, fids[at : at + 1])[0] - 1
 
 
@@ -327,7 +327,7 @@ def test_any_row_change_is_counted_but_distance_uses_only_weights(holding, rows,
     )
 
 
-def test_the_rows_of_a_state_table_have_no_distance(holding):
+def test_diff_reports_no_weight_distance_for_counter_tables(holding):
     before, after = (holding({"@counts": {1: ([count], [], 0)}}) for count in (1, 2))
     after = replace(
         after, description=replace(DESCRIPTION, tables={"@counts": DESCRIPTION.tables["bias"]})

@@ -111,7 +111,7 @@ def test_short_reads_and_writes_are_continued(tmp_path, monkeypatch):
         assert (store.read_into("file", 15, buffer), bytes(buffer[:5])) == (5, data[15:])
 
 
-def test_a_large_file_is_written_back_in_adjacent_parts(tmp_path, monkeypatch):
+def test_writeback_of_a_large_file_starts_in_contiguous_ranges(tmp_path, monkeypatch):
     parts = []
     monkeypatch.setattr(local, "_SENT_BYTES", 10)
     monkeypatch.setattr(local, "start_writeback", lambda _, *part: parts.append(part))
@@ -119,7 +119,7 @@ def test_a_large_file_is_written_back_in_adjacent_parts(tmp_path, monkeypatch):
     assert parts == [(0, 10), (10, 14), (24, 10)]
 
 
-def test_a_temporary_name_of_another_machine_is_skipped(tmp_path):
+def test_write_does_not_reuse_another_machines_temporary_file_name(tmp_path):
     taken = reserve_temporary_name("file")
     release_temporary_name(taken)
     prefix, _, number = taken.rpartition("-")
@@ -154,7 +154,7 @@ def test_file_deleted_during_a_listing_does_not_hide_other_files(tmp_path, monke
         assert [info.name for info in store.list()] == ["a", "c"]
 
 
-def test_each_part_of_a_name_has_at_most_200_characters(tmp_path):
+def test_each_path_component_has_at_most_200_characters(tmp_path):
     store = open_location(str(tmp_path))
     store.write("a" * 200, [b""])
     with pytest.raises(StoreError, match="not a valid file name"):

@@ -28,7 +28,7 @@ def ages(minutes, keep=KEEP):
             yield sorted(now - manifest.created_us // 60_000_000 for manifest in kept.values())
 
 
-def test_few_checkpoints_cover_a_day():
+def test_retention_covers_a_day_with_few_checkpoints():
     for left in list(ages(range(3 * DAY)))[DAY // 10 :]:
         assert left[:17] == list(range(17))
         assert len(left) <= 17 + 14
@@ -36,7 +36,7 @@ def test_few_checkpoints_cover_a_day():
         assert all(older - newer <= min(newer, DAY / 4) for newer, older in pairwise(left[1:]))
 
 
-def test_a_clock_jump_does_not_expire_the_history():
+def test_clock_jump_does_not_expire_older_checkpoints():
     *_, left = ages([*range(600), *range(99 * DAY, 99 * DAY + 30)])
     assert left[-1] == 99 * DAY + 29
 

@@ -168,7 +168,7 @@ def test_full_disk_does_not_cause_a_lease_takeover(small_disk: Path) -> None:
     assert take_lease(location, clock).fencing_token == 2
 
 
-def test_after_a_takeover_the_lock_is_taken_as_soon_as_it_is_free(
+def test_file_lock_is_acquired_once_free_after_a_lease_takeover(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     location = open_location(str(tmp_path))
@@ -199,7 +199,7 @@ def test_corrupt_lease_is_invalid_but_its_token_is_not_reused(
         first.check()
 
 
-def test_replacing_a_lease_under_its_own_token_fences_it(
+def test_overwriting_a_lease_file_with_the_same_token_fences_its_writer(
     location: Location, clock: ManualClock
 ) -> None:
     """As happens on a store that does not know exclusive creation."""
@@ -219,7 +219,7 @@ def test_deleting_a_lease_stops_its_writer(location: Location, clock: ManualCloc
         first.check()
 
 
-def test_renewing_publishes_the_admin_service(location: Location, clock: ManualClock) -> None:
+def test_lease_renewal_publishes_the_admin_address(location: Location, clock: ManualClock) -> None:
     lease = take_lease(location, clock)
     lease.renew()
     lease.renew(admin="127.0.0.1:7000")
@@ -229,7 +229,7 @@ def test_renewing_publishes_the_admin_service(location: Location, clock: ManualC
     assert in_force.holder.admin == "127.0.0.1:7000"
 
 
-def test_newest_lease_has_the_admin_address_under_every_token(tmp_path: Path) -> None:
+def test_lease_keeps_its_admin_address_across_fencing_tokens(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), SystemClock()
     lease = StoreLease(location, LeaseHolder.for_this_process("test"), clock)
     lease.renew("127.0.0.1:4711")

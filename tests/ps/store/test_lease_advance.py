@@ -36,7 +36,7 @@ def test_store_error_does_not_lose_the_lease(store, monkeypatch, is_written):
         assert lease.next_fencing_token() == 2 + is_written
 
 
-def test_holder_cannot_advance_past_a_successor_that_already_exited(store, monkeypatch):
+def test_holder_gets_no_new_fencing_token_after_a_takeover_and_release(store, monkeypatch):
     clock, create = ManualClock(), store.create
 
     def be_overtaken(name, data):

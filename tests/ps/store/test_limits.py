@@ -17,8 +17,8 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.store import base_format, manifest, size_limit
 from trilith.ps.store.age import CheckpointAges, ages_from_times
 from trilith.ps.store.base_format import BaseFileSection, BaseTable, section_ends
-from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
-from trilith.ps.store.compaction import runs_to_merge
+from trilith.ps.store.checkpoint_reader import CheckpointReader, split_bucket_ranges
+from trilith.ps.store.compaction import group_blocks_to_merge
 from trilith.ps.store.description import row_bytes
 from trilith.ps.store.inventory import Inventory, ReachableFiles
 from trilith.ps.store.lease import current_holder
@@ -33,11 +33,11 @@ from trilith.ps.store.manifest import ShardChain, decode_manifest, encode_manife
 from trilith.ps.store.names import (
     base_name,
     block_name,
-    held_snapshot,
     is_snapshot_name,
     lease_name,
     manifest_name,
-    merged_cursor,
+    merged_block_cursor,
+    serving_snapshot_name,
 )
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ThrottledProgress
@@ -77,7 +77,7 @@ def test_one_minute_of_clock_skew_is_tolerated():
     assert ages_from_times(manifests_at(10, 70, 70.000001), 100 * SECOND_US) is None
 
 
-def test_only_gaps_up_to_the_age_limit_add_to_an_age():
+def test_checkpoint_age_ignores_clock_jumps_beyond_the_age_limit():
     clock = ManualClock(50 * SECOND_US)
     ages = CheckpointAges(clock)
     own, *earlier = manifests = manifests_at(900, 100, 99.5, 89.5, 79, 85, 84)
@@ -110,7 +110,7 @@ def test_only_retained_checkpoints_are_flagged_for_uncertain_age():
     assert pruning_plan(manifests, KeepSection(6), 1_100).doubtful == 0
 
 
-def test_history_gaps_double_up_to_a_quarter_of_the_history():
+def test_checkpoint_spacing_doubles_up_to_a_quarter_of_the_retention_period():
     keep = KeepSection(1, history_s=64.0)
     assert kept_ages(range(100), keep) == [0, 1, 2, 4, 8, 16, 32, 48, 64]
     assert kept_ages(range(9), keep) == [0, 1, 2, 4, 8]
@@ -118,7 +118,7 @@ def test_history_gaps_double_up_to_a_quarter_of_the_history():
 
 
 @pytest.mark.parametrize(("size", "kept"), [(16 << 20, 8), ((16 << 20) + 1, 7), (1 << 30, 2)])
-def test_the_first_128_mib_and_two_of_six_copies_are_kept(size, kept):
+def test_size_limit_allows_at_least_128_mib_and_two_of_six_model_copies(size, kept):
     assert len(kept_ages(range(9), KeepSection(copies=6), size=size)) == kept
 
 
@@ -157,18 +157,21 @@ def test_the_eight_newest_lease_records_are_kept():
         ([1, -1, 9], 99, [1, 1, 1]),
     ],
 )
-def test_merge_run_fits_in_memory_and_grows_a_merged_block_by_half(blocks, most_bytes, runs):
+def test_block_merges_fit_in_memory_and_grow_a_merged_block_by_half(blocks, most_bytes, runs):
     """Negative sizes are those of merged blocks."""
     cursors = [Cursor(epoch, 1) for epoch in range(len(blocks))]
     cursors = [
-        merged_cursor(at) if size < 0 else at for at, size in zip(cursors, blocks, strict=True)
+        merged_block_cursor(at) if size < 0 else at
+        for at, size in zip(cursors, blocks, strict=True)
     ]
-    found = runs_to_merge(ShardChain(0, None, tuple(cursors)), [*map(abs, blocks)], most_bytes)
+    found = group_blocks_to_merge(
+        ShardChain(0, None, tuple(cursors)), [*map(abs, blocks)], most_bytes
+    )
     assert [len(run) for run in found] == runs
     assert [at for run in found for at in run] == cursors
 
 
-def test_a_section_is_halved_only_if_it_exceeds_4_mib():
+def test_base_snapshot_section_is_split_only_if_it_exceeds_4_mib():
     rows = np.full(1_024, 64.0)
     assert section_ends(rows, 64, 0, 1_024) == [1_024]
     rows[700] += 1
@@ -194,8 +197,8 @@ def test_the_rows_of_a_bucket_range_are_estimated_from_its_sections():
     ("size", "memory", "windows"),
     [(0, 9, 1), (9, 9, 1), (10, 9, 2), (3, 0, 3), (1 << 40, 1, 1_024)],
 )
-def test_a_checkpoint_is_read_in_as_few_windows_as_fit(size, memory, windows):
-    assert len(list(bucket_windows(size, memory))) == windows
+def test_checkpoint_is_read_in_the_fewest_bucket_ranges_that_fit_in_memory(size, memory, windows):
+    assert len(list(split_bucket_ranges(size, memory))) == windows
 
 
 def test_shard_count_is_1_to_1024_and_bucket_ranges_do_not_overlap():
@@ -236,11 +239,11 @@ def test_a_manifest_does_not_grow_with_consecutive_blocks():
 
 def test_checkpoint_has_a_model_only_if_trained_and_all_shards_have_files():
     empty = replace(make_manifest(1), positions={"p": 0}, rows={"default": 0})
-    assert (empty.holds_all_shards, empty.holds_model) == (True, False)
-    assert replace(empty, positions={"p": 1}).holds_model
-    assert replace(empty, rows={"default": 1}).holds_model
-    assert not make_manifest(1, [chain(0, 1, ()), chain(1, None, ())]).holds_model
-    assert not make_manifest(1, []).holds_all_shards
+    assert (empty.includes_all_shards, empty.has_trained_model) == (True, False)
+    assert replace(empty, positions={"p": 1}).has_trained_model
+    assert replace(empty, rows={"default": 1}).has_trained_model
+    assert not make_manifest(1, [chain(0, 1, ()), chain(1, None, ())]).has_trained_model
+    assert not make_manifest(1, []).includes_all_shards
 
 
 def test_snapshot_name_fits_100_characters_even_with_a_long_job_name():
@@ -249,8 +252,8 @@ def test_snapshot_name_fits_100_characters_even_with_a_long_job_name():
         False,
         False,
     ]
-    assert held_snapshot("j" * 99, Cursor(7, 1)) == f"held-by-{'j' * 64}_7"
-    assert is_snapshot_name(held_snapshot("a.tmp-1", Cursor(10**12 - 1, 1)))
+    assert serving_snapshot_name("j" * 99, Cursor(7, 1)) == f"held-by-{'j' * 64}_7"
+    assert is_snapshot_name(serving_snapshot_name("a.tmp-1", Cursor(10**12 - 1, 1)))
 
 
 def test_progress_is_reported_every_two_seconds():
@@ -374,7 +377,7 @@ def test_urls_and_job_files_may_hold_secrets_and_are_never_shown():
         assert "secret" not in repr(holder)
 
 
-def test_only_unreferenced_files_that_cannot_be_committed_are_deleted():
+def test_pruning_keeps_referenced_files_and_files_awaiting_commit():
     newest = make_manifest(5, [chain(0, 4, [5], generation=2)], generation=2)
     needed, doomed = (
         [Cursor(5, 2), Cursor(6, 2), Cursor(7, 3)],
@@ -407,14 +410,14 @@ def test_missing_files_take_no_space_and_shared_files_count_once():
 
 
 @pytest.mark.parametrize(("newer_s", "is_kept"), [(20, False), (21, True)])
-def test_thinning_drops_a_checkpoint_within_a_quarter_age_of_a_cheaper_one(newer_s, is_kept):
+def test_thinning_drops_a_checkpoint_close_in_age_to_a_smaller_one(newer_s, is_kept):
     order = [
         make_manifest(
             epoch, [chain(0, 1, range(2, epoch + 1))], created_us=(1_000 + second) * SECOND_US
         )
         for epoch, second in ((3, 100), (2, newer_s), (1, 0))
     ]
-    assert [kept.at.epoch for kept in size_limit._drop_costlier_neighbors(order)] == (
+    assert [kept.at.epoch for kept in size_limit._drop_longer_chains(order)] == (
         [3, 2, 1] if is_kept else [3, 1]
     )
 
@@ -437,10 +440,13 @@ def test_holder_is_local_only_if_its_boot_id_is_known_and_matches():
         {"namespace": "~"},
     ):
         holder = replace(own, **changes)
-        assert (holder.is_on_this_kernel(), holder.is_running()) == ("namespace" in changes, None)
+        assert (holder.is_same_machine_and_boot(), holder.is_running()) == (
+            "namespace" in changes,
+            None,
+        )
 
 
-def test_checking_for_a_holder_leaves_the_lock_free(tmp_path, clock):
+def test_looking_up_the_lease_holder_does_not_keep_the_file_lock(tmp_path, clock):
     store = open_location(str(tmp_path))
     store.write(lease_name(1), [encode_lease(LeaseRecord(1, remote_holder(), 0, 0, 1))])
     assert current_holder(store, clock.now_us()) is None

@@ -94,7 +94,7 @@ def test_files_are_listed_by_name_with_their_sizes(location: Location) -> None:
     assert names(location, "b") == ["b/one", "b/two/x"]
 
 
-def test_another_location_sees_a_new_file_at_once(url: str) -> None:
+def test_writes_and_deletes_are_immediately_visible_to_other_clients(url: str) -> None:
     first, other = open_location(url), open_location(url)
     assert names(other, "claims") == []
     first.write("claims/a", [b"x"])
@@ -120,7 +120,7 @@ def test_create_is_exclusive(location: Location) -> None:
     assert names(location) == ["claims/a"]
 
 
-def test_one_of_many_creators_succeeds(location: Location) -> None:
+def test_exactly_one_concurrent_create_succeeds(location: Location) -> None:
     ready = threading.Barrier(8)
     made: list[int] = []
 

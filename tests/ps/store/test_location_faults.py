@@ -358,8 +358,8 @@ def test_missing_bucket_is_reported_by_name(s3_bucket: str) -> None:
         store.read("a")
     assert store.list() == []
     assert (
-        store.empty_reason()
+        store.explain_why_empty()
         == "bucket no-such-bucket does not exist or is not visible with these credentials"
     )
     empty = open_location(f"{s3_bucket}/nothing-there")
-    assert "has no files at this path that these credentials can list" in empty.empty_reason()
+    assert "has no files at this path that these credentials can list" in empty.explain_why_empty()

@@ -25,7 +25,7 @@ from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy, StoreUsage
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.names import BASES, block_name, manifest_name, merged_cursor
+from trilith.ps.store.names import BASES, block_name, manifest_name, merged_block_cursor
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.settings import CompactSection, KeepSection
@@ -134,7 +134,7 @@ def test_abandoned_compaction_leaves_no_files_and_is_retried(tmp_path, monkeypat
     try:
         saved.save(3)
         assert began.wait(DEADLINE_S)
-        with saved.maintenance.compaction_canceled():
+        with saved.maintenance.suspend_compaction():
             resumed.set()
             with saved.maintenance.paused():
                 assert not [path for path in (tmp_path / BASES).rglob("*") if path.is_file()]
@@ -280,7 +280,7 @@ def test_store_usage_is_known_at_startup_and_after_pruning(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("listed", [0, 1, 2])
-def test_a_checkpoint_made_while_files_are_counted_counts_once(
+def test_store_usage_counts_a_checkpoint_committed_during_a_recount_once(
     location: Location, monkeypatch: pytest.MonkeyPatch, listed: int
 ) -> None:
     """listed: how many of its files, the blocks first, were there when the listing was made."""
@@ -298,7 +298,7 @@ def test_a_checkpoint_made_while_files_are_counted_counts_once(
     assert (usage.checkpoint_count, usage.bytes) == (1, max(listed, 1) * 100)
 
 
-def test_blocks_that_were_counted_before_their_checkpoint_count_once(location: Location) -> None:
+def test_store_usage_counts_blocks_listed_before_their_commit_once(location: Location) -> None:
     usage, at = StoreUsage(), Cursor(2, 1)
     location.write(block_name(0, at), [bytes(100)])
     usage.recount(location)
@@ -342,23 +342,23 @@ def test_small_changes_are_merged_without_rewriting_the_model(saved: Saved) -> N
         for checkpoint in verify_store(location).checkpoints
     )
     *_, merged = (name for name in manifest_file_names(newest) if name.endswith(".merged"))
-    for manifest in (newest, catalog.manifest_without(newest, [merged])):
+    for manifest in (newest, catalog.manifest_avoiding_damage(newest, [merged])):
         [restored] = restore_shards(location, manifest, [saved.shard.spec])
         assert restored.digest() == follower.digest() == saved.shard.digest()
 
 
-def test_merging_rewrites_each_byte_a_few_times() -> None:
+def test_block_merging_has_bounded_write_amplification() -> None:
     sizes: dict[Cursor, int] = {}
     written = 0
     for epoch in range(1, 86_400):
         sizes[Cursor(epoch, 1)] = 1
         if len(sizes) >= 300:
-            runs = compaction.runs_to_merge(
+            runs = compaction.group_blocks_to_merge(
                 ShardChain(0, None, (*sizes,)), [*sizes.values()], 10_000
             )
             written += sum(sizes[at] for run in runs if len(run) > 1 for at in run)
             sizes = {
-                merged_cursor(run[-1]) if run[1:] else run[0]: sum(map(sizes.get, run))
+                merged_block_cursor(run[-1]) if run[1:] else run[0]: sum(map(sizes.get, run))
                 for run in runs
             }
             assert len(sizes) <= 30

@@ -68,7 +68,7 @@ def test_mid_epoch_snapshot_is_updated_even_if_the_state_reverts():
 
 def test_a_rollback_publishes_the_whole_state():
     blocks = train_and_seal(shard := Shard(SPEC), 6, 6)
-    shard.rewind(trained(Shard(SPEC), 3))
+    shard.rewind_non_row_state(trained(Shard(SPEC), 3))
     assert digest_after(*blocks, shard.seal(0), *train_and_seal(shard, 2)) == shard.digest()
 
 
@@ -84,7 +84,7 @@ def test_readers_of_a_checkpoint_get_whole_states():
         ChainReader(location, chain).header()
 
 
-def test_changes_outside_the_state_bounds_are_rejected():
+def test_dense_delta_with_out_of_range_indexes_is_rejected():
     first, second = train_and_seal(Shard(SPEC), 6, 6)
     change = second.dense["stacking"]
     second = replace(second, dense={"stacking": replace(change, indexes=change.indexes + 10**6)})

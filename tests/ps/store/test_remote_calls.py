@@ -79,7 +79,7 @@ def test_a_clients_error_is_quoted_briefly_with_advice(s3, error, text):
         store.write("file", [b""])
 
 
-def test_checksums_are_added_only_once(s3):
+def test_missing_checksum_error_is_retried_only_once(s3):
     store, client = s3
     client.pipe_file.side_effect = OSError("missing Content-MD5")
     with pytest.raises(StoreUnavailableError, match="Content-MD5"):
@@ -159,15 +159,15 @@ def test_a_full_listing_has_only_the_files_of_the_store(s3):
         (PermissionError(), "cannot list any files"),
     ],
 )
-def test_why_empty_explains_an_empty_store(s3, tmp_path, exists, why):
+def test_empty_reason_explains_why_a_store_has_no_files(s3, tmp_path, exists, why):
     store, client = s3
     client.exists.side_effect = [exists]
-    assert why in store.empty_reason()
+    assert why in store.explain_why_empty()
     for client.protocol, other in (
         ("sftp", "contains no files"),
         ("memory", "in-memory store is empty"),
     ):
-        assert other in open_location("other://host/store").empty_reason()
+        assert other in open_location("other://host/store").explain_why_empty()
     assert not store.is_within(open_location(str(tmp_path)))
 
 
@@ -233,19 +233,19 @@ def create_with_responses(s3, responses, write_s=0.0):
         ([500, 412], [], [True] * 2),
     ],
 )
-def test_creation_relies_on_a_condition_only_after_the_server_has_enforced_it(
+def test_conditional_writes_are_trusted_only_after_the_server_enforces_one(
     s3, responses, waits_s, conditions
 ):
     assert create_with_responses(s3, responses) == (True, waits_s, conditions)
 
 
 @pytest.mark.parametrize("status", [400, 405, 501])
-def test_a_server_that_rejects_the_condition_gets_a_plain_write(s3, status):
+def test_create_falls_back_to_a_plain_write_if_conditional_writes_fail(s3, status):
     assert create_with_responses(s3, [status, status, None]) == (True, [3], [True, True, False])
     assert s3[1].cat_file.call_count == 1
 
 
-def test_without_conditions_a_file_must_be_written_within_three_seconds(s3):
+def test_create_without_conditional_writes_must_finish_in_three_seconds(s3):
     s3[0]._remote.condition = {}
     assert create_with_responses(s3, [None], 3.0) == (True, [3], [False])
     with pytest.raises(StoreUnavailableError, match=r"took 3\.1 s to write"):

@@ -189,7 +189,9 @@ def test_unaligned_shards_cannot_be_resharded() -> None:
 
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("with_base", [False, True])
-def test_new_and_reset_parts_start_empty_and_the_rest_is_kept(count: int, with_base: bool) -> None:
+def test_only_new_and_reset_tables_and_dense_variables_start_fresh(
+    count: int, with_base: bool
+) -> None:
     _, location = folder()
     job = Job(location, 2)
     job.learn(9)

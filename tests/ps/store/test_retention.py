@@ -199,7 +199,7 @@ def test_files_of_the_next_checkpoint_are_kept(store: Location) -> None:
     assert not set(orphans) & set(names(store))
 
 
-def test_leftovers_are_deleted(tmp_path: Path) -> None:
+def test_pruning_deletes_temp_files_old_leases_and_old_corrupt_manifests(tmp_path: Path) -> None:
     location = open_location(str(tmp_path))
     put(location, history())
     for generation in range(1, 12):
@@ -303,7 +303,7 @@ def test_a_snapshot_made_while_pruning_keeps_its_files(store: Location) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(5), *extra_cases(range(5, 20))])
-def test_after_any_history_exactly_the_needed_files_are_kept(tmp_path: Path, seed: int) -> None:
+def test_exactly_the_needed_files_are_kept_after_any_operations(tmp_path: Path, seed: int) -> None:
     print(f"seed {seed}")
     draw = random.Random(seed)  # noqa: S311
     location = open_location(str(tmp_path))

@@ -40,7 +40,7 @@ def simulate_pruning(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=(
 
 
 @pytest.mark.parametrize("per_base", [1, 8])
-def test_fast_changing_model_keeps_a_day_of_history_within_30_copies(per_base):
+def test_fast_changing_model_keeps_a_day_of_checkpoints_within_30x_its_size(per_base):
     # Two days with a checkpoint every few minutes, and then one every second.
     slow = range(0, 2 * DAY_S, 2_400 // per_base)
     sizes, ages = zip(
@@ -54,7 +54,7 @@ def test_fast_changing_model_keeps_a_day_of_history_within_30_copies(per_base):
     assert all(older <= 3 * newer + 2_400 for newer, older in pairwise(ages[-1]))
 
 
-def test_a_tight_limit_makes_the_history_coarser_but_not_shorter():
+def test_tight_size_limit_thins_checkpoints_but_keeps_their_time_span():
     *_, (size, ages) = simulate_pruning(range(0, DAY_S, 600), 1, keep=replace(KEEP, copies=12))
     assert size <= 12
     assert ages[-1] == DAY_S - 600
@@ -65,7 +65,7 @@ def test_a_small_store_is_not_thinned():
     assert len(ages) == 60
 
 
-def test_a_model_that_was_emptied_keeps_its_history():
+def test_emptied_model_keeps_its_old_checkpoints():
     *_, (_, ages) = simulate_pruning(range(20), 1, lambda epoch: GIB if epoch < 10 else 1)
     assert len(ages) == 20
 
@@ -92,13 +92,13 @@ def test_checkpoints_that_share_all_files_with_the_newest_are_kept():
     assert pruned_epochs(chains, dict.fromkeys(range(1, 41), GIB), {}) == []
 
 
-def test_a_model_that_has_outgrown_its_base_snapshots_keeps_its_history():
+def test_model_that_outgrew_its_base_snapshots_keeps_its_old_checkpoints():
     chains = [chain(0, 1, []), chain(0, 2, []), chain(0, 2, [3])]
     assert pruned_epochs(chains, {3: GIB}, {1: 1_000, 2: 1_000}) == []
 
 
 @pytest.mark.parametrize(("rows", "epochs"), [(0, [1]), (40 * GIB // 76, [])])
-def test_a_model_that_has_grown_by_many_blocks_keeps_its_history(rows, epochs):
+def test_model_that_grew_by_many_blocks_keeps_its_old_checkpoints(rows, epochs):
     chains = [chain(0, 1, []), chain(0, 2, range(3, 43))]
     assert (
         pruned_epochs(chains, dict.fromkeys(range(3, 43), GIB), {1: 1_000, 2: 1_000}, rows)

@@ -12,7 +12,7 @@ from tests.ps.store.folder import folder
 from tests.ps.store.manifests import DESCRIPTION, chain, make_manifest
 from tests.ps.store.models import DENSE, TABLES, Job, dense_of, rebased, rows_of, specs
 from trilith.ps.block.block import Cursor, DenseDelta
-from trilith.ps.block.merge import entry_bytes
+from trilith.ps.block.merge import changed_row_bytes
 from trilith.ps.dense import slices as dense_slices
 from trilith.ps.optimizers import AdaGrad, QuantileSketch, Sgd
 from trilith.ps.state.legacy import QUANTILES
@@ -106,9 +106,9 @@ def modified_model(tables=None, dense=None, **fields):
         ),
     ],
 )
-def test_each_partially_copied_part_is_reported_once(job, reset, lines):
+def test_warm_start_reports_each_model_difference_once(job, reset, lines):
     found = transfer_differences(STORED, job, ())
-    assert (found.reset_parts, found.messages()) == (reset, lines)
+    assert (found.reset_model_parts, found.messages()) == (reset, lines)
     if reset:
         assert transfer_differences(STORED, job, reset).messages() == []
 
@@ -125,7 +125,7 @@ def test_recommender_state_is_rebuilt_with_a_single_notice():
     stored = replace(STORED, tables={"@neighbors": DEFAULT, **STORED.tables})
     job = modified_model({"@neighbors": replace(DEFAULT, width=1, optimizer="other"), "bias": None})
     found = transfer_differences(stored, job, ())
-    assert (found.reset_parts, found.new_state) == ({"bias"}, {})
+    assert (found.reset_model_parts, found.new_state) == ({"bias"}, {})
     assert "only the ranker is copied" in found.changed[0]
     assert (
         "width is 1 in the job, 8 in the store (set by model.neighbors"
@@ -221,12 +221,12 @@ def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
         ),
     ],
 )
-def test_a_layers_state_may_change_size_only_with_its_inputs(layer, faults):
+def test_dense_optimizer_state_may_change_size_only_with_the_layer_inputs(layer, faults):
     found = find_incompatibilities(STORED, modified_model(dense={"mlp.w": layer}))
     assert found == [f"dense variable mlp.w: {fault}" for fault in faults]
 
 
-def test_only_the_quantiles_of_earlier_releases_get_sketches():
+def test_only_legacy_quantile_variables_are_migrated_to_sketches():
     old = DenseDescription((2, 3), 6, "running_mean")
     assert migrate_dense_description(QUANTILES, old) == DenseDescription(
         (2, 3), QuantileSketch().state_width(6), QuantileSketch.name
@@ -249,7 +249,7 @@ def test_a_stacked_regression_is_dropped_only_if_its_inputs_change():
     assert dropped_regressions(stored, {"stack": (), "floor": LAYER.parts}) == {"stack"}
 
 
-def test_all_missing_parts_are_reported_even_if_others_are_reset():
+def test_all_missing_tables_and_variables_are_reported_unless_reset():
     tables = dict.fromkeys("abc", DEFAULT)
     stored = replace(STORED, tables=tables, dense=dict.fromkeys("xyz", LAYER))
     assert find_incompatibilities(stored, replace(STORED, tables={}, dense={}), ["a", "x"]) == [
@@ -315,6 +315,6 @@ def test_compaction_reads_blocks_again_only_if_they_exceed_its_memory(spare_byte
     compact(
         location,
         chain(2, None, [1]),
-        memory_bytes=4 * entry_bytes(1, 0) if spare_bytes is None else size + spare_bytes,
+        memory_bytes=4 * changed_row_bytes(1, 0) if spare_bytes is None else size + spare_bytes,
     )
     assert files.reads[name] == (reads or 3) * size

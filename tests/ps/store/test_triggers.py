@@ -15,7 +15,7 @@ from tests.simulation.environment import simulation
 from tests.simulation.store import MemoryStore
 from trilith.base.errors import StoreError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
-from trilith.ps.block.codec import encoded_parts
+from trilith.ps.block.codec import iter_encoded_chunks
 from trilith.ps.store import maintenance
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy
@@ -30,7 +30,7 @@ def block(epoch):
     return replace(FIRST, epoch=epoch, after=Cursor(epoch - 1, int(epoch > 1)))
 
 
-BLOCK_BYTES = sum(map(len, encoded_parts(block(1))))
+BLOCK_BYTES = sum(map(len, iter_encoded_chunks(block(1))))
 
 
 class Saved:
@@ -224,7 +224,7 @@ def test_blocks_merge_only_if_their_count_halves_within_an_eighth_of_memory(
     assert job.save(blocks) == [*range(1, blocks), 2 if is_merged else 0]
 
 
-def test_maintenance_is_paused_after_at_most_five_minutes(saved):
+def test_waiting_for_paused_maintenance_times_out_after_five_minutes(saved):
     job = saved()
     with job.maintenance.paused(), pytest.raises(StoreUnavailableError, match="within 300 s"):
         job.maintenance.compact_now()

@@ -22,7 +22,7 @@ from trilith.ps.store.description import describe_model
 from trilith.ps.store.lease import StoreLease, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder, active_lease
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.names import merged_cursor
+from trilith.ps.store.names import merged_block_cursor
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.writer import StoreWriter, WrittenEpoch
@@ -67,7 +67,7 @@ def saved(tmp_path: Path) -> Saved:
     return Saved(str(tmp_path))
 
 
-def test_headers_of_some_shards_extend_only_their_chains(saved: Saved) -> None:
+def test_commit_of_some_shards_extends_only_their_block_chains(saved: Saved) -> None:
     saved.learn(0, 0)
     saved.learn(1, 0)
     (first, n_first), (second, n_second) = saved.write(0, 7), saved.write(1, 7)
@@ -138,7 +138,7 @@ def test_a_successor_of_the_same_job_takes_over_at_once(tmp_path: Path) -> None:
     second.release()
 
 
-def test_lease_keeps_the_file_lock_across_many_tokens(tmp_path: Path) -> None:
+def test_lease_keeps_the_file_lock_across_many_fencing_tokens(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), SystemClock()
     lease = StoreLease(location, LeaseHolder.for_this_process("job"), clock)
     for _ in range(20):
@@ -158,7 +158,7 @@ def test_new_files_replace_only_the_part_of_the_chain_that_they_cover(tmp_path, 
     )
     with take_lease(store, clock) as lease:
         writer = StoreWriter(store, lease, "m", DESCRIPTION, chains, clock=clock)
-        merged = (merged_cursor(Cursor(2, 1)),)
+        merged = (merged_block_cursor(Cursor(2, 1)),)
         writer.use_base_snapshots({0: Cursor(9, 1)})
         writer.use_merged_blocks(chain(0, 7, [1, 2]), merged)
         assert writer.chains == chains

@@ -151,7 +151,7 @@ def test_no_call_fails_while_servers_are_killed_one_after_the_other(
         assert load.errors == []
 
 
-def test_a_withdrawn_server_gets_no_more_calls() -> None:
+def test_server_marked_not_ready_gets_no_more_calls() -> None:
     with make_world().server() as one, make_world().server() as two:
         with PredictClient([one.target, two.target], timeout_s=DEADLINE_S) as client:
             wait_until_used(client, one.target, two.target)

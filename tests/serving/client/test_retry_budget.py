@@ -72,8 +72,8 @@ def test_no_call_fails_while_one_server_has_capacity() -> None:
 def test_asynchronous_responses_also_refill_the_retry_budget() -> None:
     unknown: Any = Server(is_busy=False)
     with ServiceClient("here", lambda *_: unknown, timeout_s=60.0) as client:
-        while client._budget.spend():
+        while client._budget.try_spend():
             pass
         for _ in range(round(2 / RetryBudget.SHARE)):
             assert client._finish_call(client._start_call("Read", None)) == "answer"
-        assert client._budget.spend()
+        assert client._budget.try_spend()

@@ -91,7 +91,7 @@ def test_the_default_policy_follows_its_formula(n, spread) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, 1], ids=["impression sample", "traffic split"])
-def test_the_random_share_is_independent_of_other_hashes(seed) -> None:
+def test_random_slate_assignment_is_independent_of_other_request_id_hashes(seed) -> None:
     ids = [str(i) for i in range(4_000) if xxhash.xxh3_64_intdigest(b"%d" % i, seed) < 1 << 62]
     are_random = [
         sample_slate(Explore(), LOGITS, DEVIATIONS, request_id, 0.25).is_random
@@ -171,7 +171,7 @@ def push_gradients(shard: Shard, wanted: U64, times: int) -> None:
 @pytest.mark.parametrize(
     "optimizer", [FtrlProximal(), AdaGrad(), Kalman(redundancy=0.0, forgetting=0.0)]
 )
-def test_replicas_receive_the_accumulated_evidence_of_each_row(optimizer: Optimizer) -> None:
+def test_replicas_receive_the_uncertainty_statistics_of_each_row(optimizer: Optimizer) -> None:
     """By blocks, and by a base."""
     shard = shard_of(optimizer)
     first = build_replica([shard.spec], ManualClock(0))
@@ -207,7 +207,7 @@ def query(*tags: list[int], user: int = 1) -> Query:
     return Query(candidates, pa.RecordBatch.from_pydict({"user": [user]}), 0)
 
 
-def test_prediction_uncertainty_falls_with_more_evidence() -> None:
+def test_prediction_uncertainty_falls_with_more_training_examples() -> None:
     """Log-odds vary by 2 before anything is known, half of it for each feature; a mean of values by less."""
     shard = shard_of(Kalman(fields=2, redundancy=0.0, forgetting=0.0))
     push_gradients(shard, np.concatenate([fids(1), fids(5, slot=2)]), 12)
@@ -229,7 +229,7 @@ def test_prediction_uncertainty_falls_with_more_evidence() -> None:
 
 
 @pytest.mark.system
-def test_without_evidence_only_epsilon_greedy_explores() -> None:
+def test_only_epsilon_greedy_explores_without_uncertainty_estimates() -> None:
     world = make_world()
     with (
         PredictServer(world.predictor, world.clock) as server,

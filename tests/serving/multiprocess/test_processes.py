@@ -15,11 +15,11 @@ from trilith.base.clock import ManualClock
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.config import ServingConfig
-from trilith.serving.multiprocess.early_fork import fork_early, take_fork_server
+from trilith.serving.multiprocess.early_fork import take_fork_server, try_early_fork_server
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
 from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.multiprocess.shared_model import AttachedRows, describe_shared_shards
-from trilith.serving.multiprocess.shared_port import SharedPort, is_served
+from trilith.serving.multiprocess.shared_port import SharedPort, is_port_serving
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import ServingTable, TableStores
 from trilith.serving.server.metrics import ServingMetrics
@@ -78,7 +78,7 @@ def test_process_with_running_threads_is_not_forked() -> None:
     thread = threading.Thread(target=over.wait)
     thread.start()
     try:
-        assert not fork_early()
+        assert not try_early_fork_server()
         assert take_fork_server() is None
     finally:
         over.set()
@@ -90,17 +90,17 @@ def test_a_port_is_shared_by_the_processes_of_one_replica_only() -> None:
     first = SharedPort("127.0.0.1", 0)
     with pytest.raises(PortUnavailableError, match="another replica"):
         SharedPort("127.0.0.1", first.port)
-    assert not is_served("127.0.0.1", first.port)
+    assert not is_port_serving("127.0.0.1", first.port)
     first.mark_ready()
-    assert is_served("127.0.0.1", first.port)
+    assert is_port_serving("127.0.0.1", first.port)
     # As while its process dies: its own children do not take it for its successor.
-    assert not is_served("127.0.0.1", first.port, not_by=os.getpid())
+    assert not is_port_serving("127.0.0.1", first.port, not_by=os.getpid())
     first.release()
-    assert not is_served("127.0.0.1", first.port)
+    assert not is_port_serving("127.0.0.1", first.port)
     SharedPort("127.0.0.1", first.port).release()
 
 
-def test_attached_rows_match_the_replica_and_reflect_its_updates() -> None:
+def test_shared_memory_rows_match_the_replica_and_reflect_its_updates() -> None:
     stores = {TABLE: TableStores(ServingTable(TABLE_SPEC, 7), shared=True)}
     replica = Replica(MODEL, stores, ManualClock())
     sets: list[ShardSet] = []

@@ -8,7 +8,7 @@ from trilith.model.columns.canonical import as_string
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.serving.predict.cells import WireRequest, cells_to_columns
 from trilith.serving.predict.fast_path import FastPathReader
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 
 NAMES = ("a", "b", "c")
 READER = FastPathReader(
@@ -32,7 +32,7 @@ def requests(draw):
 @settings(max_examples=100, deadline=None)
 @given(requests(), st.randoms())
 def test_columns_hold_the_values_sent(sent, rng):
-    parsed = [READER.decode(named_request(*request).SerializeToString()) for request in sent]
+    parsed = [READER.decode(row_wise_request(*request).SerializeToString()) for request in sent]
     assert all(isinstance(request, WireRequest) for request in parsed)
     shown = [(number, at) for number, request in enumerate(sent) for at in range(len(request[1]))]
     rng.shuffle(shown)
@@ -47,8 +47,8 @@ def test_columns_hold_the_values_sent(sent, rng):
             assert columns[name].to_pylist() == expected
 
 
-def test_sizes_separate_the_context_from_the_candidates():
-    request = named_request({"a": "x" * 200, "b": 7}, [{"c": "y" * 100}] * 4)
+def test_context_and_candidate_byte_sizes_are_reported_separately():
+    request = row_wise_request({"a": "x" * 200, "b": 7}, [{"c": "y" * 100}] * 4)
     context, candidates = READER.decode(request.SerializeToString()).sizes()
     assert context == 208
     assert 400 < candidates < 800

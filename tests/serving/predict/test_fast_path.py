@@ -36,7 +36,7 @@ from trilith.serving.predict.predictor import Predictor
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import TableStore
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import packed_request, row_wise_request
 
 if TYPE_CHECKING:
     from trilith.model.model import Model
@@ -78,7 +78,7 @@ class Ways:
             return None
         event_ts_us = NOW_US if request.event_ts_us is None else request.event_ts_us
         features = self.reader.extract_features(request, event_ts_us)
-        return None if features is None else self.predictor.predict_features(features)
+        return None if features is None else self.predictor.predict_from_features(features)
 
     def predict_standard_path(self, body: bytes) -> Prediction:
         rules = QueryRules(self.predictor.fields, 100)
@@ -131,7 +131,7 @@ def test_fast_and_general_paths_give_the_same_predictions(
         request = packed_request(context, columns)
     else:
         candidates = [{name: column[i] for name, column in columns.items()} for i in range(3)]
-        request = named_request(context, candidates)
+        request = row_wise_request(context, candidates)
     body = request.SerializeToString()
     found, expected = WAYS[kind].predict_fast_path(body), WAYS[kind].predict_standard_path(body)
     assert found is not None
@@ -143,7 +143,7 @@ _BODIES = [
     request.SerializeToString()
     for request in (
         packed_request({"user_id": 3, "country": "SE"}, {"item_id": [1, 2], "price": [0.5, 2.0]}),
-        named_request({"user_id": 3}, [{"item_id": 1, "price": 1.5}, {"country": "Åland"}]),
+        row_wise_request({"user_id": 3}, [{"item_id": 1, "price": 1.5}, {"country": "Åland"}]),
     )
 ]
 _SLATE = pb.PredictRequest(places=300, explore={"ucb": {"deviations": 2}}).SerializeToString()
@@ -189,8 +189,8 @@ def test_fast_path_agrees_with_protobuf_on_corrupted_bytes(data: st.DataObject) 
         packed_request({}, {"itme": [1]}),
         packed_request({"price": float("inf")}, {"item_id": [1]}),
         packed_request({}, {"item_id": [1], "price": ["cheap"]}),
-        named_request({"item_id": 1}, [{"item_id": 1}]),
-        named_request({}, []),
+        row_wise_request({"item_id": 1}, [{"item_id": 1}]),
+        row_wise_request({}, []),
     ],
 )
 def test_invalid_request_falls_back_to_the_general_path_for_its_error(

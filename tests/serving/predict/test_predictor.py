@@ -31,7 +31,7 @@ from trilith.serving.errors import (
     ServingError,
 )
 from trilith.serving.predict.query import QueryRules, read_query
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import packed_request, row_wise_request
 
 WORLD = make_world()
 TRAINERS_TABLE = trainers_table()
@@ -88,7 +88,7 @@ def test_probabilities_equal_the_trainers_forward_pass(
     columns = {name: [item[name] for item in items] for name in items[0]}
     rules = QueryRules(WORLD.predictor.fields, 100)
     for request in (
-        named_request(user, items),  # type: ignore[arg-type]
+        row_wise_request(user, items),  # type: ignore[arg-type]
         packed_request(user, columns),  # type: ignore[arg-type]
     ):
         prediction = WORLD.predictor.predict(read_query(request, rules, NOW_US))
@@ -96,7 +96,7 @@ def test_probabilities_equal_the_trainers_forward_pass(
 
 
 def _predict(world: World, **item: object) -> np.ndarray:
-    request = named_request({"position": 1}, [item])  # type: ignore[list-item]
+    request = row_wise_request({"position": 1}, [item])  # type: ignore[list-item]
     query = read_query(request, QueryRules(world.predictor.fields, 100), NOW_US)
     return world.predictor.predict(query).probabilities
 
@@ -123,7 +123,7 @@ _OK = {"position": 1}
 def test_invalid_feature_value_is_reported_with_its_candidate(
     context: dict[str, object], candidate: dict[str, object], message: str
 ) -> None:
-    request = named_request(context, [{}, candidate])  # type: ignore[arg-type, list-item]
+    request = row_wise_request(context, [{}, candidate])  # type: ignore[arg-type, list-item]
     query = read_query(request, QueryRules(WORLD.predictor.fields, 100), NOW_US)
     with pytest.raises(FeatureValueError, match=message):
         WORLD.predictor.predict(query)
@@ -176,7 +176,7 @@ def test_small_request_that_expands_to_too_many_ids_is_rejected_early(
     context: dict[str, object], candidate: dict[str, object], named: str
 ) -> None:
     candidates: list[dict[str, object]] = [candidate] * 5_000
-    request = named_request(context, candidates)  # type: ignore[arg-type]
+    request = row_wise_request(context, candidates)  # type: ignore[arg-type]
     rules = QueryRules(WORLD.predictor.fields, 10_000, max_ids=100_000)
     query = read_query(request, rules, NOW_US)
     tracemalloc.start()
@@ -192,7 +192,7 @@ def test_small_request_that_expands_to_too_many_ids_is_rejected_early(
 
 
 def test_request_is_accepted_up_to_exactly_the_id_limit() -> None:
-    request = named_request({"position": 1, "tags": ["a", "b"]}, [{"item_id": 1}] * 3)
+    request = row_wise_request({"position": 1, "tags": ["a", "b"]}, [{"item_id": 1}] * 3)
     # Six ids a candidate of one value each, and two of the list; a title has none.
     fits = 3 * (6 + 2)
     for max_ids in (fits, fits - 1):

@@ -16,7 +16,7 @@ from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import Query, QueryRules, read_query
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import packed_request, row_wise_request
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -79,7 +79,7 @@ def _fids(request: pb.PredictRequest, feature: str) -> list[list[int]]:
 
 def test_packed_request_is_equivalent_to_a_named_request() -> None:
     context = {"user_id": 42, "position": 1.0}
-    named = named_request(
+    named = row_wise_request(
         context, [{"item_id": "x", "tags": ["a", "b"], "title": "red shoes"}, {"item_id": None}]
     )
     packed = packed_request(
@@ -99,13 +99,13 @@ def test_strings_in_a_list_are_split_like_a_single_string() -> None:
     titles = [["red", "shoes"], "blue hat", None]
     for request in (
         packed_request(_OK, {"title": titles}),
-        named_request(_OK, [{"title": ["red", "shoes"]}, {"title": ["blue hat"]}, {}]),
+        row_wise_request(_OK, [{"title": ["red", "shoes"]}, {"title": ["blue hat"]}, {}]),
     ):
         assert _fids(request, "words") == expected
 
 
 def test_a_single_value_of_a_multi_valued_feature_is_a_list_of_one() -> None:
-    request = named_request({"position": 1}, [{"tags": "a"}, {}, {"tags": "b"}])
+    request = row_wise_request({"position": 1}, [{"tags": "a"}, {}, {"tags": "b"}])
     assert _fids(request, "tags") == [[make_fid(4, "a")], [], [make_fid(4, "b")]]
     packed = packed_request({"position": 1}, {"tags": np.array([3, 4])})
     assert _fids(packed, "tags") == [[make_fid(4, 3)], [make_fid(4, 4)]]
@@ -118,7 +118,7 @@ def test_feature_accepts_values_of_mixed_types() -> None:
     rules = QueryRules(RULES.fields, 10)
     for request in (
         packed_request(_OK, {"item_id": mixed}),
-        named_request(_OK, [{"item_id": value} for value in mixed]),
+        row_wise_request(_OK, [{"item_id": value} for value in mixed]),
     ):
         query = read_query(request, rules, NOW_US)
         times = np.full(query.size, query.event_ts_us)
@@ -159,7 +159,7 @@ def test_invalid_feature_is_reported_with_its_candidate(
     context: Mapping[str, int], candidate: Mapping[str, int], message: str
 ) -> None:
     with pytest.raises(FeatureValueError, match=message):
-        _read(named_request(context, [{}, candidate]))
+        _read(row_wise_request(context, [{}, candidate]))
 
 
 def _packed(**columns: pb.Column) -> pb.PredictRequest:
@@ -216,7 +216,7 @@ def test_unset_value_is_rejected() -> None:
 
 
 def test_unknown_features_are_ignored_on_request() -> None:
-    request = named_request({"position": 1, "usr": 3}, [{"item_id": 1, "itme": 2.5}])
+    request = row_wise_request({"position": 1, "usr": 3}, [{"item_id": 1, "itme": 2.5}])
     request.ignore_unknown_features = True
     query = _read(request)
     assert "usr" not in query.context.schema.names
@@ -232,7 +232,7 @@ def test_unknown_features_are_ignored_on_request() -> None:
             pb.PredictRequest(packed=pb.PackedFeatures(context=[pb.Column()] * 10_001)),
             "has 10,001 features, but the limit is 10,000; send only",
         ),
-        (named_request(_OK, [{}] * 4), "has 4 candidates, but this server accepts at most 3"),
+        (row_wise_request(_OK, [{}] * 4), "has 4 candidates, but this server accepts at most 3"),
         (
             pb.PredictRequest(candidates=[pb.Candidate()], packed=pb.PackedFeatures()),
             "send either context and candidates, or packed, not both",
@@ -263,6 +263,6 @@ def test_a_request_of_the_wrong_shape_is_rejected(
 )
 def test_the_client_rejects_values_that_no_request_can_carry(value: object, message: str) -> None:
     with pytest.raises(FeatureValueError, match=f"'item_id', candidate 0: .*{message}"):
-        named_request({}, [{"item_id": value}])  # type: ignore[dict-item]
+        row_wise_request({}, [{"item_id": value}])  # type: ignore[dict-item]
     with pytest.raises(FeatureValueError, match=f"'item_id': .*{message}"):
         packed_request({}, {"item_id": [value]})  # type: ignore[list-item]

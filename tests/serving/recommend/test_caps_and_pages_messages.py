@@ -11,13 +11,15 @@ from trilith.base.rpc.http_calls import decode_json_body
 from trilith.cli.app import app
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError
-from trilith.serving.recommend.messages import decode_recommendation, recommend_request
+from trilith.serving.recommend.messages import build_recommend_request, decode_recommendation
 from trilith.serving.server import json_messages as plain
-from trilith.serving.server.http_api import _recommend_message
+from trilith.serving.server.http_api import _to_recommend_proto
 
 
-def test_caps_and_pages_are_sent_and_received():
-    request = recommend_request(None, 3, None, None, max_per={"author": np.int64(2)}, page="abc")
+def test_max_per_and_page_token_are_sent_and_received():
+    request = build_recommend_request(
+        None, 3, None, None, max_per={"author": np.int64(2)}, page="abc"
+    )
     assert request == pb.RecommendRequest(k=3, max_per={"author": 2}, page="abc")
     assert decode_recommendation(pb.RecommendResponse(next_page="def")).next_page == "def"
 
@@ -25,9 +27,9 @@ def test_caps_and_pages_are_sent_and_received():
 @pytest.mark.parametrize(
     ("kind", "own"), [(plain.RecommendRequest, {}), (plain.SimilarRequest, {"similar_to": 1})]
 )
-def test_both_http_routes_accept_caps_and_pages(kind, own):
+def test_both_http_routes_accept_max_per_and_page_token(kind, own):
     body = json.dumps({"maxPer": {"Author": "2"}, "page": "abc", **own}).encode()
-    request = _recommend_message(decode_json_body(msgspec.json.Decoder(kind), body))
+    request = _to_recommend_proto(decode_json_body(msgspec.json.Decoder(kind), body))
     assert (dict(request.max_per), request.page) == ({"Author": 2}, "abc")
 
 
@@ -43,16 +45,16 @@ def test_both_http_routes_accept_caps_and_pages(kind, own):
         ({"page": "\ud800"}, "send the next_page"),
     ],
 )
-def test_invalid_caps_and_pages_are_rejected(given, message):
+def test_invalid_max_per_or_page_token_is_rejected(given, message):
     with pytest.raises(BadRequestError, match=message):
-        recommend_request(None, 3, None, None, **given)
+        build_recommend_request(None, 3, None, None, **given)
 
 
 @pytest.mark.parametrize(
     ("caps", "message"),
     [(["author"], "invalid cap"), (["author=0"], "invalid cap"), (["a=1", "a=2"], "capped twice")],
 )
-def test_the_command_rejects_invalid_caps_before_it_connects(caps, message):
+def test_cli_rejects_invalid_max_per_before_connecting(caps, message):
     flags = [f"--max-per={cap}" for cap in caps]
     result = CliRunner().invoke(app, ["recommend", "-t", "127.0.0.1:1", *flags])
     assert (result.exit_code, message in result.output) == (2, True)

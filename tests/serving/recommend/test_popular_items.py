@@ -8,7 +8,7 @@ from trilith.serving import predict_pb2 as pb
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.predict.query import build_query_rules
 from trilith.serving.recommend.recommender import build_recommender
-from trilith.serving.recommend.request_rules import context_query
+from trilith.serving.recommend.request_rules import parse_context_query
 from trilith.serving.replica.served_blocks import build_replica
 
 pytestmark = pytest.mark.system
@@ -26,12 +26,12 @@ def test_popular_items_follow_a_model_switch_even_with_equal_versions(monkeypatc
     predictor = Predictor(spec, plan.make_model, replica, clock)
     recommender = build_recommender(predictor, plan.recommend, clock, 100)
     recommender.retriever.before_scan = lambda: pytest.fail("the popular items were out of date")
-    ranked, by_share = [], sources._order_by_share
+    ranked, by_share = [], sources._order_by_popularity
     monkeypatch.setattr(
-        sources, "_order_by_share", lambda rows: ranked.append(rows) or by_share(rows)
+        sources, "_order_by_popularity", lambda rows: ranked.append(rows) or by_share(rows)
     )
     request, versions = pb.RecommendRequest(k=2), set()
-    context = context_query(request, build_query_rules(spec, 100, 100), clock.now_us())
+    context = parse_context_query(request, build_query_rules(spec, 100, 100), clock.now_us())
     for items in "ab", "cd", "ab":
         replica.reshard([[shard.export(0)] for shard in engines[items].shards])
         versions.add(replica.version())

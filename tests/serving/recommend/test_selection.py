@@ -92,7 +92,7 @@ def test_ignored_items_are_demoted_for_their_user_only(kind):
 
 @pytest.mark.system
 @every_kind
-def test_new_item_without_attributes_is_placed_last_until_its_trial_ends(kind):
+def test_new_item_without_attributes_is_shown_last_until_exploration_ends(kind):
     model = trained(kind, {"trial_views": 3})
     model.partial_fit([{"user": None, "item": "lamp", "click": None}])
     for user in ("ada", "bo", "cy"):
@@ -121,7 +121,7 @@ def test_new_item_is_added_but_not_promoted_without_selection_rules():
 
 
 @pytest.mark.system
-def test_trial_propensity_matches_its_frequency():
+def test_new_item_propensity_matches_its_empirical_frequency():
     serve = {"recommend": {"item": "item", "selection": {"trial_share": 1}}}
     model = trilith.Model("recommender", label="click", serve=serve).fit({"item": range(12)})
     show(model, "ada", range(6), 0)
@@ -136,7 +136,7 @@ def test_trial_propensity_matches_its_frequency():
 
 @pytest.mark.system
 @pytest.mark.parametrize(("kind", "selection"), [*((kind, {}) for kind in KINDS), ("fm", None)])
-def test_caps_fill_the_slate_from_the_whole_catalog_and_pages_never_repeat(kind, selection):
+def test_max_per_still_fills_the_slate_and_pagination_never_repeats_items(kind, selection):
     model = trained(kind, selection, has_attributes=True)
     items = [*map(int, model.recommend("ada", 12, max_per={"author": 2}).items)]
     assert Counter(0 if item < 280 else item % 4 + 1 for item in items) == dict.fromkeys(

@@ -19,7 +19,7 @@ from trilith.serving.replica.encoding import Encoding
 from trilith.serving.replica.follower import replica_status
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion, StalenessWindow
 from trilith.serving.replica.replica import Replica
-from trilith.serving.replica.row_memory import lines_for_rows, max_index_entries
+from trilith.serving.replica.row_memory import index_lines_for_rows, max_index_entries
 from trilith.serving.replica.row_store import RowChanges, ServingTable, TableStore, TableStores
 from trilith.serving.replica.shard_tables import ShardTables
 from trilith.serving.server.metrics import ServingMetrics
@@ -32,7 +32,7 @@ def write(store, ids, value=1.0, last_seen_s=0):
     store.upsert(fids(*ids), weights, np.full(len(ids), last_seen_s, np.uint32))
 
 
-def test_only_new_incremental_updates_count_as_synced_and_as_stale():
+def test_only_new_incremental_updates_count_in_sync_and_staleness_metrics():
     clock = ManualClock(10_000_000)
     replica, changes = Replica(MODEL, {TABLE: DictStore}, clock), []
     replica.set_change_listener(changes.append)
@@ -159,9 +159,9 @@ def test_row_memory_covers_its_id_weights_and_index_share():
     ]
     for rows in range(12, 200):
         assert (
-            max_index_entries(lines_for_rows(rows) - 1)
+            max_index_entries(index_lines_for_rows(rows) - 1)
             <= rows
-            < max_index_entries(lines_for_rows(rows))
+            < max_index_entries(index_lines_for_rows(rows))
         )
 
 
@@ -180,7 +180,7 @@ def test_stochastic_rounding_depends_on_id_time_and_column():
         assert np.mean(steps[:, 0] == steps[:, 1]) == pytest.approx(0.5, abs=0.05)
 
 
-def test_the_clock_of_a_store_stays_within_the_range_of_stored_times():
+def test_row_store_clock_saturates_at_the_maximum_timestamp():
     store = TableStore(replace(SPEC, slots=(SlotPolicy(0, ttl_s=1),)), seed=0)
     write(store, [1], last_seen_s=(1 << 32) - 2)
     write(store, [2], last_seen_s=(1 << 32) - 3)

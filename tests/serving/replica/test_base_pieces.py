@@ -55,7 +55,7 @@ def test_standby_matches_a_leader_that_trained_and_evicted_between_chunks(monkey
                 (leader.seal if rng.random() < 0.5 else leader.cut)(None, 0)
 
     bootstrap = StandbyBootstrap(None, lambda shard, _: shard, None, spec, 1, None, newest=False)
-    standby = bootstrap.from_base(pieces())
+    standby = bootstrap.from_leader_snapshot(pieces())
     assert standby.cursor.epoch > 4, "more blocks were published than the log keeps"
     leader.seal(None, 0)
     for block in leader.read(standby.cursor, 0.0):
@@ -77,7 +77,7 @@ def test_a_transfer_fails_if_it_would_miss_changes():
         next(outdated)
 
 
-def test_the_old_shard_serves_until_a_restarted_stream_has_ended():
+def test_old_weights_are_served_until_a_restarted_snapshot_transfer_ends():
     old, abandoned, new = trained(1, 5), trained(1, 30), trained(1, 2)
     replica = build_replica(specs(1), ManualClock())
     replica.reshard(bases(old))
@@ -98,7 +98,7 @@ def test_reshard_frees_old_shards_early_and_serves_all_rows_if_interrupted():
         lambda shards: child.switch(rows.shard_set(*describe_shared_shards(shards)))
     )
     replica.reshard(bases(job))
-    old = [weakref.ref(reader.memory) for reader in replica.readers("factors")]
+    old = [weakref.ref(reader.memory) for reader in replica.row_readers("factors")]
     loading = replica.load(bases(trained(3)), replica.store_factories)
     for is_freed in ([False, False], [True, False]):
         replica.switch(next(loading))

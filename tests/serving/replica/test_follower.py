@@ -19,7 +19,7 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import Sgd
 from trilith.ps.optimizers.initializers import Initializer
-from trilith.ps.shard.buckets import dense_owner, even_shard_map
+from trilith.ps.shard.buckets import dense_owner_shard, even_shard_map
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table.spec import SlotPolicy, TableSpec
@@ -213,7 +213,7 @@ def test_retry_delay_doubles_up_to_a_limit() -> None:
 
 def _shards() -> list[Shard]:
     dense = DenseSpec("bias", (3,), Sgd(learning_rate=0.1), init_scale=0.5)
-    owner = dense_owner("bias", even_shard_map(SHARDS))
+    owner = dense_owner_shard("bias", even_shard_map(SHARDS))
     shards = []
     for number in range(SHARDS):
         spec = ShardSpec("m", (SPEC,), (dense,) if number == owner else (), number, SEED)

@@ -16,19 +16,19 @@ from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.serving.kernels import layout
 from trilith.serving.replica.evidence import evidence_table_name, evidence_table_spec
-from trilith.serving.replica.row_memory import RowMemory, lines_for_rows
+from trilith.serving.replica.row_memory import RowMemory, index_lines_for_rows
 from trilith.serving.replica.row_store import (
     RowReader,
     ServingTable,
     TableStore,
     TableStores,
-    shared_stores,
+    shared_store_factories,
 )
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.replica.shard_tables import ShardTables
 
 
-def test_index_grows_by_30_percent_or_5_after_a_snapshot_and_never_shrinks():
+def test_index_headroom_is_30_percent_or_5_after_a_snapshot_and_never_shrinks():
     store = TableStore(replace(SPEC, capacity_rows=10_000), seed=0)
 
     def lines():
@@ -36,10 +36,10 @@ def test_index_grows_by_30_percent_or_5_after_a_snapshot_and_never_shrinks():
 
     assert lines() == 2
     write(store, range(1_000))
-    assert (lines(), store.write_count) == (lines_for_rows(1_300), 1_000)
+    assert (lines(), store.write_count) == (index_lines_for_rows(1_300), 1_000)
     for rows, expected in ((5, 1_300), (1_300, 1_300), (2_000, 2_100), (99_999, 10_500)):
         store.reserve_rows(rows)
-        assert (lines(), store.read(fids(*range(1_001)))[1]) == (lines_for_rows(expected), 1)
+        assert (lines(), store.read(fids(*range(1_001)))[1]) == (index_lines_for_rows(expected), 1)
 
 
 def test_table_memory_fits_two_spare_rows_and_two_indexes_in_huge_pages():
@@ -82,7 +82,7 @@ def test_another_process_reads_the_rows_in_shared_memory():
         RowMemory.attach_readonly(store.memory.fd, 10**7, 4)
 
 
-def test_evidence_is_served_beside_its_table_but_adds_no_rows():
+def test_uncertainty_statistics_are_served_but_not_counted_as_rows():
     table = TableSpec(TABLE, 2, AdaGrad(), capacity_rows=100, serves_evidence=True)
     replica = build_replica([ShardSpec(MODEL, (table,))], ManualClock())
     rows = replace(delta({1: 1.0}), state=np.full((1, table.state_width), 4, np.float32))
@@ -91,8 +91,8 @@ def test_evidence_is_served_beside_its_table_but_adds_no_rows():
     assert found.tolist() == [table.optimizer.evidence(rows.state).tolist(), [0]]
     assert (
         replica.stats().rows,
-        len(replica.readers(TABLE)),
-        shared_stores(replica.store_factories),
+        len(replica.row_readers(TABLE)),
+        shared_store_factories(replica.store_factories),
     ) == (
         1,
         1,

@@ -28,8 +28,8 @@ from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.names import name_table_specs
 from trilith.ps.store.rows import BucketRange, row_buckets
 from trilith.serving.replica.evidence import evidence_table_name
-from trilith.serving.replica.row_store import make_factories
-from trilith.serving.replica.served_blocks import build_replica, served_selection
+from trilith.serving.replica.row_store import make_store_factories
+from trilith.serving.replica.served_blocks import build_replica, replication_selection
 from trilith.serving.sharded.part import NO_BUCKETS, Part
 from trilith.worker.stream.event_keys import UniqueEvents
 
@@ -63,13 +63,13 @@ def served_bytes(replica: Replica) -> dict[str, object]:
         (RowwiseAdaGrad(), False, "float32"),
     ],
 )
-def test_replica_serves_identical_bytes_from_selections_and_whole_blocks(
+def test_replica_serves_identical_bytes_from_filtered_and_whole_blocks(
     optimizer: Optimizer, explores: bool, served_as: ServedAs, buckets: BucketRange | None
 ) -> None:
     """Rows expire and are admitted. Blocks come singly, merged, as a base, or alternately from the store."""
     table = replace(TABLES[0], rule=optimizer, serves_evidence=explores, served_as=served_as)
     spec = ShardSpec("m", (table, *TABLES[1:]), DENSE, seed=5)
-    shard, selection = Shard(spec), served_selection([spec], buckets)
+    shard, selection = Shard(spec), replication_selection([spec], buckets)
 
     def sent(block: Block) -> Block:
         return decode_block(b"".join(SelectionCache().encode_selection(block, selection)))
@@ -96,14 +96,18 @@ def test_replica_serves_identical_bytes_from_selections_and_whole_blocks(
     assert served(sent(base)) == served(base)
 
 
-def test_a_selection_has_every_table_that_a_replica_holds() -> None:
+def test_block_filter_includes_every_table_that_a_replica_serves() -> None:
     events = UniqueEvents("event", None).table_spec()
     spec = ShardSpec("m", (TABLES[1], events, *name_table_specs({1: None})))
-    assert dict(served_selection([spec]).tables) == dict.fromkeys(make_factories([spec]), ())
-    assert {table.name for table in spec.tables} - make_factories([spec]).keys() == {events.name}
+    assert dict(replication_selection([spec]).tables) == dict.fromkeys(
+        make_store_factories([spec]), ()
+    )
+    assert {table.name for table in spec.tables} - make_store_factories([spec]).keys() == {
+        events.name
+    }
 
 
-def test_selected_block_contains_only_the_selected_data() -> None:
+def test_filtered_block_contains_only_the_requested_data() -> None:
     shard = Shard(ShardSpec("m", TABLES, DENSE))
     push([shard], 0)
     block = shard.seal(0)
@@ -118,7 +122,7 @@ def test_selected_block_contains_only_the_selected_data() -> None:
     assert rows.state.size == 0
 
 
-def test_equal_selections_of_the_newest_blocks_are_computed_once() -> None:
+def test_filtered_blocks_are_cached_only_for_the_newest_versions() -> None:
     shard, cache = Shard(SPEC), SelectionCache()
     blocks = []
     for step in range(5):
@@ -126,7 +130,7 @@ def test_equal_selections_of_the_newest_blocks_are_computed_once() -> None:
         blocks.append(shard.seal(0))
 
     def encoded(block: Block, buckets: BucketRange = HALF) -> object:
-        return cache.encode_selection(block, served_selection([SPEC], buckets))
+        return cache.encode_selection(block, replication_selection([SPEC], buckets))
 
     first = [encoded(block) for block in blocks]
     # The second reader catches up on old blocks, which are not kept and evict nothing.
@@ -155,13 +159,13 @@ def test_whole_block_requests_are_encoded_as_in_earlier_releases() -> None:
         Selection((("t", ()), ("t", ()))),
     ],
 )
-def test_an_invalid_selection_is_rejected(selection: Selection) -> None:
+def test_invalid_block_filter_is_rejected(selection: Selection) -> None:
     with pytest.raises(CorruptMessageError):
         messages.decode_base_request(messages.encode_base_request(TargetShard(0, 1), selection))
 
 
 @pytest.mark.system
-def test_a_shard_sends_selections_and_whole_blocks_side_by_side() -> None:
+def test_shard_serves_both_filtered_and_whole_blocks() -> None:
     data, selection = ConcurrentShard(Shard(SPEC)), Selection((("factors", (2,)),), HALF)
     data.push(make_push(1, 0, 10))
     block = data.seal()

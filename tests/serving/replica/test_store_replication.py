@@ -86,7 +86,7 @@ def test_a_newer_base_snapshot_is_loaded_if_no_block_leads_to_it(scheduler, repl
         assert served(replica) == epoch
 
 
-def test_hold_loads_its_checkpoint_once_and_applies_no_updates(scheduler, replica):
+def test_paused_replica_loads_its_pinned_checkpoint_once_and_gets_no_updates(scheduler, replica):
     stored = Stored(scheduler)
     replication, stored.epoch = StoreReplication(replica, stored), 5
     replication.catch_up()
@@ -193,7 +193,9 @@ class Leaders:
     def __init__(self, scheduler, replica, monkeypatch, *, has_checkpoints=True):
         self.scheduler, self.feeds, self.stored = scheduler, [], Stored(scheduler)
         monkeypatch.setattr(replication_module, "LeaderFeed", self.open)
-        monkeypatch.setattr(replication_module, "make_factories", lambda *_, **__: replica.stores)
+        monkeypatch.setattr(
+            replication_module, "make_store_factories", lambda *_, **__: replica.stores
+        )
         self.replication = replication_module.LeaderReplication(
             replica, Mock(), None, None, self.stored if has_checkpoints else None
         )
@@ -234,7 +236,7 @@ def test_replica_accepts_only_newer_routing_tables_and_none_after_stopping(
 
 
 @pytest.mark.parametrize("has_checkpoints", [True, False])
-def test_hold_serves_its_checkpoint_or_only_pauses_if_there_is_no_store(
+def test_paused_replica_serves_the_pinned_checkpoint_only_if_it_has_a_store(
     scheduler, replica, monkeypatch, has_checkpoints
 ):
     leaders, at = (
@@ -299,7 +301,7 @@ def test_reshard_switch_survives_new_leaders_and_restarts_on_a_new_shard_count(
     )
 
 
-def test_a_switch_waits_for_an_update_of_the_old_shards_to_end(scheduler, replica, monkeypatch):
+def test_reshard_waits_for_an_in_flight_update_of_the_old_shards(scheduler, replica, monkeypatch):
     leaders = Leaders(scheduler, replica, monkeypatch)
     leaders.set_routing_table(routing(1))
     leaders.feeds[0].read.side_effect = lambda *_, **__: (

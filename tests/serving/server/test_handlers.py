@@ -20,10 +20,10 @@ from trilith.model.models.registry import build_model
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.config import ImpressionSettings, ServingConfig
 from trilith.serving.errors import ServingError, TooLateError
-from trilith.serving.exploration.messages import encode_explore
+from trilith.serving.exploration.messages import encode_exploration
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import packed_request, row_wise_request
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.server.server import PredictServer
 from trilith.serving.server.traffic_split import TrafficSplit
@@ -67,9 +67,9 @@ class Failing(Predictor):
         assert query.size != 3, "secret of the server"
         return super().predict(query, wanted)
 
-    def predict_features(self, features: RequestFeatures, wanted=None) -> Prediction:
+    def predict_from_features(self, features: RequestFeatures, wanted=None) -> Prediction:
         assert features.size != 3, "secret of the server"
-        return super().predict_features(features, wanted)
+        return super().predict_from_features(features, wanted)
 
 
 @dataclass
@@ -138,26 +138,27 @@ def with_fields(request: pb.PredictRequest, **fields: Any) -> pb.PredictRequest:
 
 
 REQUESTS: dict[str, tuple[str, Callable[[], Any]]] = {
-    "by name": ("Predict", lambda: named_request(CONTEXT, TWO)),
+    "by name": ("Predict", lambda: row_wise_request(CONTEXT, TWO)),
     "packed": ("Predict", lambda: packed_request(CONTEXT, MANY)),
-    "of one user": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), request_id="a")),
-    "of another": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), request_id="b")),
-    "of a third": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), request_id="c")),
-    "to a model": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), model=CANDIDATE)),
+    "of one user": ("Predict", lambda: with_fields(row_wise_request(CONTEXT, TWO), request_id="a")),
+    "of another": ("Predict", lambda: with_fields(row_wise_request(CONTEXT, TWO), request_id="b")),
+    "of a third": ("Predict", lambda: with_fields(row_wise_request(CONTEXT, TWO), request_id="c")),
+    "to a model": ("Predict", lambda: with_fields(row_wise_request(CONTEXT, TWO), model=CANDIDATE)),
     "exploring": (
         "Predict",
         lambda: with_fields(
-            named_request(CONTEXT, TWO), explore=encode_explore(Explore(EpsilonGreedy(0.5), 2))
+            row_wise_request(CONTEXT, TWO),
+            explore=encode_exploration(Explore(EpsilonGreedy(0.5), 2)),
         ),
     ),
-    "explained": ("Explain", lambda: named_request(CONTEXT, TWO[:1])),
+    "explained": ("Explain", lambda: row_wise_request(CONTEXT, TWO[:1])),
     "described": ("GetModel", pb.GetModelRequest),
-    "wrong model": ("Predict", lambda: with_fields(named_request(CONTEXT, TWO), model="x")),
-    "wrong feature": ("Predict", lambda: named_request(CONTEXT, [{"itme": 1}])),
-    "long feature": ("Predict", lambda: named_request(CONTEXT, [{"ä" * 9_000: 1}])),
-    "too many": ("Predict", lambda: named_request(CONTEXT, [{}] * 21)),
-    "fault": ("Predict", lambda: with_fields(named_request(CONTEXT, [{}] * 3), model=MODEL)),
-    "two explained": ("Explain", lambda: named_request(CONTEXT, TWO)),
+    "wrong model": ("Predict", lambda: with_fields(row_wise_request(CONTEXT, TWO), model="x")),
+    "wrong feature": ("Predict", lambda: row_wise_request(CONTEXT, [{"itme": 1}])),
+    "long feature": ("Predict", lambda: row_wise_request(CONTEXT, [{"ä" * 9_000: 1}])),
+    "too many": ("Predict", lambda: row_wise_request(CONTEXT, [{}] * 21)),
+    "fault": ("Predict", lambda: with_fields(row_wise_request(CONTEXT, [{}] * 3), model=MODEL)),
+    "two explained": ("Explain", lambda: row_wise_request(CONTEXT, TWO)),
     "wrong model described": ("GetModel", lambda: pb.GetModelRequest(model="x")),
 }
 
@@ -189,7 +190,7 @@ def test_impressions_are_logged_for_every_transport(world: World) -> None:
     with both_ways(world, sink=ImpressionSink(ImpressionSettings(), written.append)) as both:
         for ask in (both.by_grpc, both.without):
             for number in range(20):
-                request = with_fields(named_request(CONTEXT, TWO), request_id=str(number))
+                request = with_fields(row_wise_request(CONTEXT, TWO), request_id=str(number))
                 assert ask("Predict", request)[0] == "OK"
     rows = [row for batch in written for row in batch.to_pylist()]
     assert len(rows) == 80
@@ -200,7 +201,7 @@ def test_impressions_are_logged_for_every_transport(world: World) -> None:
 def test_unloaded_model_is_unavailable_on_every_transport() -> None:
     world = make_world(ready=False)
     with world.server() as server, grpc.insecure_channel(server.target) as channel:
-        both, request = Both(server, channel), named_request(CONTEXT, TWO)
+        both, request = Both(server, channel), row_wise_request(CONTEXT, TWO)
         found = both.by_grpc("Predict", request)
         assert found == both.without("Predict", request)
         assert found[0] == "UNAVAILABLE"
@@ -208,7 +209,7 @@ def test_unloaded_model_is_unavailable_on_every_transport() -> None:
 
 def test_canceled_or_expired_calls_are_not_computed(world: World) -> None:
     server = world.server()
-    model, request = server.router.decode(named_request(CONTEXT, TWO).SerializeToString())
+    model, request = server.router.decode(row_wise_request(CONTEXT, TWO).SerializeToString())
     with pytest.raises(TooLateError, match="before the response was ready"):
         model.predict(request, Caller(waits=False))
     with model.turns, pytest.raises(TooLateError):

@@ -21,7 +21,7 @@ from trilith.base.rpc.backlog import BacklogEstimator
 from trilith.base.rpc.stream_window import LEAST
 from trilith.serving import predict_pb2_grpc as pb_grpc
 from trilith.serving.config import ServingConfig
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -80,7 +80,7 @@ def unfinished_calls(
 def predict_until_answered(channel: Any) -> None:
     """Ask again while the server is busy; it must not stay so."""
     end_s = time.monotonic() + DEADLINE_S
-    request = named_request(CONTEXT, TWO)
+    request = row_wise_request(CONTEXT, TWO)
     while True:
         try:
             response = pb_grpc.PredictStub(channel).Predict(request, timeout=DEADLINE_S)
@@ -170,7 +170,7 @@ def test_in_flight_request_bytes_are_bounded(world: World, monkeypatch: pytest.M
         held = [arrivals.admit(bytes(1_000)) for _ in range(3)]
         assert [arrival.has_room for arrival in held] == [True, True, False]
         with pytest.raises(grpc.RpcError) as rejected:
-            pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
+            pb_grpc.PredictStub(channel).Predict(row_wise_request(CONTEXT, TWO), timeout=DEADLINE_S)
         assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         for arrival in held:
             arrivals.release(arrival)
@@ -199,13 +199,13 @@ def test_overloaded_server_immediately_rejects_only_predictions(
 ) -> None:
     with raw_channel(server) as channel:
         predict_until_answered(channel)
-        monkeypatch.setattr(BacklogEstimator, "is_too_long", True)
+        monkeypatch.setattr(BacklogEstimator, "exceeds_deadlines", True)
         with pytest.raises(grpc.RpcError) as rejected:
-            pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
+            pb_grpc.PredictStub(channel).Predict(row_wise_request(CONTEXT, TWO), timeout=DEADLINE_S)
         assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         health: Any = health_pb2_grpc.HealthStub(channel)
         assert health.Check(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S).status == 1
-        monkeypatch.setattr(BacklogEstimator, "is_too_long", False)
+        monkeypatch.setattr(BacklogEstimator, "exceeds_deadlines", False)
         predict_until_answered(channel)
 
 

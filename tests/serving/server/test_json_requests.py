@@ -42,7 +42,7 @@ def test_decoding_does_not_depend_on_earlier_requests(usual, data) -> None:
     assert outcome(decode, body) == outcome(PredictDecoder(3), body)
 
 
-def test_a_repeated_layout_skips_the_general_decoder(monkeypatch) -> None:
+def test_repeated_json_structure_uses_the_fast_decoder(monkeypatch) -> None:
     decode, body = PredictDecoder(3), body_of([{"item": 1, "price": 2.5}, {"price": 1, "item": 2}])
     wanted = [decode(body) for _ in range(2)][-1]
     monkeypatch.setattr(

@@ -38,7 +38,7 @@ from trilith.serving.errors import PredictError
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import TableStore
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.server.server import PredictServer
 from trilith.serving.server.traffic_split import TrafficSplit
@@ -132,7 +132,7 @@ def test_gauges_describe_the_serving_model(both: Both) -> None:
     assert newest_event_s() == own_s
 
 
-def test_model_name_takes_precedence_over_a_label(world: World) -> None:
+def test_model_name_takes_precedence_over_a_model_alias(world: World) -> None:
     """A model that was called so when it was one may be the live one by now."""
     with (
         PredictServer(world.predictor, world.clock) as server,
@@ -286,7 +286,7 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
         )
 
         def ask_plainly(number: int) -> None:
-            request = named_request(CONTEXT, TWO)
+            request = row_wise_request(CONTEXT, TWO)
             request.request_id = f"plain {number}"
             response = call(request, timeout=DEADLINE_S)
             check(response.model, response.probabilities)

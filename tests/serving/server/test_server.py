@@ -41,7 +41,7 @@ from trilith.serving.errors import (
     TooLargeError,
 )
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.requests import named_request
+from trilith.serving.requests import row_wise_request
 from trilith.serving.server.server import PredictServer
 from trilith.serving.server.service import SERVICE, PredictService
 
@@ -120,7 +120,7 @@ def test_a_health_watch_survives_the_stop_of_another_server_in_the_process(world
             watch.cancel()
 
 
-def test_a_model_that_cannot_predict_is_not_announced(caplog: pytest.LogCaptureFixture) -> None:
+def test_server_is_not_ready_if_its_model_fails_warm_up(caplog: pytest.LogCaptureFixture) -> None:
     world = make_world(ready=False)
     whole = block(1)
     broken = {
@@ -253,7 +253,7 @@ def test_client_retries_on_another_server_if_one_is_overloaded(
         PredictClient(full.target, timeout_s=DEADLINE_S, retry=RetrySettings(rounds=2)) as alone,
     ):
         client.predict(CONTEXT, TWO[:1])
-        request = named_request(CONTEXT, TWO)
+        request = row_wise_request(CONTEXT, TWO)
         blocked = pb_grpc.PredictStub(channel).Predict.future(request, timeout=DEADLINE_S)
         while not predictor.entered.acquire(timeout=0.1):
             if blocked.done():  # the place of the call before was not free yet

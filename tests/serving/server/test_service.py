@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_both_request_forms_give_the_same_response_for_many_candidates(
+def test_named_and_packed_requests_match_for_many_candidates(
     client: PredictClient,
 ) -> None:
     n = 3_000

@@ -75,7 +75,7 @@ def test_a_prediction_is_part_of_its_callers_trace(provider: TracerProvider, wor
 
 
 @pytest.mark.system
-def test_without_a_tracer_nothing_is_wrapped() -> None:
+def test_no_interceptors_are_added_without_a_tracer() -> None:
     assert isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
     with grpc.insecure_channel("127.0.0.1:1") as channel:
         assert add_channel_tracing(channel) is channel

@@ -109,7 +109,7 @@ def test_responses_match_an_unpartitioned_replica(kind: str, own: Part | None) -
     assert found.unknown_fids[TABLE] > 0
 
 
-def test_each_row_is_in_exactly_one_part_also_after_a_base_snapshot() -> None:
+def test_each_row_is_in_exactly_one_serving_shard_also_after_a_snapshot() -> None:
     model = PartedModel(KINDS["fm"], rows=5_000)
     parts = [Part(number, 4) for number in range(1, 5)]
     fed = [apply(model.replica(part.buckets), model.blocks(1)) for part in parts]
@@ -123,7 +123,7 @@ def test_each_row_is_in_exactly_one_part_also_after_a_base_snapshot() -> None:
 
 
 @pytest.mark.parametrize("text", ["0/4", "5/4", "1/0", "half", "1/2000", ""])
-def test_invalid_part_is_rejected(text: str) -> None:
+def test_invalid_serving_shard_spec_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="part"):
         Part.parse(text)
 
@@ -164,7 +164,7 @@ def test_rows_are_never_torn_or_older_than_the_response_version(model: PartedMod
 
 
 @pytest.mark.system
-def test_no_request_fails_while_one_copy_of_each_part_remains(model: PartedModel) -> None:
+def test_no_request_fails_while_each_serving_shard_has_one_replica(model: PartedModel) -> None:
     """One of two is killed in the middle of anything; once both are away, the answer says which part."""
     with PartServers(model, 2) as servers, PartChild() as child:
         servers.apply(model.blocks(1))
@@ -188,7 +188,7 @@ def test_no_request_fails_while_one_copy_of_each_part_remains(model: PartedModel
 
 
 @pytest.mark.system
-def test_overloaded_part_is_reported_as_busy_and_not_unavailable(
+def test_overloaded_serving_shard_is_reported_as_busy_and_not_unavailable(
     model: PartedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So that clients ask others at once, and come back to this server soon."""
@@ -215,7 +215,7 @@ def test_overloaded_part_is_reported_as_busy_and_not_unavailable(
 
 
 @pytest.mark.system
-def test_server_starts_even_if_a_part_fails_during_warm_up(
+def test_server_starts_even_if_a_serving_shard_fails_during_warm_up(
     model: PartedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with PartServers(model, 1) as servers:
@@ -239,7 +239,7 @@ def test_server_starts_even_if_a_part_fails_during_warm_up(
 
 
 @pytest.mark.system
-def test_a_server_of_another_part_or_model_is_not_read(model: PartedModel) -> None:
+def test_server_with_the_wrong_serving_shard_is_not_read(model: PartedModel) -> None:
     with PartServers(model, 2) as servers:
         servers.apply(model.blocks(1))
         servers.servers.reverse()
@@ -275,7 +275,7 @@ def test_old_generation_is_accepted_only_during_the_grace_period() -> None:
     assert "job files differ" in (rule.rejection_reason(_version((2, 10), name="other")) or "")
 
 
-def test_checkpoints_are_not_mixed() -> None:
+def test_serving_shard_at_a_different_checkpoint_is_rejected() -> None:
     rule = OneVersion(_version((1, 9), (1, 9)))
     assert rule.rejection_reason(_version((1, 9), (1, 9))) is None
     assert "epoch 8 to 9, but this server serves 9" in (

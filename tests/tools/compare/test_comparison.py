@@ -145,7 +145,7 @@ def test_incomparable_jobs_are_rejected_with_advice(
     assert message in result.output
 
 
-def test_live_job_is_compared_on_its_history_from_scratch(
+def test_streaming_job_is_compared_from_scratch_on_its_historical_data(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name in ("past", "present"):

@@ -22,7 +22,7 @@ from trilith.job.planner import resolve_plan
 from trilith.tools.compare.comparison import TrialConfig, compare_trials, training_only_plan
 from trilith.tools.compare.learner_processes import LearnerProcesses
 from trilith.tools.compare.learner_server import LearnerServer
-from trilith.tools.compare.packed_batches import pack, unpack_batch
+from trilith.tools.compare.packed_batches import pack_batch, unpack_batch
 from trilith.tools.compare.sent_stream import iter_groups
 from trilith.tools.compare.shared_batches import SharedTrialStream
 from trilith.worker.stream.reader import StreamRequest
@@ -162,7 +162,7 @@ def test_packed_batch_round_trips(tmp_path: Path) -> None:
         if prepared is None:
             continue
         count += 1
-        packed = pickle.dumps(pack(prepared, plan.train.metrics.columns))
+        packed = pickle.dumps(pack_batch(prepared, plan.train.metrics.columns))
         found = unpack_batch(pickle.loads(packed))  # noqa: S301  # just written
         assert found.batch.spans == prepared.batch.spans
         assert found.records.columns.column("device") == prepared.records.columns.column("device")

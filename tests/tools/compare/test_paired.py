@@ -38,7 +38,7 @@ def stream(rng: np.random.Generator, n: int) -> tuple[np.ndarray, np.ndarray]:
     return truth.astype(np.float32), (rng.random(n) < truth).astype(np.float32)
 
 
-def test_blocks_depend_on_the_records_and_not_on_batches() -> None:
+def test_evaluation_blocks_are_independent_of_batch_size() -> None:
     rng = np.random.default_rng(7)
     predictions, labels = stream(rng, 3_000)
     (first, interims), (other, other_looks) = (
@@ -117,7 +117,7 @@ def test_confidence_intervals_have_their_nominal_coverage() -> None:
     assert (held <= 0.98 * SEEDS).all(), held
 
 
-def test_too_few_blocks_give_no_verdict() -> None:
+def test_too_little_data_gives_no_confidence_interval() -> None:
     predictions, labels = stream(np.random.default_rng(1), 5)
     blocks, _ = accumulate_blocks(predictions, labels, 5)
     found = loss_difference(blocks, blocks, level=0.95)

@@ -4,7 +4,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.tools.init.pairs import MOST_PAIRS, select_pairs
+from trilith.tools.init.pairs import MOST_PAIRS, select_feature_crosses
 
 ROWS = 3_000
 
@@ -23,10 +23,12 @@ def selected(columns, labels):
         {"name": name, "kind": "numeric" if column.dtype.kind == "f" else "categorical"}
         for name, column in columns.items()
     ]
-    return select_pairs(entries, lambda name: pa.array(columns[name]), np.asarray(labels, float))
+    return select_feature_crosses(
+        entries, lambda name: pa.array(columns[name]), np.asarray(labels, float)
+    )
 
 
-def test_few_ids_or_few_rows_need_no_selection(rng):
+def test_few_columns_or_rows_skip_feature_interaction_selection(rng):
     assert selected(noise(rng, 8), np.ones(ROWS)) == "auto"
     assert selected({"x": rng.random(5)}, np.ones(5)) == "auto"
 
@@ -39,14 +41,14 @@ def test_an_xor_is_found_among_60_columns_of_a_table_that_is_sorted_by_label(rng
     assert len({*map(frozenset, found)}) == len(found) == MOST_PAIRS
 
 
-def test_a_sparse_pair_is_found(rng):
+def test_sparse_feature_interaction_is_found(rng):
     user, item = rng.integers(100, size=(2, ROWS))
     labels = rng.integers(2, size=(100, 100))[user, item]
     found = selected(noise(rng, 20) | {"user": user, "item": item}, labels)["of"]
     assert {*found[0]} == {"user", "item"}
 
 
-def test_copies_of_a_strong_pair_do_not_displace_a_weak_pair(rng):
+def test_copies_of_a_strong_interaction_do_not_displace_a_weak_one(rng):
     a, b, c, d = rng.integers(2, size=(4, ROWS))
     copies = {f"{name}{at}": column for name, column in (("a", a), ("b", b)) for at in range(8)}
     labels = rng.random(ROWS) < 0.1 + 0.6 * (a ^ b) + 0.2 * (c ^ d)
@@ -56,13 +58,13 @@ def test_copies_of_a_strong_pair_do_not_displace_a_weak_pair(rng):
 
 
 @pytest.mark.parametrize("rate", [0, 0.01, 0.5])
-def test_random_labels_select_the_same_pairs_as_no_labels(rng, rate):
+def test_random_labels_select_the_same_interactions_as_no_labels(rng, rate):
     columns = noise(rng, 40)
     assert selected(columns, rng.random(ROWS) < rate) == selected(columns, np.full(ROWS, np.nan))
 
 
 @pytest.mark.parametrize(("scale", "shift"), [(1, 0), (1e-9, 0), (1e6, 0), (1, 1e4), (-1, 0)])
-def test_boundaries_are_short_and_give_buckets_of_similar_size(rng, scale, shift):
+def test_bucket_boundaries_have_few_digits_and_give_balanced_buckets(rng, scale, shift):
     numbers = rng.lognormal(size=ROWS) * scale + shift
     edges = selected({"x": numbers}, np.ones(ROWS))["boundaries"]["x"]
     assert len(edges) == 7
@@ -85,7 +87,7 @@ def test_boundaries_ignore_invalid_numbers_and_split_around_a_frequent_value(rng
     assert "empty" not in found
 
 
-def test_a_product_is_found_for_a_numeric_label_despite_an_outlier(rng):
+def test_multiplicative_interaction_is_found_despite_a_label_outlier(rng):
     first, second = rng.normal(size=(2, ROWS))
     labels = first * second
     labels[5] = 1e9

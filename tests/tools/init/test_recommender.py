@@ -70,7 +70,7 @@ def test_only_columns_that_describe_the_item_are_attributes(tmp_path):
     assert {entry.column for entry in draft.left_out} == {"brand", "country"}
 
 
-def test_an_anonymous_id_is_the_guest_if_users_are_missing(tmp_path):
+def test_anonymous_id_column_identifies_guests_if_user_ids_are_missing(tmp_path):
     guests = {"anonymousId": [f"a{user}" for user in USERS]}
     assert "guest" not in draft_from_columns(tmp_path, guests).sections["model"]
     draft = draft_from_columns(tmp_path, guests | {"user": pa.array(USERS, mask=ITEMS % 3 == 0)})
@@ -124,7 +124,7 @@ def test_time_of_day_is_not_inferred_as_an_id(tmp_path):
         lambda n: f"a{n % 20},b{n % 50},c{n % 70}",
     ],
 )
-def test_baskets_and_unclear_columns_need_options(tmp_path, line):
+def test_baskets_and_ambiguous_columns_require_user_and_item_options(tmp_path, line):
     (tmp_path / "log.csv").write_text("\n".join(map(line, range(N))))
     with pytest.raises(InitError, match="give --user and --item"):
         draft_and_validate(tmp_path / "log.csv")
@@ -136,7 +136,7 @@ def test_serial_dates_are_parsed_under_any_time_column_name(tmp_path, name):
     assert draft.sections["event_time"] == {"column": name, "unit": "excel"}
 
 
-def test_revisits_count_as_repeats_but_reloads_do_not(tmp_path):
+def test_repeat_consumption_is_inferred_from_revisits_but_not_reloads(tmp_path):
     reloads = {"user": USERS[np.arange(N) // 2], "item": ITEMS[np.arange(N) // 2]}
     assert not draft_from_columns(tmp_path, reloads).sections["model"]["repeats"]
     assert draft_from_columns(tmp_path, {"user": USERS % 10}).sections["model"]["repeats"]
@@ -145,7 +145,7 @@ def test_revisits_count_as_repeats_but_reloads_do_not(tmp_path):
     ]
 
 
-def test_ratings_become_a_recommender_on_request(tmp_path):
+def test_ratings_log_gives_a_recommender_job_only_if_requested(tmp_path):
     ratings = {"rating": 1 + np.arange(N) % 5}
     assert draft_from_columns(tmp_path, ratings).label is not None
     assert set(kinds(draft_from_columns(tmp_path, ratings, model="recommender"))) == {

@@ -27,7 +27,7 @@ def test_clean_stream_never_triggers_the_guard(seed: int) -> None:
 
 
 @pytest.mark.parametrize("poison", POISONS)
-def test_bad_data_triggers_a_hold_within_one_window_until_it_ends(poison: str) -> None:
+def test_bad_data_pauses_publishing_within_one_window_until_it_ends(poison: str) -> None:
     outcome = run_poisoned((1, poison), Season(), (0.2, 0.25), SETTINGS.warm_up_s, 3 * WINDOW_S)
     assert outcome.alarms == []
     assert outcome.held_s is not None
@@ -94,7 +94,7 @@ def test_unobserved_windows_are_not_treated_as_an_upstream_outage() -> None:
     assert guard.check_window(75, nothing, 0.95)
 
 
-def test_overlapping_sales_raise_no_alarm() -> None:
+def test_successive_traffic_spikes_raise_no_alarm_unless_extreme() -> None:
     guard, stream = trained()
     usual = stream.at(0.5)
     for number, times in enumerate([4, 4, 14, 14, 14], start=60):
@@ -141,7 +141,7 @@ def test_bad_served_predictions_raise_an_alarm_that_discards_no_data():
     [alarm] = guard.close_window(60, bad)
     assert "served predictions" in str(alarm)
     assert not guard.has_bad_data
-    assert not guard.close_window(61, bad.without_served())
+    assert not guard.close_window(61, bad.without_served_stats())
 
 
 def test_a_baseline_without_the_served_metrics_is_restored():

@@ -67,7 +67,7 @@ def test_every_example_is_counted_in_its_window() -> None:
     np.testing.assert_allclose(first.moments[0], [37, 37 * np.arcsinh(2), 37 * np.arcsinh(2) ** 2])
 
 
-def test_new_ids_are_reported_only_after_enough_history() -> None:
+def test_unseen_ids_are_reported_only_after_a_warm_up_period() -> None:
     own = observer()
     for second in range(0, 60, 5):
         users = 5 if second < 40 else 9

@@ -10,8 +10,12 @@ import pytest
 
 from trilith.worker.metrics.auc import exact_auc
 from trilith.worker.metrics.popularity import _CAPACITY, Popularity
-from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics, carry_over_state
-from trilith.worker.metrics.verdict import judge_job
+from trilith.worker.metrics.progressive import (
+    MetricsSpec,
+    ProgressiveMetrics,
+    state_kept_after_reset,
+)
+from trilith.worker.metrics.verdict import assess_job_quality
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.summary import PopularityBaseline
@@ -126,7 +130,7 @@ def test_worker_with_fresh_metrics_inherits_the_click_counts() -> None:
     whole, first, second = (ProgressiveMetrics(SPEC) for _ in range(3))
     count(whole, shown)
     count(first, shown[:80])
-    second.reset_after(carry_over_state(first.to_dict()))
+    second.reset_after(state_kept_after_reset(first.to_dict()))
     assert second.totals().examples == 0
     count(second, shown[80:])
     first.merge(second)
@@ -172,8 +176,8 @@ def test_verdict_is_good_only_if_the_model_beats_the_popularity_baseline() -> No
     count(good, shown, None)
     rate = np.mean([clicked for *_, clicks in shown for clicked in clicks])
     count(bad, shown, float(rate))
-    assert judge_job(good).good is True
-    assert "Ranks slates better than the click" in judge_job(good).text
-    verdict = judge_job(bad)
+    assert assess_job_quality(good).good is True
+    assert "Ranks slates better than the click" in assess_job_quality(good).text
+    verdict = assess_job_quality(bad)
     assert verdict.good is False
     assert verdict.text.startswith("RANKS SLATES NO BETTER THAN THE CLICK")

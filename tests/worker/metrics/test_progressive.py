@@ -128,7 +128,7 @@ def test_empty_batches_and_single_classes_leave_metrics_undefined() -> None:
     assert total.log_loss == pytest.approx(-math.log(0.8), abs=1e-7)
 
 
-def test_frequent_values_have_their_own_metrics_and_the_rest_share_one() -> None:
+def test_frequent_group_values_get_own_metrics_and_the_rest_are_pooled() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(group_by=("g",), group_capacity=3))
     random = np.random.default_rng(3)
     late_star = 0

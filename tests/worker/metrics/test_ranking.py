@@ -148,7 +148,7 @@ def test_windows_hold_the_impressions_that_end_in_them() -> None:
     assert ranking_summary(metrics).impressions == 4
 
 
-def test_rows_too_far_apart_are_two_impressions_and_memory_is_bounded() -> None:
+def test_distant_rows_with_one_impression_id_are_split_to_bound_memory() -> None:
     metrics = ProgressiveMetrics(
         MetricsSpec(window_s=None, impressions=True, impression_column="seen")
     )

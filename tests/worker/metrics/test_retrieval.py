@@ -14,7 +14,7 @@ from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.distinct import DistinctCount
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.metrics.retrieval import RetrievalSample
-from trilith.worker.metrics.verdict import judge_job
+from trilith.worker.metrics.verdict import assess_job_quality
 from trilith.worker.step import BatchResult
 
 SPEC = MetricsSpec(window_s=10, top_k=3, has_labels=False)
@@ -101,7 +101,7 @@ def test_state_without_top_k_metrics_has_no_new_keys_and_loads():
     assert ProgressiveMetrics(MetricsSpec(top_k=10)).restore(state) == []
 
 
-def test_subset_of_a_result_keeps_only_its_own_requests():
+def test_slicing_a_batch_result_also_slices_its_retrieval_sample():
     sample = sample_of([True, False, True], [False] * 3)._replace(rows=np.array([1, 4, 6]))
     assert BatchResult(np.zeros(8), retrieval=sample).truncate(5).retrieval.rows.tolist() == [1, 4]
     later = sample.among(np.arange(3, 8))
@@ -118,7 +118,7 @@ def test_subset_of_a_result_keeps_only_its_own_requests():
     ],
 )
 def test_the_verdict_allows_for_the_sampling_error(batches, own, good, text):
-    verdict = judge_job(metrics_from_batches(range(batches), own))
+    verdict = assess_job_quality(metrics_from_batches(range(batches), own))
     assert verdict.good is good
     assert text in verdict.text
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.metrics.verdict import judge_job, unreliable_reason
+from trilith.worker.metrics.verdict import assess_job_quality, unreliable_reason
 
 N = 6_000
 
@@ -75,15 +75,17 @@ def test_labels_that_are_sorted_in_blocks_are_reported(numbers, block):
         is None
     )
     labels = np.sort(labels.reshape(-1, block)).ravel()
-    verdict = judge_job(compute_metrics(tracking_predictions(labels), labels, numbers=numbers))
+    verdict = assess_job_quality(
+        compute_metrics(tracking_predictions(labels), labels, numbers=numbers)
+    )
     assert verdict.good is False
     assert "shuffle" in verdict.text
 
 
 def test_a_time_series_is_predicted_well_if_the_model_beats_the_last_value():
     labels = np.random.default_rng(0).normal(size=N).cumsum()
-    assert judge_job(compute_metrics(labels + 0.5, labels, numbers=True)).good
-    assert not judge_job(compute_metrics(labels + 2, labels, numbers=True)).good
+    assert assess_job_quality(compute_metrics(labels + 0.5, labels, numbers=True)).good
+    assert not assess_job_quality(compute_metrics(labels + 2, labels, numbers=True)).good
 
 
 def test_tracking_a_drifting_rate_counts_as_a_gain_only_with_delayed_labels():
@@ -91,18 +93,18 @@ def test_tracking_a_drifting_rate_counts_as_a_gain_only_with_delayed_labels():
     labels = np.float32(np.random.default_rng(0).random(N) < np.where(is_late, 0.6, 0.1))
     metrics = compute_metrics(np.where(is_late, 0.5, 0.2), labels)
     assert metrics.totals().normalized_entropy < 0.9
-    assert judge_job(metrics).text.startswith("No clear gain")
+    assert assess_job_quality(metrics).text.startswith("No clear gain")
     metrics.served = N
-    assert judge_job(metrics).good
+    assert assess_job_quality(metrics).good
 
 
 @pytest.mark.parametrize(("rows", "good"), [(100, None), (N, True)])
-def test_a_small_gain_needs_many_examples(rows, good):
+def test_small_gain_over_the_baseline_needs_many_examples_to_be_significant(rows, good):
     labels = np.resize([0, 1], rows)
     is_right = np.arange(rows) % 25 < 14
     metrics = compute_metrics(np.where(labels == is_right, 0.56, 0.44), labels)
     assert metrics.totals().normalized_entropy < 1
-    assert judge_job(metrics).good is good
+    assert assess_job_quality(metrics).good is good
 
 
 def test_a_state_without_a_running_rate_is_judged_by_the_constant_rate():
@@ -111,4 +113,4 @@ def test_a_state_without_a_running_rate_is_judged_by_the_constant_rate():
     state = metrics.to_dict()
     del state["running"], state["repeats"]
     assert metrics.restore(state) == []
-    assert judge_job(metrics).text.endswith("baseline: log loss 0.1054 against 0.6931.")
+    assert assess_job_quality(metrics).text.endswith("baseline: log loss 0.1054 against 0.6931.")

@@ -55,7 +55,7 @@ def test_incompatible_state_is_rejected(change: dict[str, object], said: str) ->
         ProgressiveMetrics.from_dict({}, spec)
 
 
-def test_sums_with_more_cells_than_bins_are_rejected() -> None:
+def test_saved_histogram_with_too_many_bins_is_rejected() -> None:
     state = ProgressiveMetrics(MetricsSpec(total_bins=4, frozen_s=None)).to_dict()
     state["total"] |= {"gaps": b"\x01\x08", "counts": b"\x01\x01"}
     with pytest.raises(MetricsError, match="more sums than these settings allow"):

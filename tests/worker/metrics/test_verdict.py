@@ -78,7 +78,7 @@ def test_model_cannot_be_evaluated_with_only_one_class(positives: int) -> None:
     assert "the model cannot be evaluated" in text
 
 
-def test_latest_half_is_whole_windows_covering_at_least_half_the_examples() -> None:
+def test_recent_metrics_use_whole_windows_with_at_least_half_the_examples() -> None:
     windows = measured((0.5, 500, 9), (0.5, 100, 8), (0.5, 300, 7), (0.5, 200, 6)).windows()
     latest = recent_metrics(windows)
     assert latest is not None

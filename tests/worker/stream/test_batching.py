@@ -115,7 +115,7 @@ def test_batches_read_together_split_into_the_same_batches(
 
 
 @given(st.integers(0, 60), chunk_sizes, st.integers(1, 4), st.integers(1, 9), st.integers(0, 60))
-def test_growing_batches_depend_only_on_their_position(
+def test_batch_size_ramp_up_depends_only_on_the_stream_offset(
     records: int, chunks: list[int], size: int, at_once: int, begin: int
 ) -> None:
     size_at, begin = partial(BatchSizeGrowth(3, 2).size_at, size), min(begin, records)
@@ -150,7 +150,7 @@ class Padded(ListSource):
 
 
 @given(chunk_sizes, st.frozensets(st.integers(0, 60), min_size=20), st.integers(1, 6))
-def test_padding_takes_a_fraction_of_a_batch_for_any_chunking(
+def test_padding_records_count_fractionally_toward_the_batch_size(
     chunks: list[int], padding: frozenset[int], size: int
 ) -> None:
     reader = StreamReader(

@@ -21,7 +21,7 @@ from tests.worker.streams import (
     timed_source,
 )
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import quiet_chunk
+from trilith.ingest.stream.events import idle_marker_chunk
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class GrowingSource(ListSource):
                 yield self.chunk(partition, at, end)
                 at = end
             else:
-                yield quiet_chunk(partition, at)
+                yield idle_marker_chunk(partition, at)
 
     def wait(self, timeout_s: float) -> None:
         assert timeout_s > 0
@@ -180,7 +180,7 @@ def test_catching_up_on_a_deleted_file_does_not_end_a_paused_live_job() -> None:
 
 
 @pytest.mark.parametrize(("is_failing", "last_s"), [(False, 0.1), (True, 0.02)])
-def test_an_idle_stream_is_polled_less_often_unless_it_is_retried(
+def test_idle_stream_polling_backs_off_except_during_io_error_retries(
     is_failing: bool, last_s: float
 ) -> None:
     """The backoff after an I/O error is counted in polls."""
@@ -227,7 +227,7 @@ def test_records_needed_by_a_lagging_shard_are_awaited_during_a_source_outage() 
     def read(partition: str, begin: int) -> Iterator[EventChunk]:
         for chunk in read_on(partition, begin):
             for _ in range(3):
-                yield quiet_chunk(partition, chunk.span.begin, is_silent=True)
+                yield idle_marker_chunk(partition, chunk.span.begin, is_silent=True)
             yield chunk
 
     source.read = read  # type: ignore[method-assign]

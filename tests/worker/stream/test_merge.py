@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.worker.streams import TIMED, ListSource, assert_batch_consistent, order_of, timed_source
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, timed_chunks
+from trilith.ingest.stream.event_times import BEFORE_ALL, iter_timed_chunks
 from trilith.worker.stream.merge import MergeInput, merge_by_event_time
 
 if TYPE_CHECKING:
@@ -34,7 +34,9 @@ def feeds_of(
 ) -> list[MergeInput]:
     def feed(name: str) -> MergeInput:
         def opened(position: int) -> Iterator[TimedChunk]:
-            return timed_chunks(lambda offset: source.read(name, offset), position, TIMED, None)
+            return iter_timed_chunks(
+                lambda offset: source.read(name, offset), position, TIMED, None
+            )
 
         return MergeInput(name, begins.get(name, 0), earliest[name], opened)
 
@@ -110,7 +112,7 @@ def test_merge_yields_the_earliest_record_for_any_read_pattern(
     assert_contiguous(found, place)
     for batch in found:
         assert_batch_consistent(batch)
-        offsets = [batch.source_of(at)[1] for at in batch.places.tolist()]
+        offsets = [batch.partition_and_offset_at(at)[1] for at in batch.places.tolist()]
         assert batch.columns.column("value").to_pylist() == offsets
         assert batch.columns.column("ts").to_pylist() == batch.event_ts_us.tolist()
     assert source.open_reads == 0

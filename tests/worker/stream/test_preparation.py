@@ -91,7 +91,7 @@ def batch_contents(batch: Batch) -> tuple[object, ...]:
     return batch.size, columns, arrays, batch.spans, batch.ingest_us
 
 
-def test_batches_without_rows_keep_their_spans() -> None:
+def test_empty_batches_keep_their_offset_ranges() -> None:
     empty, nothing_good = (
         reject_all(records(0, 4)),
         with_values(records(4, 8), "click", dict.fromkeys(range(4), 5)),

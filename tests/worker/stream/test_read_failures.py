@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tests.worker.streams import UNTIMED, ListSource
-from trilith.ingest.stream.events import ReadFailures, quiet_chunk
+from trilith.ingest.stream.events import ReadFailures, idle_marker_chunk
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ class TornSource(ListSource):
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         yield from super().read(partition, begin)
         while True:
-            yield quiet_chunk(partition, self.sizes[partition])
+            yield idle_marker_chunk(partition, self.sizes[partition])
 
     def wait(self, timeout_s: float) -> None:
         """Nothing comes any more."""

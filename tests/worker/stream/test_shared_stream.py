@@ -38,7 +38,7 @@ def in_threads(*bodies: Callable[[], object]) -> None:
         assert not thread.is_alive()
 
 
-def test_each_follower_gets_every_item_once_and_items_are_produced_once() -> None:
+def test_each_consumer_gets_every_item_once_and_items_are_produced_once() -> None:
     made: list[int] = []
 
     def items() -> Iterator[int]:
@@ -54,7 +54,7 @@ def test_each_follower_gets_every_item_once_and_items_are_produced_once() -> Non
     assert stream.is_finished
 
 
-def test_follower_lead_is_bounded_and_departed_followers_are_not_awaited() -> None:
+def test_consumer_lead_is_bounded_and_removed_consumers_are_not_awaited() -> None:
     made: list[int] = []
 
     def items() -> Iterator[int]:
@@ -79,7 +79,7 @@ def test_follower_lead_is_bounded_and_departed_followers_are_not_awaited() -> No
     assert [*stream.iter_for_follower(2, never)] == [*range(100)]
 
 
-def test_read_error_reaches_each_follower_after_all_earlier_items() -> None:
+def test_read_error_reaches_each_consumer_after_all_earlier_items() -> None:
     def items() -> Iterator[int]:
         yield from range(5)
         raise OSError("torn off")
@@ -93,7 +93,7 @@ def test_read_error_reaches_each_follower_after_all_earlier_items() -> None:
         assert got == [*range(5)]
 
 
-def test_waiting_follower_exits_when_canceled() -> None:
+def test_waiting_consumer_exits_when_canceled() -> None:
     stream = make_shared_stream(iter(range(100)), 2, most_ahead=4)
     left = threading.Event()
     got: list[int] = []
@@ -107,7 +107,7 @@ def test_waiting_follower_exits_when_canceled() -> None:
     assert [*stream.iter_for_follower(1, never)] == [*range(100)]
 
 
-def test_concurrency_limit_holds_and_all_followers_get_every_item() -> None:
+def test_concurrency_limit_holds_and_all_consumers_get_every_item() -> None:
     """Also where the fastest must wait for the slowest, who has no turn yet."""
     shared = SharedStream(
         iter(range(200)), followers=6, most_ahead=1, at_work=2, processor_s=lambda: 0.0

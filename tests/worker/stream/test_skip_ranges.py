@@ -16,11 +16,11 @@ from tests.worker.streams import (
     reader_of,
     timed_source,
 )
-from trilith.ingest.stream.offset_ranges import difference, union_ranges
+from trilith.ingest.stream.offset_ranges import subtract_ranges, union_ranges
 from trilith.model.assembly.label_delay import LabelDelay
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.stream.delayed import DelayedReader
-from trilith.worker.stream.skip_ranges import drop_skipped
+from trilith.worker.stream.skip_ranges import drop_skipped_records
 
 if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
@@ -48,7 +48,7 @@ def test_batches_with_skips_equal_the_original_batches_minus_skipped_records(
 ) -> None:
     source = timed_source({"p": times[:SIZE], "q": times[SIZE:-7]}, chunks, bad)
     plain = read(source, batch)
-    for filtered, other in zip(drop_skipped(iter(plain), skips), plain, strict=True):
+    for filtered, other in zip(drop_skipped_records(iter(plain), skips), plain, strict=True):
         assert_batch_consistent(filtered)
         assert (filtered.begin, filtered.end, filtered.spans) == (
             other.begin,
@@ -58,7 +58,8 @@ def test_batches_with_skips_equal_the_original_batches_minus_skipped_records(
         out = {
             place
             for place in range(other.begin, other.end)
-            if other.source_of(place)[1] in skipped_offsets(skips, other.source_of(place)[0])
+            if other.partition_and_offset_at(place)[1]
+            in skipped_offsets(skips, other.partition_and_offset_at(place)[0])
         }
         assert filtered.skipped == len(out)
         kept = [row for row, place in enumerate(other.places.tolist()) if place not in out]
@@ -76,14 +77,14 @@ def test_a_delayed_label_is_skipped_by_the_event_time_of_its_record() -> None:
     reader = DelayedReader(
         source, TIMED, delay=delay, folder=None, columns=("value",), batch_size=4
     )
-    stream = drop_skipped(reader.read(["p"], [{}]), {EVENT_TIME: ((102, 107),)})
+    stream = drop_skipped_records(reader.read(["p"], [{}]), {EVENT_TIME: ((102, 107),)})
     values = [value for batch in stream for value in batch.columns["value"].to_pylist()]
     assert sorted(values) == sorted([0, 1, 7, 8, 9] * 2)
 
 
 def test_early_exit_closes_the_source() -> None:
     source = ListSource({"p": 100})
-    stream = drop_skipped(reader_of(source, 10).read(["p"], ()), {"p": ((0, 5),)})
+    stream = drop_skipped_records(reader_of(source, 10).read(["p"], ()), {"p": ((0, 5),)})
     next(stream)
     assert source.open_reads == 1
     stream.close()  # type: ignore[attr-defined]
@@ -104,7 +105,7 @@ def test_union_skips_records_in_any_of_its_ranges(several: list[Skips]) -> None:
 
 @given(skips_of, skips_of)
 def test_difference_skips_records_only_in_the_first_range(one: Skips, other: Skips) -> None:
-    found = difference(one, other)
+    found = subtract_ranges(one, other)
     for partition in ("p", "q"):
         expected = skipped_offsets(one, partition) - skipped_offsets(other, partition)
         assert skipped_offsets(found, partition) == expected

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.api.inline.single_records import record_time_us, record_value
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.serving.exploration.messages import decode_explore, request_slate
+from trilith.serving.exploration.messages import decode_exploration, set_slate_options
 from trilith.serving.exploration.policies import SlateRequest
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.fast_path import FastPathReader
@@ -43,12 +43,14 @@ class InlineChooser:
     ) -> Slate:
         """Return the slate for a request, ignoring extra columns. Raises BadRequestError or RecordsError."""
         predictor = self._engine.predictor
-        known = [self._known_columns(candidate) for candidate in candidates]
+        known = [self._select_known_columns(candidate) for candidate in candidates]
         # Candidates without any of the model's columns are a mistake, which read_query() reports.
-        request = compact_request(self._known_columns(context), known if any(known) else candidates)
-        request_slate(request, places, explore)
+        request = compact_request(
+            self._select_known_columns(context), known if any(known) else candidates
+        )
+        set_slate_options(request, places, explore)
         named = None if explore is None else request.explore
-        explore = decode_explore(named, request.places, predictor.default_policy)
+        explore = decode_exploration(named, request.places, predictor.default_policy)
         wanted = SlateRequest(explore, request_id, self._random_share)
         time, now_us = self._engine.spec.examples.event_time, self._engine.clock.now_us()
         if isinstance(time, EventTimeSpec) and record_value(context, time.column) is not None:
@@ -61,11 +63,11 @@ class InlineChooser:
         if features is None:
             found = predictor.predict(read_query(request, self._rules, now_us), wanted)
         else:
-            found = predictor.predict_features(features, wanted)
+            found = predictor.predict_from_features(features, wanted)
         assert found.slate is not None  # noqa: S101  # it was requested
         return found.slate
 
-    def _known_columns(self, record: Record) -> Record:
+    def _select_known_columns(self, record: Record) -> Record:
         if record.keys() <= self._columns:
             return record
         return {

@@ -14,7 +14,7 @@ from trilith.model.features.kernels.pair_counts import read_and_count, write_pai
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.kernels.pull import pull
 from trilith.ps.optimizers.kernels.stacking import add_terms_holding_gil
-from trilith.ps.optimizers.stacking import examples_until_step, pack_examples
+from trilith.ps.optimizers.stacking import examples_until_update, pack_examples
 from trilith.ps.state.kernels.label_counts import add_counts
 from trilith.ps.table.arrays import scratch
 
@@ -42,7 +42,7 @@ class PlainPairs:
         counts = features.pair_counts
         assert counts is not None  # noqa: S101  # the caller checks it
         self._steps, self._rows = steps, (table := shard.table(counts.table).rows)
-        self._fids, self._numbers, inputs = fids.data, numbers, counts.inputs_view(numbers)[0]
+        self._fids, self._numbers, inputs = fids.data, numbers, counts.dense_input_slice(numbers)[0]
         self._inputs, self._unread = inputs.data, np.full_like(inputs, math.nan).data
         self._members = [*enumerate(map(features.layout.field_names.index, counts.key_rules.ids))]
         codes, arguments = counts.key_arguments(numbers)
@@ -144,7 +144,7 @@ class PlainPairs:
         pending, self._pending = self._pending, []
         if pending:
             self._steps.apply({STACKING: self._pending_samples(pending)})
-        self._until_step = examples_until_step(self._steps.dense_state(STACKING))
+        self._until_step = examples_until_update(self._steps.dense_state(STACKING))
         self._removed = self._rows.reserve_removals(3 * len(self._keys) * self._until_step)
 
     def _pending_samples(self, pending: list[Any]) -> F32:

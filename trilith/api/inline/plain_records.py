@@ -24,7 +24,12 @@ from trilith.model.features.numeric import LARGEST_INPUT, Numeric
 from trilith.model.features.pair_counts import PairCount
 from trilith.model.fids import IDENTITY_BITS, value_identity
 from trilith.model.labeling.labels import USUAL_ENCODING, LabelSpec
-from trilith.model.labeling.outliers import SEEN, extremes_name, is_ordinary_label, limit_outliers
+from trilith.model.labeling.outliers import (
+    SEEN,
+    extremes_variable_name,
+    is_inlier_label,
+    neutralize_outliers,
+)
 from trilith.model.loss import finite_predictions
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.floor import FLOOR
@@ -43,7 +48,7 @@ if TYPE_CHECKING:
     from trilith.ps.shard.example_push import ShardSteps
     from trilith.worker.learners import Learner
 
-_EXTREMES = extremes_name()
+_EXTREMES = extremes_variable_name()
 _NUMBERS = frozenset({int, float, bool, np.int64, np.int32, np.float64, np.float32, np.bool_})
 _identity_of_text = lru_cache(maxsize=1 << 16)(value_identity)
 
@@ -138,7 +143,7 @@ class PlainRecords:
             found = None if found is None else self._pairs.apply_correction(found)
         if found is not None and self._model.floors and self._dense[FLOOR].item(SLOPE) < 1:
             return self._apply_floor(found, 0.0, 0.0)
-        return self._predict_as_served() if found is None else found
+        return self._predict_with_defaults() if found is None else found
 
     def train_one(self, record: Mapping[str, Any], event_ts_us: int) -> tuple[float, float] | None:
         """Train on a record and return its prediction before and after the floor, or None for the general path."""
@@ -166,10 +171,10 @@ class PlainRecords:
     def _limit_label(self) -> dict[str, F32] | None:
         """Limit a numeric label, and return the updates of the dense variables, or None if it is skipped."""
         extremes = self._dense[_EXTREMES]
-        if is_ordinary_label(self._label_cell[0], extremes):
+        if is_inlier_label(self._label_cell[0], extremes):
             extremes[0, SEEN] += 1
             return {}
-        limited, updates = limit_outliers(self._batch, self._loss, self._dense)
+        limited, updates = neutralize_outliers(self._batch, self._loss, self._dense)
         self._example.labels[:] = limited.labels
         return updates if limited.weights is None else None
 
@@ -188,7 +193,7 @@ class PlainRecords:
             steps.finish(span)
 
     def _begin_steps(self) -> ShardSteps:
-        self._steps = self._shard.begin_steps(self._example)
+        self._steps = self._shard.begin_per_example_steps(self._example)
         self._dense = {name: self._steps.dense_weights(name) for name in self._variables}
         if self._features.pair_counts is not None:
             record = self._fids, self._batch.dense
@@ -215,7 +220,7 @@ class PlainRecords:
             self._batch.dense[0, at] = number
         return True
 
-    def _predict_as_served(self) -> float | None:
+    def _predict_with_defaults(self) -> float | None:
         """Predict with the initial weights for IDs that have no row, as a server does."""
         fids, indexes = self._fids, np.arange(len(self._fids))
         rows, dense = self._shard.table(self._example.table).pull(fids), self._dense

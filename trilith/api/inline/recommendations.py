@@ -12,11 +12,11 @@ from trilith.model.fids import IDENTITY_BITS
 from trilith.model.models.recommender import RecommenderCore
 from trilith.model.recommender.tables import ITEMS
 from trilith.ps.state.names import filter_name_tables
-from trilith.serving.predict.given_histories import user_histories
+from trilith.serving.predict.given_histories import user_history_features
 from trilith.serving.predict.query import build_query_rules
 from trilith.serving.recommend.messages import build_recommendation
 from trilith.serving.recommend.recommender import build_recommender
-from trilith.serving.recommend.request_rules import context_query
+from trilith.serving.recommend.request_rules import parse_context_query
 
 if TYPE_CHECKING:
     from trilith.api.inline.served_inputs import ServedInputs
@@ -60,9 +60,9 @@ class InlineRecommender:
             if feature.kind == "categorical" and feature.attribute_of is None
         }
         del ids[str(spec.recommended)]
-        users = [history.by for history in user_histories(spec) if history.by in ids][:1] or list(
-            ids
-        )
+        users = [history.by for history in user_history_features(spec) if history.by in ids][
+            :1
+        ] or list(ids)
         if isinstance(model, RecommenderCore):
             users = [model.options.user]
         elif spec.selection is not None and spec.selection.user is not None:
@@ -77,7 +77,7 @@ class InlineRecommender:
     def recommend(self, request: pb.RecommendRequest) -> Recommendation:
         """Return the response to a request. Raises BadRequestError."""
         engine, recommender = self._engine, self._recommender
-        context = context_query(request, self._rules, engine.clock.now_us())
+        context = parse_context_query(request, self._rules, engine.clock.now_us())
         if not recommender.is_sourced:
             self._refresh_catalog()
         best = recommender.recommend(request, context)
@@ -96,10 +96,10 @@ class InlineRecommender:
     def _refresh_catalog(self) -> None:
         """Bring the catalog up to date if the model has read records since the last time."""
         if (trained := self._engine.shards[0].trained.records) != self._loaded_at:
-            self._recommender.keeper.load(self._named_item_fids())
+            self._recommender.keeper.load(self._fids_with_original_id())
             self._loaded_at = trained
 
-    def _named_item_fids(self) -> U64:
+    def _fids_with_original_id(self) -> U64:
         """Return the feature IDs of all items whose original ID is stored."""
         [slot] = (
             feature.slot

@@ -46,6 +46,6 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
         for name, rows in block.tables.items():
             shard.load(name, rows, fresh=True)
         shard.finish_restore(block)
-    engine = Engine.adopt(spec, clock, shards, WorkerState.decode(copy.worker))
+    engine = Engine.from_restored_shards(spec, clock, shards, WorkerState.decode(copy.worker))
     engine.ids.values.update(copy.ids)
     return engine

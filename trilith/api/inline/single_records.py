@@ -18,7 +18,7 @@ from trilith.ingest.sources.json_values import get_member
 from trilith.ingest.stream.events import EventChunk
 from trilith.job.model_spec import source_columns
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
-from trilith.model.columns.packed import packed_members
+from trilith.model.columns.packed import packed_statistic_names
 from trilith.model.columns.times import scalar_time_us
 from trilith.model.features.rows import InputRows
 from trilith.ps.stream import Span
@@ -105,7 +105,7 @@ class SingleRecords:
                 self._learner.train_next()
                 self._offset += 1
                 self._engine.ledger.record_outcome(*self._learner.collect()[0])
-                self._engine.forget_changes()
+                self._engine.clear_removal_log()
 
     def flush(self) -> None:
         """Commit the offsets of the fast path's pending records, and add these records to the metrics."""
@@ -120,7 +120,7 @@ class SingleRecords:
                 prepared = self._prepare_batch(self._micro_batch(records, times, back=len(records)))
                 unshrunk, final = np.array(predictions, np.float32)
                 self._engine.ledger.record_outcome(prepared, BatchResult(final, unshrunk=unshrunk))
-                self._engine.forget_changes()
+                self._engine.clear_removal_log()
 
     def _prepare_record(self, record: Record, event_ts_us: int) -> Ready:
         prepared = self._prepare_batch(self._micro_batch([record], [event_ts_us]))
@@ -198,7 +198,7 @@ def _records_to_columns(records: Sequence[Record], names: Iterable[str]) -> pa.R
         ]
         columns[name] = (
             pa.array(values, pa.binary())
-            if packed_members(name)
+            if packed_statistic_names(name)
             else values_to_column(name, values)
         )
     return pa.RecordBatch.from_pydict(columns or {"nothing": pa.nulls(len(records))})

@@ -1,4 +1,4 @@
-"""The child process of `parallel.run_compiling`, which compiles the requested kernels into the cache."""
+"""The child process of `parallel.run_with_parallel_jit`, which compiles the requested kernels into the cache."""
 
 from __future__ import annotations
 

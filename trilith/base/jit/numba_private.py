@@ -378,7 +378,7 @@ class KernelHelper:
         flags, target = _core.compiler.Flags(), cpu.target_context
         cpu.options.parse_as_flags(flags, {**self._options, "nopython": True})
         flags.no_compile = flags.no_cpython_wrapper = flags.no_cfunc_wrapper = True
-        library = _library_class()(target.codegen(), self.py_func.__qualname__)
+        library = _linked_library_class()(target.codegen(), self.py_func.__qualname__)
         compiled = _core.compiler.compile_extra(
             cpu.typing_context, target, self.py_func, types, None, flags, {}, library=library
         )
@@ -387,7 +387,7 @@ class KernelHelper:
 
 
 @cache
-def _library_class() -> Any:
+def _linked_library_class() -> Any:
     class LinkedLibrary(_core.codegen.JITCodeLibrary):  # type: ignore[misc]
         """IR that is only linked into kernels, which optimize it and generate its machine code."""
 

@@ -29,7 +29,9 @@ _COMPILER_BYTES = 600 << 20
 _thread = threading.local()
 
 
-def run_compiling(tasks: Sequence[Callable[[], object]], *, processes: int | None = None) -> None:
+def run_with_parallel_jit(
+    tasks: Sequence[Callable[[], object]], *, processes: int | None = None
+) -> None:
     """Run the tasks, and compile the kernels that they call in child processes. Raises a task's first error.
 
     If all kernels are cached, the tasks run in order in this thread, and no process starts. Otherwise they

@@ -80,6 +80,6 @@ class BacklogEstimator:
         return self.wait_s / max(LEAST_S, shortest_s / 2)
 
     @property
-    def is_too_long(self) -> bool:
+    def exceeds_deadlines(self) -> bool:
         """Whether a call that arrives now would wait longer than client deadlines allow."""
         return self.load_ratio > 1.0

@@ -207,7 +207,7 @@ class HttpAdmissionControl:
     async def _admit_and_run(self, endpoint: Endpoint, call: _Call) -> object:
         left_s = call.time_remaining()
         self._backlog.record_deadline(math.inf if left_s is None else left_s)
-        if self._calls >= self._service.max_calls or self._backlog.is_too_long:
+        if self._calls >= self._service.max_calls or self._backlog.exceeds_deadlines:
             why = "this server is overloaded; try again in a moment, or try another server"
             self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
         self._calls += 1

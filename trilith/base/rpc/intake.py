@@ -142,7 +142,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             handler = self._handlers[method] = self._wrap_handler(method, found)
         if not method.startswith(self._prefix):
             return handler
-        if self._bounds_wait and self._backlog.is_too_long:  # 0
+        if self._bounds_wait and self._backlog.exceeds_deadlines:  # 0
             self._on_rejected(method.rpartition("/")[2], grpc.StatusCode.RESOURCE_EXHAUSTED)
             return self._rejection
         if self._tokens is None:

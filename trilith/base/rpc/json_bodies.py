@@ -115,16 +115,16 @@ def _normalize(value: Any, kind: inspect.Type) -> Any:
         match option, value:
             case inspect.StructType(), dict():
                 return _normalize_struct(value, option)
-            case inspect.DictType(value_type=inner), dict() if _is_typed(inner):
+            case inspect.DictType(value_type=inner), dict() if _has_concrete_type(inner):
                 return {
                     key: _normalize(item, inner) for key, item in value.items() if item is not None
                 }
-            case inspect.ListType(item_type=inner), list() if _is_typed(inner):
+            case inspect.ListType(item_type=inner), list() if _has_concrete_type(inner):
                 return [_normalize(item, inner) for item in value]
     return value
 
 
-def _is_typed(kind: inspect.Type) -> bool:
+def _has_concrete_type(kind: inspect.Type) -> bool:
     return not isinstance(_union_variants(kind)[0], inspect.AnyType)
 
 

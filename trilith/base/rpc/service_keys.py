@@ -81,7 +81,7 @@ ServiceTls = Annotated[Tls | None, written_as(TlsSection | None)]
 ServiceTokens = Annotated[tuple[TokenSource, ...], written_as(list[TokenSection])]
 
 
-def tls_key() -> Any:
+def tls_config_field() -> Any:
     """Declare the `tls` key of a service, whose type is ServiceTls."""
     return key(
         "Serve over TLS with this certificate. If null, connections are unencrypted.",
@@ -90,7 +90,7 @@ def tls_key() -> Any:
     )
 
 
-def tokens_key() -> Any:
+def tokens_config_field() -> Any:
     """Declare the `tokens` key of a service, whose type is ServiceTokens."""
     return key(
         "Accepted bearer tokens. Every request must carry one. If empty, no token is required.",

@@ -10,9 +10,9 @@ import typer
 
 from trilith.base import formatting
 from trilith.base.errors import SpecError
-from trilith.cli.admin.options import TableName, on_target
+from trilith.cli.admin.options import TableName, session_command
 from trilith.cli.admin.progress import show_progress
-from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
+from trilith.cli.admin.session import Session  # noqa: TC001  # session_command reads it
 from trilith.ps.stream import display_names
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ Second = Annotated[str, typer.Argument(metavar="B", help="Second checkpoint's ep
 
 
 @inspect_app.command("fid")
-@on_target
+@session_command
 def inspect_fid(
     session: Session,
     fid: Annotated[
@@ -100,7 +100,7 @@ def inspect_fid(
 
 
 @inspect_app.command("slot")
-@on_target
+@session_command
 def inspect_slot(
     session: Session,
     slot: Annotated[
@@ -137,7 +137,7 @@ def inspect_slot(
     session.show(slots_to_json(slots), lambda: render_slots(slots))
 
 
-@on_target
+@session_command
 def diff(session: Session, a: First, b: Second) -> None:
     """Compare two checkpoints: added, removed and changed embeddings, and dense weights.
 
@@ -210,8 +210,8 @@ def _render_rows(rows: Sequence[InspectedRow]) -> Any:
             screen.format_row_id(row),
             "row" if row.present else "no row",
             str(row.shard),
-            _instant(row.last_seen_s),
-            _instant(row.expires_s),
+            _format_time(row.last_seen_s),
+            _format_time(row.expires_s),
             formatting.format_number(row.occurrences),
             _format_floats(row.weights),
             _format_floats(row.state),
@@ -227,7 +227,7 @@ def _render_rows(rows: Sequence[InspectedRow]) -> Any:
     return Group(table, Text("statistics from the stream", "bold"), *map(Text, counted.values()))
 
 
-def _instant(at_s: int | None) -> str:
+def _format_time(at_s: int | None) -> str:
     return formatting.format_timestamp(None if at_s is None else at_s * 1_000_000)
 
 
@@ -245,7 +245,7 @@ def render_slots(slots: Sequence[InspectedSlot]) -> Any:
         return "no table has that slot"
     parts: list[Any] = []
     for slot in slots:
-        oldest, newest = _instant(slot.oldest_seen_s), _instant(slot.newest_seen_s)
+        oldest, newest = _format_time(slot.oldest_seen_s), _format_time(slot.newest_seen_s)
         parts.append(
             Text(f"slot {slot.slot} of {slot.table}", "bold").append(
                 f"  {slot.settings}; {slot.rows:,} rows, last seen from {oldest} to {newest}",

@@ -13,9 +13,9 @@ from trilith.base.errors import SpecError
 from trilith.cli.admin.confirmation import is_interactive, run_confirmed
 from trilith.cli.admin.exit_codes import NoRunningJobError
 from trilith.cli.admin.long_operations import run_operation
-from trilith.cli.admin.options import DryRun, Yes, on_target, parse_skips
+from trilith.cli.admin.options import DryRun, Yes, parse_skip_ranges, session_command
 from trilith.cli.admin.progress import show_progress
-from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
+from trilith.cli.admin.session import Session  # noqa: TC001  # session_command reads it
 from trilith.cluster.admin import operation_names
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ ActivityArgument = Annotated[
 ]
 
 
-@on_target
+@session_command
 def rollback(
     session: Session,
     which: CheckpointArgument,
@@ -91,10 +91,12 @@ def rollback(
     """
     if not skip and not skip_time:
         raise SpecError("there is nothing to skip; pass --skip or --skip-time, or use restore")
-    _roll_back(session, which, parse_skips(skip or (), skip_time or ()), yes=yes, dry_run=dry_run)
+    _roll_back(
+        session, which, parse_skip_ranges(skip or (), skip_time or ()), yes=yes, dry_run=dry_run
+    )
 
 
-@on_target
+@session_command
 def restore(
     session: Session, which: CheckpointArgument, yes: Yes = False, dry_run: DryRun = False
 ) -> None:
@@ -127,12 +129,14 @@ def _roll_back(session: Session, which: str, skips: Skips, *, yes: bool, dry_run
                 return job.rollback(epoch, skips, dry_run=True)
         return run_operation(
             job,
-            operation_names.rollback(epoch, skips),
+            operation_names.rollback_label(epoch, skips),
             f"rolling back to epoch {epoch}",
             lambda: job.rollback(epoch, skips, dry_run=False),
         )
 
-    run_confirmed(session, apply_rollback, _rollback_text, "Roll back?", yes=yes, dry_run=dry_run)
+    run_confirmed(
+        session, apply_rollback, _format_rollback_result, "Roll back?", yes=yes, dry_run=dry_run
+    )
 
 
 def _resolve_epoch(job: AdminClient, which: str) -> int:
@@ -155,7 +159,7 @@ def _resolve_epoch(job: AdminClient, which: str) -> int:
     return epochs[which]
 
 
-@on_target
+@session_command
 def reshard(
     session: Session,
     shards: Annotated[int, typer.Option(min=1, max=1024, help="The new number of shards.")],
@@ -178,7 +182,7 @@ def reshard(
     def apply_reshard(is_dry_run: bool) -> ReshardReport:
         what = f"resharding to {shards} shards"
         if job is not None and not is_dry_run:
-            name = operation_names.reshard(shards)
+            name = operation_names.reshard_label(shards)
             return run_operation(job, name, what, lambda: job.reshard(shards, dry_run=False))
         with show_progress(what) as step:
             if job is not None:
@@ -186,10 +190,12 @@ def reshard(
             return session.store().reshard(shards, dry_run=is_dry_run, on_progress=step)
 
     question = "Pause training to reshard?" if job is not None else "Reshard the store?"
-    run_confirmed(session, apply_reshard, _reshard_text, question, yes=yes, dry_run=dry_run)
+    run_confirmed(
+        session, apply_reshard, _format_reshard_result, question, yes=yes, dry_run=dry_run
+    )
 
 
-@on_target
+@session_command
 def scale(
     session: Session,
     workers: Annotated[int | None, typer.Option(min=1, max=1024, help="Workers to run.")] = None,
@@ -212,7 +218,7 @@ def scale(
     session.show(done, lambda: str(done))
 
 
-@on_target
+@session_command
 def failover(
     session: Session,
     shard: Annotated[
@@ -230,12 +236,12 @@ def failover(
       ps-admin failover 1 -t 127.0.0.1:8600 --json
     """
     job = session.job_client()
-    name = operation_names.failover(shard)
+    name = operation_names.failover_label(shard)
     done = run_operation(job, name, f"replacing shard {shard}", lambda: job.failover(shard))
-    session.show(done, lambda: _failover_text(done))
+    session.show(done, lambda: _format_failover_result(done))
 
 
-@on_target
+@session_command
 def pause(session: Session, what: ActivityArgument) -> None:
     """Pause training, or pause publishing updates to replicas. Serving continues.
 
@@ -256,7 +262,7 @@ def pause(session: Session, what: ActivityArgument) -> None:
     )
 
 
-@on_target
+@session_command
 def resume(session: Session, what: ActivityArgument) -> None:
     """Resume training or publishing after a pause.
 
@@ -274,7 +280,7 @@ def resume(session: Session, what: ActivityArgument) -> None:
     session.show({"resumed": name}, lambda: f"{name} resumed")
 
 
-@on_target
+@session_command
 def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
     """Free the memory of all expired embeddings now instead of gradually.
 
@@ -298,10 +304,12 @@ def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
         return {"dry_run": True, "rows_expired": dict(rows)}
 
     asks = not yes and is_interactive()
-    run_confirmed(session, apply_expiry, _expire_text, "Free them?", yes=not asks, dry_run=dry_run)
+    run_confirmed(
+        session, apply_expiry, _format_expire_result, "Free them?", yes=not asks, dry_run=dry_run
+    )
 
 
-@on_target
+@session_command
 def cancel(
     session: Session,
     operation: Annotated[
@@ -328,13 +336,13 @@ def cancel(
     )
 
 
-def _expire_text(report: dict[str, Any]) -> str:
+def _format_expire_result(report: dict[str, Any]) -> str:
     listed = ", ".join(f"{rows:,} of {table}" for table, rows in report["rows_expired"].items())
     what = "rows that would be freed" if "dry_run" in report else "rows freed"
     return f"{what}: {listed or 'no table'}"
 
 
-def _rollback_text(report: RollbackReport) -> str:
+def _format_rollback_result(report: RollbackReport) -> str:
     from trilith.base import formatting
     from trilith.cli.admin import screen
 
@@ -356,7 +364,7 @@ def _rollback_text(report: RollbackReport) -> str:
     return "\n".join(lines)
 
 
-def _reshard_text(report: ReshardReport) -> str:
+def _format_reshard_result(report: ReshardReport) -> str:
     from trilith.base import formatting
 
     would = "would go" if report.dry_run else "went"
@@ -368,7 +376,7 @@ def _reshard_text(report: ReshardReport) -> str:
     )
 
 
-def _failover_text(report: FailoverReport) -> str:
+def _format_failover_result(report: FailoverReport) -> str:
     from trilith.base import formatting
     from trilith.cli.admin import screen
 

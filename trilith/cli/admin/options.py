@@ -70,7 +70,7 @@ TableName = Annotated[
 _SKIP = re.compile(r"(?P<partition>.+):(?P<begin>\d+)-(?P<end>\d+)")
 
 
-def on_target(
+def session_command(
     function: Callable[..., None],
     codes: Callable[..., AbstractContextManager[None]] = exit_on_error,
 ) -> Callable[..., None]:
@@ -106,7 +106,7 @@ def parse_seconds(text: str) -> float:
         raise typer.BadParameter(f"{error}, or a number of seconds") from None
 
 
-def parse_skips(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
+def parse_skip_ranges(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
     """Parse the values of --skip and --skip-time into sorted, merged ranges. Raises SpecError."""
     found: list[Skips] = [{EVENT_TIME: (_parse_time_range(text),)} for text in times]
     for text in texts:

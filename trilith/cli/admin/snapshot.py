@@ -16,9 +16,9 @@ from trilith.base.errors import SpecError
 from trilith.cli.admin.confirmation import run_confirmed
 from trilith.cli.admin.exit_codes import DamageFoundError
 from trilith.cli.admin.long_operations import run_operation
-from trilith.cli.admin.options import DryRun, Yes, on_target, parse_seconds, parse_size_option
+from trilith.cli.admin.options import DryRun, Yes, parse_seconds, parse_size_option, session_command
 from trilith.cli.admin.progress import show_progress
-from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
+from trilith.cli.admin.session import Session  # noqa: TC001  # session_command reads it
 from trilith.cluster.admin import operation_names
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class ExportFormat(StrEnum):
 
 
 @snapshot_app.command("create")
-@on_target
+@session_command
 def create(
     session: Session,
     name: Annotated[
@@ -85,13 +85,13 @@ def create(
     else:
         make = partial(job.create_snapshot, snapshot)
         checkpoint = run_operation(
-            job, operation_names.snapshot(snapshot), "making a checkpoint", make
+            job, operation_names.snapshot_label(snapshot), "making a checkpoint", make
         )
-    session.show(checkpoint, lambda: _snapshot_text(snapshot, checkpoint))
+    session.show(checkpoint, lambda: _format_snapshot(snapshot, checkpoint))
 
 
 @snapshot_app.command("list")
-@on_target
+@session_command
 def list_(session: Session) -> None:
     """List the checkpoints, oldest first, with their times, sizes and snapshot names.
 
@@ -108,7 +108,7 @@ def list_(session: Session) -> None:
 
 
 @snapshot_app.command("verify")
-@on_target
+@session_command
 def verify(
     session: Session,
     which: Annotated[
@@ -132,13 +132,13 @@ def verify(
     """
     with show_progress("verifying") as step:
         report = session.store().verify(which, on_progress=step)
-    session.show(report, lambda: _verify_text(report))
+    session.show(report, lambda: _format_verify_result(report))
     if report.damaged or not all(found.restorable for found in report.checkpoints):
         raise DamageFoundError("the store has damaged files")
 
 
 @snapshot_app.command("prune")
-@on_target
+@session_command
 def prune(
     session: Session,
     keep_checkpoints: Annotated[
@@ -201,11 +201,13 @@ def prune(
                 return session.store().prune(*limits, dry_run=is_dry_run)
             return job.prune(dry_run=True)
 
-    run_confirmed(session, apply_prune, _prune_text, "Delete them?", yes=yes, dry_run=dry_run)
+    run_confirmed(
+        session, apply_prune, _format_prune_result, "Delete them?", yes=yes, dry_run=dry_run
+    )
 
 
 @snapshot_app.command("export")
-@on_target
+@session_command
 def export(
     session: Session,
     which: Annotated[str, typer.Argument(metavar="EPOCH|NAME", help="The checkpoint to export.")],
@@ -249,11 +251,11 @@ def export(
             store.export if kind is ExportFormat.STORE else partial(store.export_parquet, job=job)
         )
         report = take(which, destination, on_progress=step)
-    session.show(report, lambda: _export_text(report, kind))
+    session.show(report, lambda: _format_export_result(report, kind))
 
 
 @snapshot_app.command("delete")
-@on_target
+@session_command
 def delete(
     session: Session,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the snapshot.")],
@@ -272,10 +274,12 @@ def delete(
         with show_progress("looking for the snapshot" if is_dry_run else "deleting"):
             return session.store().delete_snapshot(name, dry_run=is_dry_run)
 
-    run_confirmed(session, apply_deletion, _deletion_text, "Delete it?", yes=yes, dry_run=dry_run)
+    run_confirmed(
+        session, apply_deletion, _format_delete_result, "Delete it?", yes=yes, dry_run=dry_run
+    )
 
 
-def _snapshot_text(snapshot: str, checkpoint: Checkpoint) -> str:
+def _format_snapshot(snapshot: str, checkpoint: Checkpoint) -> str:
     rows = formatting.format_count(checkpoint.rows, "row")
     shards = formatting.format_count(checkpoint.shards, "shard")
     return f"snapshot {snapshot}: epoch {checkpoint.epoch}, {rows} on {shards}"
@@ -306,7 +310,7 @@ def _render_checkpoints(checkpoints: Sequence[Checkpoint]) -> Any:
     return table
 
 
-def _verify_text(report: VerifyReport) -> str:
+def _format_verify_result(report: VerifyReport) -> str:
     checkpoints = report.checkpoints
     restorable = sum(found.restorable for found in checkpoints)
     summary = (
@@ -334,7 +338,7 @@ def _verify_text(report: VerifyReport) -> str:
     return "\n".join(lines)
 
 
-def _prune_text(report: PruneReport) -> str:
+def _format_prune_result(report: PruneReport) -> str:
     would = "would delete" if report.dry_run else "deleted"
     epochs = report.checkpoints
     which = f" (epochs {epochs[0]} to {epochs[-1]})" if epochs else ""
@@ -352,13 +356,13 @@ def _prune_text(report: PruneReport) -> str:
     return text
 
 
-def _deletion_text(report: SnapshotDeletion) -> str:
+def _format_delete_result(report: SnapshotDeletion) -> str:
     would = "would delete" if report.dry_run else "deleted"
     kept = "which is damaged" if report.epoch is None else f"of epoch {report.epoch}"
     return f"{would} snapshot {report.snapshot}, {kept}"
 
 
-def _export_text(report: ExportReport, kind: ExportFormat) -> str:
+def _format_export_result(report: ExportReport, kind: ExportFormat) -> str:
     files = (
         f"{formatting.format_count(report.files, 'file')}, {formatting.format_bytes(report.bytes)}"
     )

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.admin.options import on_target
+from trilith.cli.admin.options import session_command
 from trilith.cli.admin.progress import show_progress
-from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
+from trilith.cli.admin.session import Session  # noqa: TC001  # session_command reads it
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.ps.status import TableStatus
 
 
-@on_target
+@session_command
 def status(session: Session) -> None:
     """Show a job's progress, metrics, shards, replicas and checkpoint store.
 
@@ -41,7 +41,7 @@ def status(session: Session) -> None:
     session.show(found, render)
 
 
-@on_target
+@session_command
 def top(
     session: Session,
     interval: Annotated[float, typer.Option(min=0.1, help="Seconds between refreshes.")] = 1.0,
@@ -68,7 +68,7 @@ def top(
     watch_status(job, found, interval)
 
 
-@on_target
+@session_command
 def tables(session: Session) -> None:
     """Show each embedding table's width, memory use, slots and row counts.
 

@@ -17,12 +17,12 @@ from rich.text import Text
 
 from trilith.base import formatting
 from trilith.cli.admin import screen
-from trilith.cli.reporter import closed_loop_lines
+from trilith.cli.reporter import render_reward_lines
 from trilith.cli.terminal.console import make_console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
 from trilith.cluster.coordinator.reports import summarize_reasons
 from trilith.cluster.status_page.trainers import is_own_model_live
-from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, source_rows
+from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, candidate_source_rows
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
@@ -70,13 +70,13 @@ def watch_status(job: AdminClient, first: JobStatus, interval_s: float) -> None:
 
 def status_panel(status: JobStatus) -> RenderableType:
     parts: list[RenderableType] = [_render_title(status), *_render_problems(status.problems)]
-    parts += [*closed_loop_lines(status.metrics), _render_metrics(status)]
+    parts += [*render_reward_lines(status.metrics), _render_metrics(status)]
     if status.active_workers > 1 or status.idle_workers_reason:
         reason = status.idle_workers_reason and f" ({status.idle_workers_reason})"
         parts.append(
             Text.assemble(("active workers ", "dim"), (f"{status.active_workers}", "bold"), reason)
         )
-    if sources := source_rows(status.metrics):
+    if sources := candidate_source_rows(status.metrics):
         parts.append(table := screen.make_table(*SOURCE_HEADINGS, text=("source",)))
         for row in sources:
             table.add_row(*row)
@@ -239,7 +239,7 @@ def _render_notes(status: JobStatus) -> list[RenderableType]:
     notes = [_operation_note(operation, status.now_us) for operation in status.operations]
     if status.guard is not None:
         notes.append(
-            _guard_note(status.guard, status.now_us, is_own_live=is_own_model_live(status))
+            _render_guard_status(status.guard, status.now_us, is_own_live=is_own_model_live(status))
         )
     notes.append(render_store_line(status.store, status.now_us))
     if status.skips:
@@ -265,7 +265,7 @@ def _operation_note(operation: Operation, now_us: int) -> Text:
     return note
 
 
-def _guard_note(guard: GuardStatus, now_us: int, *, is_own_live: bool) -> Text:
+def _render_guard_status(guard: GuardStatus, now_us: int, *, is_own_live: bool) -> Text:
     note = Text("guard: ")
     if guard.state != "holding":
         what = (

@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.arrow import arrow_array
-from trilith.model.columns.arrow import simplify
+from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def fill_missing_times(records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
     column: Any = records.column(place)
     if pt.is_integer(column.type) and not column.null_count:
         return records
-    filled = _fill_time_column(simplify(column), now_us)
+    filled = _fill_time_column(to_simplest_type(column), now_us)
     return records if filled is None else records.set_column(place, EVENT_TIME, filled)
 
 

@@ -18,7 +18,7 @@ from trilith.ingest.events_service.arrival import EVENT_TIME, fill_missing_times
 from trilith.ingest.events_service.connection import EventsAddress
 from trilith.ingest.events_service.python_records import to_plain_record
 from trilith.ingest.events_service.sender import Sender, SenderSettings
-from trilith.ingest.log.records import to_stored_form
+from trilith.ingest.log.records import to_storage_format
 from trilith.ingest.log.streams import is_stream_name
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class EventsClient(CloseOnExit):
         now_us = self._clock.now_us()
         if isinstance(records, pa.RecordBatch):
             whole, step = (
-                fill_missing_times(to_stored_form(records), now_us),
+                fill_missing_times(to_storage_format(records), now_us),
                 self._settings.max_batch,
             )
             for at in range(0, whole.num_rows, step):

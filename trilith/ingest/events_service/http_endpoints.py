@@ -158,7 +158,7 @@ def build_events_http_service(
             method="Feedback",
             summary="Report users' actions on the items that they were shown.",
             work=lambda call: append(
-                call, actions, partial(_feedback_lines, now_us=clock.now_us())
+                call, actions, partial(_feedback_to_jsonl, now_us=clock.now_us())
             ),
             response=Appended,
             request=_Feedbacks,
@@ -169,7 +169,9 @@ def build_events_http_service(
             path="/v1/shown",
             method="Shown",
             summary="Report which candidates of a request were shown, and in which order.",
-            work=lambda call: append(call, actions, partial(_report_lines, now_us=clock.now_us())),
+            work=lambda call: append(
+                call, actions, partial(_shown_items_to_jsonl, now_us=clock.now_us())
+            ),
             response=Appended,
             request=_Reports,
             query=_ONCE,
@@ -179,7 +181,7 @@ def build_events_http_service(
             path="/v1/events/{stream}",
             method="Append",
             summary="Append records to a stream atomically.",
-            work=lambda call: append(call, call.parameters["stream"], _record_lines),
+            work=lambda call: append(call, call.parameters["stream"], _records_to_jsonl),
             response=Appended,
             request=_Records,
             query=_ONCE,
@@ -222,7 +224,7 @@ def _build_append_request(call: HttpCall, stream: str, lines: bytes) -> pb.Appen
     return request
 
 
-def _feedback_lines(body: bytes, now_us: int) -> bytes:
+def _feedback_to_jsonl(body: bytes, now_us: int) -> bytes:
     """Convert a feedback request body to JSON lines. A missing event time is set to `now_us`."""
     parsed = decode_json_body(_FEEDBACKS, body)
     several = parsed if isinstance(parsed, list) else [parsed]
@@ -246,7 +248,7 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
     return msgspec.json.Encoder().encode_lines(several)
 
 
-def _report_lines(body: bytes, now_us: int) -> bytes:
+def _shown_items_to_jsonl(body: bytes, now_us: int) -> bytes:
     """Convert reports of shown items to JSON lines of actions. A missing event time is set to `now_us`."""
     parsed = decode_json_body(_REPORTS, body)
     several = parsed if isinstance(parsed, list) else [parsed]
@@ -259,7 +261,7 @@ def _report_lines(body: bytes, now_us: int) -> bytes:
     return msgspec.json.Encoder().encode_lines(records)
 
 
-def _record_lines(body: bytes) -> bytes:
+def _records_to_jsonl(body: bytes) -> bytes:
     """Convert a JSON array or a single JSON object to JSON lines. Return any other body unchanged."""
     with translate_decode_errors(body):
         check_container_count(body)

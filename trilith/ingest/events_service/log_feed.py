@@ -71,7 +71,7 @@ class LogFeed:
         self._thread.start()
 
     @property
-    def can_take(self) -> bool:
+    def is_readable(self) -> bool:
         """Whether take() has records to return, or the feed has failed."""
         return bool(self._received) or self.failure is not None
 
@@ -92,7 +92,9 @@ class LogFeed:
         """
         with self._changed:
             self._changed.wait_for(
-                lambda: self.can_take or self._is_at_end or (self.is_away and not awaits_service),
+                lambda: (
+                    self.is_readable or self._is_at_end or (self.is_away and not awaits_service)
+                ),
                 timeout_s,
             )
             found, self._received = self._received, []

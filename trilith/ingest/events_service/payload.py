@@ -15,8 +15,8 @@ from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.arrival import fill_missing_times
 from trilith.ingest.events_service.arrow_sizes import MOST_CELLS, check_batch, check_buffers
 from trilith.ingest.log.records import MOST_COLUMNS
-from trilith.ingest.sources.json_columns import all_members, json_column, objects_as_columns
-from trilith.ingest.sources.json_records import parse_object
+from trilith.ingest.sources.json_columns import all_member_names, json_column, objects_as_columns
+from trilith.ingest.sources.json_records import parse_object_leniently
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -67,7 +67,7 @@ def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
 def dicts_to_batch(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
     """Convert dicts to a record batch with one column per distinct key. Raises RecordsError."""
     try:
-        members = all_members(objects)
+        members = all_member_names(objects)
         names = dict.fromkeys(members)
         if len(names) > MOST_COLUMNS:
             raise RecordsError(f"too many fields ({len(names):,}); the limit is {MOST_COLUMNS:,}")
@@ -134,7 +134,7 @@ def _decode_json_line(line: bytes) -> dict[str, Any] | str:
     try:
         value: dict[str, Any] = _OBJECTS.decode(line)
     except _REJECTIONS:
-        return parse_object(line)
+        return parse_object_leniently(line)
     return value
 
 

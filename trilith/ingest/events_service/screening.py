@@ -14,7 +14,7 @@ from trilith.base.rpc.json_bodies import normalize_field_name
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
-from trilith.model.columns.arrow import empty_text_mask, is_list, nulls, simplify
+from trilith.model.columns.arrow import empty_text_mask, is_list, null_mask, to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.time_units import is_wrong_unit, wrong_unit_message
 from trilith.model.columns.values import as_strings, format_scalar
@@ -55,12 +55,14 @@ class UnusableRecords(NamedTuple):
         return f"{count}, first at index {self.rows.argmax()}: {self.reason}"
 
 
-def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folder: Path) -> str:
+def unread_stream_warning(
+    stream: str, records: pa.RecordBatch, rules: StreamRules, folder: Path
+) -> str:
     """Return a warning if the job does not read `stream`, or else an empty string.
 
     Raises RecordsError if the records appear to be sent to the wrong stream, such as a misspelled one.
     """
-    if stream in rules.read_streams or stream in rules.other_streams:
+    if stream in rules.consumed_streams or stream in rules.other_streams:
         return ""
     if rules.unjoined is not None and stream == rules.unjoined.stream:
         if (folder / rules.unjoined.joiner_state).exists():
@@ -80,19 +82,20 @@ def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folde
     return f"the records are stored, but {problem}{fix}; {_IF_INTENDED}"
 
 
-def is_feedback(stream: str, records: pa.RecordBatch, rules: StreamRules | None) -> bool:
+def are_only_actions(stream: str, records: pa.RecordBatch, rules: StreamRules | None) -> bool:
     """Return whether records are only actions on responses, and so neither impressions nor catalog updates."""
     if rules is None or stream != ("actions" if rules.join is None else rules.join.actions):
         return False
     has_others = {*records.schema.names} - {REQUEST, ITEM, ITEMS, ACTION, VALUE, TIME}
     return not (
-        has_others or _update_mask(records, rules.updates, _missing_mask(records, REQUEST)).any()
+        has_others
+        or _catalog_update_mask(records, rules.updates, _missing_mask(records, REQUEST)).any()
     )
 
 
 def _guess_intended_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> str | None:
     """Guess which of the job's streams the sender meant, from a similar name or from the records' fields."""
-    known = {normalize_field_name(name): name for name in rules.read_streams}
+    known = {normalize_field_name(name): name for name in rules.consumed_streams}
     similar = difflib.get_close_matches(normalize_field_name(stream), known, 1, _SIMILAR)
     if similar:
         return known[similar[0]]
@@ -104,7 +107,7 @@ def _guess_intended_stream(stream: str, records: pa.RecordBatch, rules: StreamRu
     return None
 
 
-def unusable_records(
+def find_unusable_records(
     stream: str, records: pa.RecordBatch, rules: StreamRules | None, now_us: int
 ) -> list[UnusableRecords]:
     """Find the records that the job cannot train on, grouped by reason. `rules` is None without a job."""
@@ -122,7 +125,7 @@ def unusable_records(
 
 
 def _screen_time_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
-    if TIME not in records.schema.names or pt.is_temporal(simplify(records[TIME]).type):
+    if TIME not in records.schema.names or pt.is_temporal(to_simplest_type(records[TIME]).type):
         return
     times_us, is_number = event_times(records, AFTER_ALL)
     wrong = is_number & is_wrong_unit(times_us)
@@ -130,7 +133,7 @@ def _screen_time_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
         yield UnusableRecords(wrong, wrong_unit_message(int(times_us[wrong.argmax()])))
 
 
-def _update_mask(records: pa.RecordBatch, rule: UpdateRule | None, unlabeled: Bool) -> Bool:
+def _catalog_update_mask(records: pa.RecordBatch, rule: UpdateRule | None, unlabeled: Bool) -> Bool:
     """Return a mask of the catalog updates, which are among the records in the mask `unlabeled`."""
     if rule is None or not unlabeled.any():
         return np.zeros(records.num_rows, np.bool_)
@@ -145,7 +148,7 @@ def _screen_source_records(
     yield from _screen_event_types(records, rules.events, np.ones(records.num_rows, np.bool_))
     if rules.required:
         missing = np.logical_and.reduce([_missing_mask(records, name) for name in rules.required])
-        missing &= ~_update_mask(records, updates, missing)
+        missing &= ~_catalog_update_mask(records, updates, missing)
         reason = (
             f"there is no value in {' or '.join(map(repr, rules.required))}, which the job needs to train on a record; "
             f"found the fields {_format_field_names(records)}. Send the records themselves, not an object that wraps them"
@@ -154,7 +157,7 @@ def _screen_source_records(
         yield UnusableRecords(
             missing, reason.partition(";")[0] if has_column else reason, is_quarantined=True
         )
-    has_features = any(_column_holding(records, name) for name in rules.features)
+    has_features = any(_column_for_field(records, name) for name in rules.features)
     if rules.features and not has_features and {*names} - rules.columns - {TIME}:
         wanted = ", ".join(sorted(rules.features)[:_FIELDS_SHOWN])
         reason = f"no field is a feature of the job; found {_format_field_names(records)}, but the features read {wanted}"
@@ -170,7 +173,7 @@ def _screen_event_types(
     if label is None or label.event is None or not among.any():
         return
     for name in label.columns:
-        if (holder := _column_holding(records, name)) is None:
+        if (holder := _column_for_field(records, name)) is None:
             records = records.append_column(name, pa.nulls(records.num_rows))
         elif holder != name:
             return  # only a source can read a member such as "user.id"
@@ -185,7 +188,7 @@ def _screen_event_types(
 def _screen_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[UnusableRecords]:
     everything = np.ones(records.num_rows, np.bool_)
     if spec.column not in records.schema.names:
-        if _column_holding(records, spec.column) is None:
+        if _column_for_field(records, spec.column) is None:
             yield UnusableRecords(
                 everything, f"the event time {spec.column!r} is missing", is_quarantined=True
             )
@@ -200,7 +203,7 @@ def _screen_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterato
         yield from _screen_time_units(records)
     elif spec.format in ("ms", "us", "ns"):
         wrong = everything & is_wrong_unit(times_us)
-        value = _format_first(records, spec.column, wrong)
+        value = _format_first_value(records, spec.column, wrong)
         reason = f"{spec.column} is {value}, which is in 1970 with event_time.unit {spec.format}; send it in that unit"
         yield UnusableRecords(wrong, reason)
     if rows.rejections:
@@ -209,7 +212,7 @@ def _screen_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterato
         reason = rows.rejections[min(rows.rejections)].reason
         yield UnusableRecords(
             unreadable,
-            f"{reason}: {_format_first(records, spec.column, unreadable)}",
+            f"{reason}: {_format_first_value(records, spec.column, unreadable)}",
             is_quarantined=True,
         )
 
@@ -232,7 +235,9 @@ def _screen_join_fields(
         ),
     ):
         found.append(
-            UnusableRecords(rows, f"{TIME} {_format_first(records, TIME, rows & joined)} {problem}")
+            UnusableRecords(
+                rows, f"{TIME} {_format_first_value(records, TIME, rows & joined)} {problem}"
+            )
         )
     yield from (problem._replace(rows=problem.rows & joined) for problem in found)
 
@@ -243,7 +248,7 @@ def _screen_actions(
     joined = ~_action_mask(records, rules.other_actions)
     missing = _missing_mask(records, ACTION)
     # A feed's outside event may have its type in the column of the action.
-    is_update = _update_mask(records, updates, _missing_mask(records, REQUEST))
+    is_update = _catalog_update_mask(records, updates, _missing_mask(records, REQUEST))
     for problem in _screen_join_fields(records, rules, now_us, joined):
         # A catalog update needs no request ID, but a valid time.
         yield (
@@ -258,7 +263,7 @@ def _screen_actions(
     names = ", ".join(sorted(rules.label_actions))
     yield UnusableRecords(missing, f"{ACTION} is missing; send one of: {names}")
     reason = (
-        f"no label in join.labels counts the action {_format_first(records, ACTION, unknown & ~missing)!r}; send one of: "
+        f"no label in join.labels counts the action {_format_first_value(records, ACTION, unknown & ~missing)!r}; send one of: "
         f"{names}, or add it to events.other_actions to store it without training on it"
     )
     yield UnusableRecords(unknown & ~missing, reason)
@@ -266,7 +271,7 @@ def _screen_actions(
         values = parse_numbers(records[VALUE])
         rows = joined & ~values.missing_mask & ~np.isfinite(values.values)
         yield UnusableRecords(
-            rows, f"{VALUE} {_format_first(records, VALUE, rows)} is not a finite number"
+            rows, f"{VALUE} {_format_first_value(records, VALUE, rows)} is not a finite number"
         )
     reports = joined & _action_mask(records, {REPORT} - rules.label_actions)
     if reports.any():
@@ -274,10 +279,10 @@ def _screen_actions(
         reason = f"the action {REPORT} needs {ITEMS}, a list of the shown items in display order"
         yield UnusableRecords(reports & (_missing_mask(records, ITEMS) | (not has_lists)), reason)
     if rules.item is not None:
-        yield from _screen_items(records, rules, joined & ~reports)
+        yield from _screen_missing_items(records, rules, joined & ~reports)
 
 
-def _screen_items(
+def _screen_missing_items(
     records: pa.RecordBatch, rules: JoinRules, joined: Bool
 ) -> Iterator[UnusableRecords]:
     missing = _missing_mask(records, ITEM)
@@ -286,7 +291,7 @@ def _screen_items(
     if rules.item == "position" and ITEM in records.schema.names:
         rows = joined & ~missing & ~np.isfinite(parse_numbers(records[ITEM]).values)
         reason = (
-            f"{ITEM} {_format_first(records, ITEM, rows)} is not a position in the request; send the position, from 0, "
+            f"{ITEM} {_format_first_value(records, ITEM, rows)} is not a position in the request; send the position, from 0, "
             "or set serve.impressions.item to the feature with the item IDs"
         )
         yield UnusableRecords(rows, reason)
@@ -306,19 +311,21 @@ def _screen_typos(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[
             )
 
 
-def _column_holding(records: pa.RecordBatch, name: str) -> str | None:
+def _column_for_field(records: pa.RecordBatch, name: str) -> str | None:
     """Return the column that holds a field: its own, or for "user.id" the column "user"."""
     names = (name[:end] for end in range(len(name), 0, -1) if name[end : end + 1] in ("", "."))
     return next((name for name in names if name in records.schema.names), None)
 
 
 def _missing_mask(records: pa.RecordBatch, name: str) -> Bool:
-    holder = _column_holding(records, name)
+    holder = _column_for_field(records, name)
     if holder is None:
         return np.ones(records.num_rows, np.bool_)
-    column = simplify(records[holder])
+    column = to_simplest_type(records[holder])
     is_text = pt.is_string(column.type) or pt.is_large_string(column.type)
-    return nulls(column) | empty_text_mask(as_strings(column)[0]) if is_text else nulls(column)
+    return (
+        null_mask(column) | empty_text_mask(as_strings(column)[0]) if is_text else null_mask(column)
+    )
 
 
 def _action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
@@ -330,7 +337,7 @@ def _action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
     return rows
 
 
-def _format_first(records: pa.RecordBatch, name: str, rows: Bool) -> str:
+def _format_first_value(records: pa.RecordBatch, name: str, rows: Bool) -> str:
     """Format field `name` of the first record selected by the mask `rows`, for an error message."""
     return format_scalar(records[name][int(rows.argmax())]) if rows.any() else ""
 

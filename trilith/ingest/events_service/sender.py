@@ -200,7 +200,7 @@ class Sender:
             return len(items), str(error)
         lost, why = 0, ""
         for part in split_batch(records, _MOST_BYTES):
-            outcome = self._deliver(part)
+            outcome = self._send_append_request(part)
             if isinstance(outcome, pb.AppendResponse):
                 if outcome.skipped:
                     lost, why = lost + outcome.skipped, outcome.warning
@@ -213,7 +213,7 @@ class Sender:
             lost, why = lost + part.num_rows, outcome.reason
         return lost, why
 
-    def _deliver(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
+    def _send_append_request(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
         self._sequence += 1
         request = pb.AppendRequest(
             stream=self._stream,

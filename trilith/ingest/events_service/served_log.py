@@ -16,7 +16,12 @@ from trilith.ingest.errors import SinkError, SourceError
 from trilith.ingest.events_service.connection import failure_reason
 from trilith.ingest.events_service.log_feed import LogFeed
 from trilith.ingest.sources.log_names import LogNames, parse_log_partition
-from trilith.ingest.stream.events import PREVIEWED_RECORDS, EventChunk, lost_chunks, quiet_chunk
+from trilith.ingest.stream.events import (
+    PREVIEWED_RECORDS,
+    EventChunk,
+    chunks_for_lost_range,
+    idle_marker_chunk,
+)
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -85,12 +90,12 @@ class ServedLogSource:
         return self._names.sorted_names()
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
-        self._names.reuse_names(known)
+        self._names.reuse_partition_names(known)
         return []
 
     def count_records(self, partition: str) -> int:
         identity, first = self._locate_partition(partition, 0)
-        ends = {log.identity: log.next for log in self._describe(self._away_s).logs}
+        ends = {log.identity: log.next for log in self._describe_stream(self._away_s).logs}
         return max(0, ends.get(identity, 0) - first)
 
     def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
@@ -109,7 +114,7 @@ class ServedLogSource:
 
     def known_columns(self) -> list[str]:
         """Return the columns of recent records, if there are any. Raises SourceError."""
-        return list(self._describe(self._away_s, skip_columns=False).columns)
+        return list(self._describe_stream(self._away_s, skip_columns=False).columns)
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         for chunk in self._read_chunks(partition, 0, follow=False):
@@ -122,7 +127,7 @@ class ServedLogSource:
 
     def wait(self, timeout_s: float) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: any(feed.can_take for feed in self._feeds), timeout_s)
+            self._changed.wait_for(lambda: any(feed.is_readable for feed in self._feeds), timeout_s)
 
     def unreadable_reason(self) -> str | None:
         with self._changed:
@@ -137,7 +142,7 @@ class ServedLogSource:
             columns=self._columns,
             skip_lost=self._skip_lost,
         )
-        feed = LogFeed(self._call_read, request, self._changed)
+        feed = LogFeed(self._call_read_rpc, request, self._changed)
         with self._changed:
             self._feeds.add(feed)
         try:
@@ -152,7 +157,7 @@ class ServedLogSource:
                 if feed.failure is not None:
                     raise SourceError(partition, begin, feed.failure)
                 if follow:
-                    yield quiet_chunk(partition, begin, is_silent=not feed.has_responded)
+                    yield idle_marker_chunk(partition, begin, is_silent=not feed.has_responded)
                 elif feed.is_at_end:
                     return
                 else:
@@ -175,12 +180,12 @@ class ServedLogSource:
                 yield _build_chunk(partition, begin, held)
                 begin += sum(records.num_rows for records in held)
                 held = []
-            yield from lost_chunks(partition, begin, begin + entry.lost, self._columns)
+            yield from chunks_for_lost_range(partition, begin, begin + entry.lost, self._columns)
             begin += entry.lost
         if held:
             yield _build_chunk(partition, begin, held)
 
-    def _call_read(self, request: pb.ReadRequest, timeout: float) -> Any:
+    def _call_read_rpc(self, request: pb.ReadRequest, timeout: float) -> Any:
         return self._stub.Read(request, timeout=timeout, metadata=self._address.metadata)
 
     def _locate_partition(self, partition: str, begin: int) -> tuple[str, int]:
@@ -198,13 +203,13 @@ class ServedLogSource:
         return found
 
     def _discover_logs(self, away_s: float) -> None:
-        for log in self._describe(away_s).logs:
+        for log in self._describe_stream(away_s).logs:
             first = log.first if self._begin == "beginning" else log.next
             self._names.add(log.name, log.identity, first)
         # A log that is added from now on holds only new records.
         self._begin = "beginning"
 
-    def _describe(self, away_s: float, *, skip_columns: bool = True) -> pb.DescribeResponse:
+    def _describe_stream(self, away_s: float, *, skip_columns: bool = True) -> pb.DescribeResponse:
         try:
             found: pb.DescribeResponse = self._stub.Describe(
                 pb.DescribeRequest(stream=self._stream, skip_columns=skip_columns),

@@ -26,9 +26,13 @@ from trilith.ingest.errors import (
     StreamNameError,
 )
 from trilith.ingest.events_service.payload import read_records
-from trilith.ingest.events_service.screening import check_stream, is_feedback, unusable_records
+from trilith.ingest.events_service.screening import (
+    are_only_actions,
+    find_unusable_records,
+    unread_stream_warning,
+)
 from trilith.ingest.events_service.served_streams import ServedStreams
-from trilith.ingest.log.records import to_stored_form
+from trilith.ingest.log.records import to_storage_format
 from trilith.ingest.log.streams import is_stream_name
 
 if TYPE_CHECKING:
@@ -166,7 +170,9 @@ class EventsService(pb_grpc.EventsServicer):
         records, rules = read_records(request, self._clock.now_us()), self._rules
         is_screened = request.on_unusable != pb.AppendRequest.APPEND
         if is_limited:
-            if not (is_screened and is_feedback(request.stream, to_stored_form(records), rules)):
+            if not (
+                is_screened and are_only_actions(request.stream, to_storage_format(records), rules)
+            ):
                 raise _RejectedError(grpc.StatusCode.PERMISSION_DENIED, _FEEDBACK_ONLY)
             # A high sequence number must not suppress the appends of a trusted producer.
             request.producer = request.producer and f"feedback/{request.producer}"
@@ -188,9 +194,11 @@ class EventsService(pb_grpc.EventsServicer):
         stream = request.stream
         if not is_stream_name(stream):
             raise StreamNameError(stream)
-        records = to_stored_form(records)
+        records = to_storage_format(records)
         if self._rules is not None:
-            response.warning = check_stream(stream, records, self._rules, self._streams.folder)
+            response.warning = unread_stream_warning(
+                stream, records, self._rules, self._streams.folder
+            )
         if (
             response.warning
             and stream not in self._warned_streams
@@ -198,7 +206,7 @@ class EventsService(pb_grpc.EventsServicer):
         ):
             self._warned_streams.add(stream)
             logger.warning("%s", response.warning)
-        found = unusable_records(stream, records, self._rules, self._clock.now_us())
+        found = find_unusable_records(stream, records, self._rules, self._clock.now_us())
         if not found:
             return records
         unusable = np.logical_or.reduce([problem.rows for problem in found])

@@ -3,7 +3,12 @@
 from pathlib import Path
 from typing import Annotated
 
-from trilith.base.rpc.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
+from trilith.base.rpc.service_keys import (
+    ServiceTls,
+    ServiceTokens,
+    tls_config_field,
+    tokens_config_field,
+)
 from trilith.base.section import Address, Duration, Text, at_most, key, section, written_as
 from trilith.ingest.events_service.stream_rules import StreamRules
 from trilith.ingest.log.retention import Retention
@@ -25,8 +30,8 @@ class EventsServiceSection:
     listen: Address = key(
         "The HOST:PORT to bind. Port 0 picks a free port.", "0.0.0.0:8600", default="127.0.0.1:8600"
     )
-    tls: ServiceTls = tls_key()
-    tokens: ServiceTokens = tokens_key()
+    tls: ServiceTls = tls_config_field()
+    tokens: ServiceTokens = tokens_config_field()
     keep: Retention = key(
         "How long to keep records.", {"age": "30d", "bytes": "50GiB"}, default=Retention()
     )

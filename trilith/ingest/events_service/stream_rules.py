@@ -79,7 +79,7 @@ class StreamRules:
     updates: UpdateRule | None = None
 
     @property
-    def read_streams(self) -> list[str]:
+    def consumed_streams(self) -> list[str]:
         """The streams that the job reads."""
         joined = [] if self.join is None else [self.join.actions, self.join.impressions]
         return joined if self.source is None else [*joined, self.source.stream]

@@ -31,7 +31,7 @@ KNOWN, SHOWN_AT, OFFSET, OLDEST = COLUMNS = tuple(
 NOT_YET, NONE_LEFT = -1, int(np.iinfo(np.int64).max)
 
 
-def with_delays(records: pa.RecordBatch, *values: I64) -> pa.RecordBatch:
+def with_delay_columns(records: pa.RecordBatch, *values: I64) -> pa.RecordBatch:
     """Append the values of the first COLUMNS to the records."""
     names = [*records.schema.names, *COLUMNS[: len(values)]]
     return pa.RecordBatch.from_arrays([*records.columns, *map(arrow_array, values)], names=names)
@@ -82,7 +82,9 @@ class WaitingRecords:
     ) -> None:
         """Hold records until `known_us`. Labels that arrive at the same time are ordered by `ties`."""
         if records.num_rows:
-            segment, begin = self._segments.add(with_delays(records, known_us, shown_us, offsets))
+            segment, begin = self._segments.add(
+                with_delay_columns(records, known_us, shown_us, offsets)
+            )
             order = np.argsort(known_us, kind="stable")
             head = int(known_us[order[0]]), int(offsets[0]), segment
             heapq.heappush(
@@ -121,7 +123,7 @@ class WaitingRecords:
                 heapq.heappush(self._runs, run.slice(slice(count, None)))
 
     def _spill_to_disk(self, memory_bytes: int) -> None:
-        for number in self._segments.take_released():
+        for number in self._segments.take_released_segments():
             if number < self._first_unsaved:
                 self._segment_path(number).unlink(missing_ok=True)
         if self._segments.n_bytes > memory_bytes:

@@ -110,7 +110,7 @@ class JoinEntries:
         """Return the entry index of each key (uint64[n, 2]), and create entries for new keys."""
         self.reserve(len(keys))
         for rows in self._parked.take(keys) if self._parked else ():
-            self._unpark(rows)
+            self._load_spilled_rows(rows)
         return self._find_in_memory(keys)
 
     def _find_in_memory(self, keys: U64) -> I32:
@@ -127,11 +127,11 @@ class JoinEntries:
         self._created += self.used - begin
         return found
 
-    def by_arrival(self, entries: I32) -> I32:
+    def sort_by_arrival(self, entries: I32) -> I32:
         """Return the distinct entries in the order of their arrival."""
         return entries[np.unique(self.serial[entries], return_index=True)[1]]
 
-    def first_new_indices(self, entries: I32) -> I64:
+    def new_impression_indices(self, entries: I32) -> I64:
         """Return the index of the first occurrence of each entry that has no impression yet."""
         new = np.flatnonzero(self.shown_us[entries] == NOT_SHOWN)
         own, places = entries[new], self.places
@@ -145,7 +145,7 @@ class JoinEntries:
         # A key that was reused after its impression had ended belongs to the unfinished impression.
         rows = rows.take(np.argsort(rows["phase"] == ENDED, kind="stable"))
         entries = self.find_or_create(np.stack([rows["low"], rows["high"]], axis=1))
-        first = self.first_new_indices(entries)
+        first = self.new_impression_indices(entries)
         entries, rows = entries[first], rows.take(first)
         for name in _FIELDS:
             getattr(self, name)[entries] = rows[name]
@@ -165,7 +165,7 @@ class JoinEntries:
 
     def due_cutoff_us(self, until_us: int, most: int) -> int:
         """Return the latest time, up to `until_us`, at which no more than about `most` entries are due."""
-        while self._unpark_due(until_us := self._in_memory_horizon_us(until_us, most)):
+        while self._load_due_from_disk(until_us := self._in_memory_horizon_us(until_us, most)):
             pass
         return until_us
 
@@ -182,13 +182,13 @@ class JoinEntries:
 
     def take_due(self, until_us: int) -> I32:
         """Return the entries that are due by `until_us`, in the order of arrival, and clear their due times."""
-        while self._unpark_due(until_us):
+        while self._load_due_from_disk(until_us):
             pass
         found = np.empty(self.used, np.int32)
         n = int(take_due(self.due_us, self._bounds_us, self.used, until_us, found))
-        return self.by_arrival(found[:n])
+        return self.sort_by_arrival(found[:n])
 
-    def take_due_in_parts(self, until_us: int) -> Iterator[I32]:
+    def take_due_in_batches(self, until_us: int) -> Iterator[I32]:
         """Yield the result of take_due() in parts of bounded size. Each part may renumber the entries."""
         reach_us = None
         while reach_us != until_us:
@@ -230,13 +230,13 @@ class JoinEntries:
         )
         return chosen
 
-    def _unpark_due(self, until_us: int) -> bool:
+    def _load_due_from_disk(self, until_us: int) -> bool:
         rows = self._parked.take_due(until_us, _FEWEST) if self._parked else None
         if rows is not None:
-            self._unpark(rows)
+            self._load_spilled_rows(rows)
         return rows is not None
 
-    def _unpark(self, rows: np.ndarray) -> None:
+    def _load_spilled_rows(self, rows: np.ndarray) -> None:
         """Add parked entries and their actions to memory, without renumbering the other entries."""
         is_action = rows["phase"] == _ACTION
         own, acted = rows.compress(~is_action), rows.compress(is_action)
@@ -250,7 +250,7 @@ class JoinEntries:
         values = acted["serial"].view(np.float64)
         self.add_actions(found[is_action], acted["places"], values, acted["shown_us"])
 
-    def _park_on_disk(self, parked: ParkedRows, entries: I32) -> None:
+    def _spill_to_disk(self, parked: ParkedRows, entries: I32) -> None:
         """Move entries and their actions to disk. Their places in memory count as finished."""
         requests = self.high[entries].astype(np.uint16)
         is_small = np.bincount(requests)[requests] <= _LARGEST_REQUEST
@@ -275,7 +275,7 @@ class JoinEntries:
             # The newest entries stay, because most actions follow their impression closely.
             older = live[: -self._limit // 4]
             for at in range(0, len(older), _PARKED_AT_ONCE):
-                self._park_on_disk(self._parked, older[at : at + _PARKED_AT_ONCE])
+                self._spill_to_disk(self._parked, older[at : at + _PARKED_AT_ONCE])
             live, self._size = live[self.phase[live] != ENDED], self._limit
         # Leave a third of the space free, which amortizes the renumbering.
         while 3 * (len(live) + wanted) > 2 * self._size:

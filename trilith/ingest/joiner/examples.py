@@ -35,12 +35,12 @@ def build_examples(
     for number, label in enumerate(spec.labels):
         found, is_reported = chosen.is_found[:, number], reported[:, number]
         if label.keep == "occurred":
-            columns[label.name] = _null_unreported(found.astype(np.int8), is_reported)
+            columns[label.name] = _nullify_unreported(found.astype(np.int8), is_reported)
         else:
-            columns[label.name] = _null_unreported(chosen.values[:, number], is_reported & found)
+            columns[label.name] = _nullify_unreported(chosen.values[:, number], is_reported & found)
         if label.delay:
             delays_us = chosen.delays_us[:, number]
-            columns[f"{label.name}_delay_us"] = _null_unreported(delays_us, is_reported & found)
+            columns[f"{label.name}_delay_us"] = _nullify_unreported(delays_us, is_reported & found)
     if spec.emits_corrections:
         columns[CORRECTS] = arrow_array(np.full(rows.num_rows, corrects))
         if SCORE in columns:
@@ -50,7 +50,7 @@ def build_examples(
     return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
 
 
-def counter_records(
+def build_count_only_records(
     impressions: pa.RecordBatch, spec: JoinSpec, chosen: ChosenActions, at_us: I64, *, shown: bool
 ) -> DueExamples:
     """Build records that only update statistics, for impressions if `shown` or else for actions."""
@@ -113,7 +113,7 @@ def _example_weights(columns: Mapping[str, Column], *, corrects: bool) -> Column
     return arrow_array(weights.astype(np.float32))
 
 
-def _null_unreported(values: Any, reported: Bool) -> Column:
+def _nullify_unreported(values: Any, reported: Bool) -> Column:
     if reported.all():
         return arrow_array(values)
     masked: Any = pa.array(values, mask=~reported)

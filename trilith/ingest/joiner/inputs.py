@@ -47,7 +47,7 @@ class SharedSource(Protocol):
 
     has_new_partitions: bool
 
-    def filter_owned(self, chunk: EventChunk) -> EventChunk:
+    def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
         """Return the chunk with only the records assigned to this joiner. Raises SourceError."""
         ...
 
@@ -288,7 +288,7 @@ class JoinInputs:
         if partition.next is not None or partition.has_ended:
             return False
         try:
-            found = partition.chunks.next_within(timeout_s)
+            found = partition.chunks.next_with_timeout(timeout_s)
         except StopIteration:
             partition.has_ended = True
             return False
@@ -312,7 +312,7 @@ class JoinInputs:
         self.newest_us = max(self.newest_us, partition.newest_us)
         shared = self._shared.get(partition.stream)
         return StreamChunk(
-            partition.stream, chunk if shared is None else shared.filter_owned(chunk)
+            partition.stream, chunk if shared is None else shared.filter_owned_records(chunk)
         )
 
     def _poll_partition(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import arrow_array, filter_rows, without_views
+from trilith.ingest.arrow import arrow_array, filter_rows, without_view_types
 from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, JoinEntries
 from trilith.ingest.joiner.examples import merge_by_due_time
 from trilith.ingest.joiner.keys import compute_join_keys, joiner_key_mask, request_key_mask
@@ -31,15 +31,15 @@ from trilith.ingest.joiner.records import (
     NewImpressions,
     event_times,
     extract_actions,
+    not_shown_reports,
     shown_reports,
-    unused_reports,
 )
 from trilith.ingest.joiner.reports import HeldCandidates
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import PLANNED, REPORT, UNUSED
 from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.ingest.kernels.joining import NEVER
-from trilith.model.columns.arrow import nulls
+from trilith.model.columns.arrow import null_mask
 from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
@@ -145,8 +145,10 @@ class Joiner:
         latest_us: Records with a later event time are unusable.
         """
         self._latest_us, self._stored_impressions = latest_us, []
-        arrived = [] if impressions is None else self._read_impressions(without_views(impressions))
-        reports = None if actions is None else self._read_reports(actions)
+        arrived = (
+            [] if impressions is None else self._read_impressions(without_view_types(impressions))
+        )
+        reports = None if actions is None else self._read_shown_reports(actions)
         if reports is not None:
             arrived += self._held_rows.impressions(self._held_rows.record_reports(reports))
         found = None if actions is None else self._usable_actions(actions)
@@ -158,7 +160,7 @@ class Joiner:
         shown = [new for batch in arrived if (new := self._add_impressions(*batch)) is not None]
         acted, touched = (None, _NONE) if found is None else self._apply_actions(found)
         if actions is not None and self._accepts_unused:
-            acted = self._apply_unused(actions, acted)
+            acted = self._apply_not_shown_reports(actions, acted)
         if reports is not None:
             acted = reports if acted is None else acted.concat(reports)
         counters = (
@@ -171,17 +173,17 @@ class Joiner:
         examples = counters + examples
         if self.spec.policy == "fake_negatives":
             examples += self._build_corrections(
-                self._entries.by_arrival(np.concatenate([touched, *written]))
+                self._entries.sort_by_arrival(np.concatenate([touched, *written]))
             )
         if self.counts.candidates or self.counts.reports:
-            self.counts.reports_unmatched += self._expire_unreported()
-        self._written_keys.drop_before(self.remembered_since_us)
-        self._unused_keys.drop_before(self.remembered_since_us)
+            self.counts.reports_unmatched += self._expire_held_candidates()
+        self._written_keys.drop_before(self.dedup_horizon_us)
+        self._unused_keys.drop_before(self.dedup_horizon_us)
         return JoinStepResult(
             merge_by_due_time(examples),
             self._stored_impressions,
             acted,
-            self.segments.take_released(),
+            self.segments.take_released_segments(),
         )
 
     @property
@@ -201,7 +203,7 @@ class Joiner:
 
     def restore_actions(self, acted: NewActions) -> None:
         """Restore saved actions and reports. Call this after restore_impressions() for all segments."""
-        self._record_unused(acted.filter(acted.labels >= UNUSED_ITEM))
+        self._record_not_shown(acted.filter(acted.labels >= UNUSED_ITEM))
         reports = acted.filter(acted.labels == REPORTED)
         if len(reports.keys):
             self._held_rows.restore_reports(reports)
@@ -219,7 +221,7 @@ class Joiner:
         """
         self._saved_impressions, self._ended_before_us = saved, ended_us
         self._forgotten_us = BEFORE_ALL if forgotten_us is None else forgotten_us
-        self._expire_unreported()  # the unmatched reports were counted before the restart
+        self._expire_held_candidates()  # the unmatched reports were counted before the restart
 
     def _reload_impressions(self, keys: list[U64], watermark_us: int) -> int:
         """Load the saved impressions of these keys, and some more. Return the watermark that they allow."""
@@ -227,35 +229,39 @@ class Joiner:
             return watermark_us
         if keys:
             self._labeler.restore(self._entries.restore(saved.take(np.concatenate(keys)[:, 1])))
-        for rows in saved.take_next(self.watermark_us, watermark_us):
+        for rows in saved.take_next_due(self.watermark_us, watermark_us):
             self._labeler.restore(self._entries.restore(rows))
         if saved.first_due_us == NEVER:
             self._saved_impressions = None
         return min(watermark_us, saved.first_due_us - 1)
 
-    def _expire_unreported(self) -> int:
+    def _expire_held_candidates(self) -> int:
         """Drop and count the candidates whose report is overdue. Return the number of unmatched reports."""
         unreported, unmatched = self._held_rows.expire(self.watermark_us)
-        self.counts.reports_missing += int((~self._unused_keys.ever_contains(unreported)).sum())
+        self.counts.reports_missing += int(
+            (~self._unused_keys.contains_at_any_time(unreported)).sum()
+        )
         return unmatched
 
-    def evict(self, memory_bytes: int) -> None:
+    def evict_columns(self, memory_bytes: int) -> None:
         """Evict the columns that do not fit into `memory_bytes` beside the tables. All must have been saved."""
         self.segments.evict(memory_bytes - self._entries.size_bytes - self._candidates.size_bytes)
 
     @property
-    def remembered_since_us(self) -> int:
+    def dedup_horizon_us(self) -> int:
         """The event time before which impressions are no longer remembered for duplicate detection."""
         return self.watermark_us - self.spec.close_delay_us - self.spec.remember_us
 
     @property
-    def _windows_ended_us(self) -> int:
+    def _closed_windows_until_us(self) -> int:
         """The event time up to which the windows of impressions have ended."""
         return max(self._ended_before_us, self.watermark_us - self.spec.close_delay_us)
 
     def _is_too_late(self, shown_us: I64) -> Bool:
         """Return a mask of the impressions that can no longer be told from duplicates."""
-        return shown_us <= max(self._windows_ended_us - self.spec.remember_us, self._forgotten_us)
+        return shown_us <= max(
+            self._closed_windows_until_us - self.spec.remember_us, self._forgotten_us
+        )
 
     def _read_impressions(self, records: pa.RecordBatch) -> list[tuple[pa.RecordBatch, U64, I64]]:
         """Return the usable impressions with their keys and times, and hold those that await a report."""
@@ -270,13 +276,15 @@ class Joiner:
         self.counts.unusable_impressions += unusable
         if PLANNED in records.schema.names:
             # Candidates that are too late pass on, to be counted like other impressions.
-            rows = np.flatnonzero(usable & ~nulls(records[PLANNED]) & ~self._is_too_late(shown_us))
+            rows = np.flatnonzero(
+                usable & ~null_mask(records[PLANNED]) & ~self._is_too_late(shown_us)
+            )
             usable[rows] = False
             self.counts.candidates += len(rows)
             # If a request lists an item twice, the candidate in its slate counts.
             rows = rows[np.argsort(parse_numbers(records[PLANNED]).values[rows] < 0, kind="stable")]
-            unseen = self._held_rows.unseen_indices(
-                keys[rows], shown_us[rows], self._windows_ended_us
+            unseen = self._held_rows.non_duplicate_indices(
+                keys[rows], shown_us[rows], self._closed_windows_until_us
             )
             if len(rows := np.sort(rows[unseen])):
                 held, _, places = self._store_segment(records, keys, shown_us, rows, is_held=True)
@@ -285,7 +293,7 @@ class Joiner:
             records, keys, shown_us = filter_rows(records, usable), keys[usable], shown_us[usable]
         return [(records, keys, shown_us), *reported]
 
-    def _read_reports(self, records: pa.RecordBatch) -> NewActions | None:
+    def _read_shown_reports(self, records: pa.RecordBatch) -> NewActions | None:
         found = shown_reports(records, self._latest_us) if self._accepts_reports else None
         if found is None:
             return None
@@ -301,7 +309,7 @@ class Joiner:
         """Add impressions to the join table. Return the new ones with their entries, if there are any."""
         usable = np.ones(len(keys), np.bool_)
         self.counts.impressions += len(keys)
-        ended = np.flatnonzero(shown_us <= self._windows_ended_us)
+        ended = np.flatnonzero(shown_us <= self._closed_windows_until_us)
         if len(ended):
             too_late = self._is_too_late(shown_us[ended])
             known = ~too_late & self._written_keys.contains(keys[ended, 0], shown_us[ended])
@@ -310,7 +318,7 @@ class Joiner:
             usable[ended[too_late | known]] = False
         rows = np.flatnonzero(usable)
         entries = self._entries.find_or_create(keys[rows])
-        first = self._entries.first_new_indices(entries)
+        first = self._entries.new_impression_indices(entries)
         self.counts.duplicates += len(rows) - len(first)
         if not len(first):
             return None
@@ -395,7 +403,7 @@ class Joiner:
 
     def _usable_actions(self, records: pa.RecordBatch) -> NewActions:
         """Return the actions that set a label. For a binary label, a value of 0 or less means no action."""
-        found = self._filter_own_usable(
+        found = self._filter_owned_actions(
             *extract_actions(records, self.spec.labels, self._latest_us)
         )
         for number in np.unique(found.labels[found.values != 1]).tolist():
@@ -406,24 +414,26 @@ class Joiner:
                 found = found.filter(~is_own | (found.values > 0))
         return found
 
-    def _apply_unused(self, records: pa.RecordBatch, acted: NewActions | None) -> NewActions | None:
+    def _apply_not_shown_reports(
+        self, records: pa.RecordBatch, acted: NewActions | None
+    ) -> NewActions | None:
         """Process clients' reports that a response was not shown. Return `acted` plus these reports, for
         saving.
         """
-        found = unused_reports(records, self._latest_us)
+        found = not_shown_reports(records, self._latest_us)
         if found is None:
             return acted
-        reports = self._filter_own_usable(*found)
-        self._record_unused(reports)
+        reports = self._filter_owned_actions(*found)
+        self._record_not_shown(reports)
         return reports if acted is None else acted.concat(reports)
 
-    def _record_unused(self, reports: NewActions) -> None:
+    def _record_not_shown(self, reports: NewActions) -> None:
         low, high = reports.keys.T
         self._unused_keys.add(
             np.where(reports.labels == UNUSED_REQUEST, high, low), reports.times_us
         )
 
-    def _filter_own_usable(self, found: NewActions, usable: Bool) -> NewActions:
+    def _filter_owned_actions(self, found: NewActions, usable: Bool) -> NewActions:
         own = joiner_key_mask(found.keys, self._part, self._parts)
         self.counts.actions += int(np.count_nonzero(own))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
@@ -440,10 +450,10 @@ class Joiner:
             due = due[np.argsort(table.shown_us[due], kind="stable")]
             is_written = table.phase[due] == WRITTEN
             first, second = due[~is_written], due[is_written]
-            if len(used := self._discard_unused(first)):
+            if len(used := self._discard_not_shown(first)):
                 self.counts.examples += len(used)
                 self.waiting -= len(used)
-                examples += self._labeler.first_examples(used)
+                examples += self._labeler.initial_examples(used)
                 written.append(used)
             if self.spec.emits_corrections:
                 table.phase[first] = WRITTEN
@@ -452,8 +462,8 @@ class Joiner:
             self._finish_entries(second if self.spec.emits_corrections else due)
         return examples, written
 
-    def _discard_unused(self, entries: I32) -> I32:
-        is_unused = self._labeler.is_unused(entries)
+    def _discard_not_shown(self, entries: I32) -> I32:
+        is_unused = self._labeler.not_shown_mask(entries)
         discarded = int(np.count_nonzero(is_unused))
         self.counts.discarded += discarded
         self.waiting -= discarded

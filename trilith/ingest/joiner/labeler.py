@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.joiner.entries import NOT_SHOWN, WRITTEN, ChosenActions
-from trilith.ingest.joiner.examples import DueExamples, build_examples, counter_records
+from trilith.ingest.joiner.examples import DueExamples, build_count_only_records, build_examples
 from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class Labeler:
         # The values of other labels are unknown until the example is written.
         self._is_known_at_once = np.array([label.keep == "occurred" for label in spec.labels])
 
-    def first_examples(self, entries: I32) -> list[DueExamples]:
+    def initial_examples(self, entries: I32) -> list[DueExamples]:
         """Return the first examples of impressions, and the count-only records of their labels with values."""
         if self._spec.write_delay_us is None:
             shape = (len(entries), len(self._spec.labels))
@@ -61,7 +61,7 @@ class Labeler:
         """Return an example for each written impression whose labels have changed."""
         table = self._entries
         entries = entries[(table.phase[entries] == WRITTEN) & table.has_actions(entries)]
-        entries = entries[~self.is_unused(entries)]
+        entries = entries[~self.not_shown_mask(entries)]
         if not len(entries):
             return []
         chosen = self._choose_actions(entries, self._spec.longest_window_us)
@@ -89,7 +89,7 @@ class Labeler:
             return []
         table, counters = self._entries, []
         for records, entries in shown:
-            is_used = ~self.is_unused(entries)
+            is_used = ~self.not_shown_mask(entries)
             if not is_used.any():
                 continue
             rows, new = (
@@ -100,28 +100,30 @@ class Labeler:
             shape = (len(new), len(self._spec.labels))
             nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
             counters.append(
-                counter_records(rows, self._spec, nothing, table.shown_us[new], shown=True)
+                build_count_only_records(rows, self._spec, nothing, table.shown_us[new], shown=True)
             )
-        entries = table.by_arrival(touched)
-        entries = entries[~self.is_unused(entries)]
-        return counters + self._outcome_counts(*self._new_actions(entries))
+        entries = table.sort_by_arrival(touched)
+        entries = entries[~self.not_shown_mask(entries)]
+        return counters + self._outcome_counts(*self._uncounted_actions(entries))
 
     def restore(self, entries: I32) -> None:
         """Mark the actions of reloaded impressions as counted and written, as they were before the restart."""
         table = self._entries
         if self._spec.tallied is not None:
-            self._new_actions(entries)
+            self._uncounted_actions(entries)
         if self._spec.policy == "fake_negatives":
             entries = entries[table.phase[entries] == WRITTEN]
             found = self._choose_actions(entries, self._spec.longest_window_us).is_found
             table.reported[entries] = (found * self._label_bits).sum(axis=1, dtype=np.uint32)
 
-    def is_unused(self, entries: I32) -> Bool:
+    def not_shown_mask(self, entries: I32) -> Bool:
         """Return a mask of the impressions that the client reported as not shown."""
         table, unused = self._entries, self._unused_keys
-        return unused.ever_contains(table.low[entries]) | unused.ever_contains(table.high[entries])
+        return unused.contains_at_any_time(table.low[entries]) | unused.contains_at_any_time(
+            table.high[entries]
+        )
 
-    def _new_actions(self, entries: I32) -> tuple[I32, ChosenActions, Bool]:
+    def _uncounted_actions(self, entries: I32) -> tuple[I32, ChosenActions, Bool]:
         """Return the impressions that have actions, those actions, and a mask of those to count now."""
         table = self._entries
         is_shown = table.shown_us[entries] != NOT_SHOWN
@@ -143,7 +145,7 @@ class Labeler:
         entries = entries[at]
         rows = self._segments.take(table.segments[entries], table.places[entries])
         at_us = table.shown_us[entries] + chosen.delays_us[at, labels]
-        return [counter_records(rows, self._spec, single, at_us, shown=False)]
+        return [build_count_only_records(rows, self._spec, single, at_us, shown=False)]
 
     def _choose_actions(self, entries: I32, within_us: int) -> ChosenActions:
         windows_us = np.minimum(self._windows_us, within_us)

@@ -37,7 +37,7 @@ from trilith.ingest.joiner.reloading import SavedImpressions
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, SettingsEra
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live, as_retaining_source
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live_source, as_retaining_source
 
 if TYPE_CHECKING:
     import threading
@@ -134,7 +134,9 @@ class JoinerProcess(CloseOnExit):
         self._plan = plan
         self._clock = SystemClock() if clock is None else clock
         # Finite streams are joined chunk by chunk, so that the order of the examples does not depend on timing.
-        is_live = all(as_live(source) is not None for source in (plan.impressions, plan.actions))
+        is_live = all(
+            as_live_source(source) is not None for source in (plan.impressions, plan.actions)
+        )
         self._gather_s = min(plan.commit_every_s, _LONGEST_GATHER_S) if is_live else 0.0
         self._store = JoinStore(plan.folder)
         self._outputs = OutputWriter([plan.sink, *plan.more_sinks])
@@ -230,10 +232,10 @@ class JoinerProcess(CloseOnExit):
                 or (is_time and (self._unsaved or self._unwritten_bytes))
             ):
                 self.commit()
-            self._join_at_s = self._next_join_s(watermark_us, is_busy=is_busy)
+            self._join_at_s = self._next_join_time_s(watermark_us, is_busy=is_busy)
         return not self._inputs.all_ended or self._joiner.watermark_us < AFTER_ALL
 
-    def _next_join_s(self, watermark_us: int, *, is_busy: bool) -> float:
+    def _next_join_time_s(self, watermark_us: int, *, is_busy: bool) -> float:
         """Return the time of the next join step, after a step up to `watermark_us`."""
         now_s = self._clock.monotonic_s()
         if not is_busy or self._joiner.watermark_us < watermark_us - 1:
@@ -311,14 +313,14 @@ class JoinerProcess(CloseOnExit):
             examples,
             newest=joiner.segments.newest,
             full=list(joiner.segments.full_segments(self._first_open_segment)),
-            oldest_us=joiner.remembered_since_us,
+            oldest_us=joiner.dedup_horizon_us,
         )
         if examples is not None:
             self._append_examples(examples, state)  # 3
         self._state, self._changes = state, PendingChanges()
         self._unsaved = self._unwritten_bytes = 0
         self._first_open_segment = joiner.segments.newest
-        joiner.evict(self._plan.memory_bytes)
+        joiner.evict_columns(self._plan.memory_bytes)
         self._committed_s = self._clock.monotonic_s()
         if self._committed_s >= self._retention_updated_s + _KEEP_EVERY_S:
             self._commit_source_offsets()
@@ -393,22 +395,22 @@ def restore_joiner(
     )
     joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
 
-    def with_phases(shown: NewImpressions) -> tuple[NewImpressions, U8]:
+    def with_join_phases(shown: NewImpressions) -> tuple[NewImpressions, U8]:
         phases = np.full(len(shown.keys), WAITING, np.uint8)
-        eras = [era for era in state.eras if era.covers(shown.segment)]
+        eras = [era for era in state.eras if era.covers_segment(shown.segment)]
         phases[np.logical_or.reduce([era.written_mask(shown.shown_us) for era in eras])] = WRITTEN
         phases[np.logical_or.reduce([era.finalized_mask(shown.shown_us) for era in eras])] = ENDED
         return shown, phases
 
-    saved = SavedImpressions(spec, lambda number: with_phases(store.impressions(number)))
-    for shown, phases in map(with_phases, store.segments()):
+    saved = SavedImpressions(spec, lambda number: with_join_phases(store.impressions(number)))
+    for shown, phases in map(with_join_phases, store.segments()):
         joiner.restore_impressions(shown, phases)
         saved.add(shown, phases)
     saved.seal()
     # Earlier settings must not cover new segments, even if all of their own have been deleted.
     segments.newest = max([segments.newest, *(era.end or 0 for era in state.eras)])
     for number, actions in store.actions():
-        created = next(era for era in state.eras if era.covers(number))
+        created = next(era for era in state.eras if era.covers_segment(number))
         joiner.restore_actions(_renumber_labels(actions, created.labels, spec))
     ends_us = [era.watermark_us - era.close_us for era in state.eras]
     joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL), store.deleted_until_us())

@@ -18,10 +18,10 @@ from trilith.ingest.stream.events import COUNTER, OUTSIDE
 from trilith.model.columns.arrow import (
     as_lists,
     empty_text_mask,
-    filled_int64,
-    nulls,
-    simplify,
+    null_mask,
     take_rows,
+    to_int64_filled,
+    to_simplest_type,
 )
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings
@@ -147,7 +147,7 @@ def extract_actions(
     return NewActions(keys, numbers, values, times_us), usable
 
 
-def unused_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
+def not_shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
     """Extract clients' reports of responses not shown, with a mask of the valid ones. None if absent."""
     rows = _rows_with_action(records, UNUSED)
     if not len(rows):
@@ -173,14 +173,16 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
     records = records.take(arrow_array(rows))
     keys, usable = compute_join_keys(records)
     times_us, timed = event_times(records, latest_us)
-    column = simplify(records[ITEMS]) if ITEMS in records.schema.names else pa.nulls(len(rows))
-    usable &= timed & ~nulls(column)
+    column = (
+        to_simplest_type(records[ITEMS]) if ITEMS in records.schema.names else pa.nulls(len(rows))
+    )
+    usable &= timed & ~null_mask(column)
     keys, of, positions = request_keys(keys), np.arange(len(rows)), np.zeros(len(rows))
     if usable.any():
         lists = as_lists(column)
         items, offsets = lists.values, lists.offsets
         owners = np.repeat(of, positions := np.diff(offsets))
-        at = np.flatnonzero(usable[owners] & ~nulls(items))
+        at = np.flatnonzero(usable[owners] & ~null_mask(items))
         owners = owners[at]
         listed = {REQUEST: take_rows(records[REQUEST], owners), ITEM: take_rows(items, at)}
         keys = np.concatenate([keys, compute_join_keys(pa.RecordBatch.from_pydict(listed))[0]])
@@ -222,7 +224,7 @@ def with_timestamps(records: pa.RecordBatch, spec: EventTimeSpec) -> pa.RecordBa
     times_us, known = event_times(records, AFTER_ALL)
     rows = InputRows(records, times_us)
     if rows.has_typed_column(spec.column):
-        given = ~nulls(simplify(records[spec.column]))
+        given = ~null_mask(to_simplest_type(records[spec.column]))
         try:
             times_us, known = np.where(given, spec.extract(rows), times_us), known | given
             known[[at for at in rows.rejections if given[at]]] = False
@@ -239,7 +241,7 @@ def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:
         return np.zeros(records.num_rows, np.int64), np.zeros(records.num_rows, np.bool_)
     column = records[TIME]
     if pa.types.is_integer(column.type):
-        times_us, known = filled_int64(column), ~nulls(column)
+        times_us, known = to_int64_filled(column), ~null_mask(column)
     else:
         values = parse_numbers(column).values
         known = np.abs(values) < AFTER_ALL

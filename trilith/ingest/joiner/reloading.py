@@ -92,7 +92,7 @@ class SavedImpressions:
             found.append(rows)
         return np.concatenate(found)
 
-    def take_next(self, overdue_us: int, due_us: int) -> Iterator[np.ndarray]:
+    def take_next_due(self, overdue_us: int, due_us: int) -> Iterator[np.ndarray]:
         """Yield the segments that are due by `overdue_us`, and then about ROWS_PER_STEP more impressions.
 
         Segments that are due by `due_us` come first. The newest come next, because most actions refer to them.

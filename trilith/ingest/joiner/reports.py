@@ -54,21 +54,21 @@ class HeldCandidates:
 
     def restore_reports(self, reports: NewActions) -> None:
         """Restore saved reports, except those of expired candidates, which must not count as unmatched."""
-        self.record_reports(reports.filter(~self._expired.ever_contains(reports.keys[:, 0])))
+        self.record_reports(reports.filter(~self._expired.contains_at_any_time(reports.keys[:, 0])))
 
-    def unseen_indices(self, keys: U64, shown_us: I64, ended_us: int) -> I64:
+    def non_duplicate_indices(self, keys: U64, shown_us: I64, ended_us: int) -> I64:
         """Return the indices of the candidates that are not duplicates. Those up to `ended_us` may have expired."""
         is_new = shown_us > ended_us
         is_new[~is_new] = ~self._expired.contains(keys[~is_new, 0], shown_us[~is_new])
         rows = np.flatnonzero(is_new)
-        return rows[self._table.first_new_indices(self._table.find_or_create(keys[rows]))]
+        return rows[self._table.new_impression_indices(self._table.find_or_create(keys[rows]))]
 
     def hold(self, candidates: NewImpressions, places: I64) -> U64:
         """Hold unseen candidates, which are at `places` of their segment. Return the keys of those reported."""
         table = self._table
         keys = np.concatenate([candidates.keys, request_keys(candidates.keys)])
         entries = table.find_or_create(keys)
-        new = table.first_new_indices(entries)
+        new = table.new_impression_indices(entries)
         entries, rows = entries[new], new % len(places)
         table.phase[entries] = WAITING
         table.shown_us[entries] = candidates.shown_us[rows]
@@ -130,7 +130,7 @@ class HeldCandidates:
 
     def expire(self, watermark_us: int) -> tuple[U64, int]:
         """Drop old entries. Return the hashes of the unreported requests, and the number of unmatched reports."""
-        parts = self._table.take_due_in_parts(watermark_us)
+        parts = self._table.take_due_in_batches(watermark_us)
         unreported, unmatched = zip(
             *(self._drop_due(due, watermark_us) for due in parts), strict=True
         )

@@ -61,7 +61,7 @@ class Segments:
             segment.rows >= SEGMENT_ROWS or segment.n_bytes >= SEGMENT_BYTES
         ):
             self.newest += 1
-            self._drop_if_done(self.newest - 1)
+            self._drop_if_unneeded(self.newest - 1)
             segment = None
         if segment is None:
             segment = self._segments[self.newest] = _Segment()
@@ -79,7 +79,7 @@ class Segments:
         """Register a segment of impressions saved on disk, of which `waiting` rows are still needed."""
         self._segments[number] = _Segment(rows=SEGMENT_ROWS, waiting=waiting)
         self.newest = max(self.newest, number + 1)
-        self._drop_if_done(number)
+        self._drop_if_unneeded(number)
 
     def take(self, segments: I32, places: I32) -> pa.RecordBatch:
         """Return the stored impression rows in the requested order. Columns that a segment lacks are null."""
@@ -110,9 +110,9 @@ class Segments:
         numbers, counts = np.unique(segments, return_counts=True)
         for number, count in zip(numbers.tolist(), counts.tolist(), strict=True):
             self._segments[number].waiting -= count
-            self._drop_if_done(number)
+            self._drop_if_unneeded(number)
 
-    def take_released(self) -> list[int]:
+    def take_released_segments(self) -> list[int]:
         """Return the segments that have become unneeded since the last call."""
         gone, self._dropped_segments = self._dropped_segments, []
         return gone
@@ -134,7 +134,7 @@ class Segments:
                 self.n_bytes -= segment.n_bytes
                 segment.parts, segment.n_bytes = [], 0
 
-    def _drop_if_done(self, number: int) -> None:
+    def _drop_if_unneeded(self, number: int) -> None:
         # The newest segment may still receive rows.
         if self._segments[number].waiting == 0 and number != self.newest:
             self.n_bytes -= self._segments.pop(number).n_bytes

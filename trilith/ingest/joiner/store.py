@@ -21,7 +21,7 @@ import msgpack
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import arrow_array, concat_batches, split_batch, without_views
+from trilith.ingest.arrow import arrow_array, concat_batches, split_batch, without_view_types
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.database import Database, keys_between
 from trilith.ingest.joiner.records import (
@@ -82,7 +82,7 @@ class SettingsEra:
     watermark_us: int
     end: int | None = None
 
-    def covers(self, segment: int) -> bool:
+    def covers_segment(self, segment: int) -> bool:
         """Return whether a stored segment of events was created before this settings period ended."""
         return self.end is None or segment < self.end
 
@@ -238,14 +238,16 @@ class JoinStore:
         """Load the columns of the impressions at these places of a segment, in this order."""
         wanted, begin, end, parts = np.sort(places), 0, 0, []
         with self._database.read_transaction() as transaction:
-            for key in _piece_keys(transaction, _PAYLOAD, segment):
+            for key in _segment_data_keys(transaction, _PAYLOAD, segment):
                 # Earlier releases saved whole pieces, whose keys have no range of rows.
                 rows = _decode_rows(transaction.get(key)) if len(key) == _PIECE_KEY_BYTES else None
                 count = _PLACE.unpack_from(key, _PIECE_KEY_BYTES)[1] if rows is None else len(rows)
                 first, end = end, bisect_left(wanted, begin + count)
                 if first < end:
                     rows = (
-                        _decode_rows(transaction.get(key)) if rows is None else without_views(rows)
+                        _decode_rows(transaction.get(key))
+                        if rows is None
+                        else without_view_types(rows)
                     )
                     own = wanted[first:end] - begin
                     is_all = len(own) == count and np.array_equal(own, np.arange(count))
@@ -292,7 +294,7 @@ class JoinStore:
 
     def _read_array(self, kind: bytes, segment: int, dtype: np.dtype[Any]) -> np.ndarray:
         with self._database.read_transaction() as transaction:
-            return np.frombuffer(b"".join(_read_pieces(transaction, kind, segment)), dtype)
+            return np.frombuffer(b"".join(_read_segment_data(transaction, kind, segment)), dtype)
 
     def commit(
         self,
@@ -321,22 +323,22 @@ class JoinStore:
                 keys = np.empty(len(shown.keys), _KEY)
                 keys["low"], keys["high"] = shown.keys.T
                 keys["shown_us"] = shown.shown_us + shown.is_held * _HELD_US
-                self._append_piece(transaction, _KEYS, shown.segment, keys.tobytes())
+                self._append_segment_data(transaction, _KEYS, shown.segment, keys.tobytes())
                 self._track_newest_time(_KEYS, shown.segment, shown.shown_us)
             for acted in changes.acted:
                 actions = np.empty(len(acted.keys), _ACTION)
                 actions["low"], actions["high"] = acted.keys.T
                 actions["time_us"], actions["value"] = acted.times_us, acted.values
                 actions["label"] = acted.labels
-                self._append_piece(transaction, _ACTIONS, newest, actions.tobytes())
+                self._append_segment_data(transaction, _ACTIONS, newest, actions.tobytes())
                 self._track_newest_time(_ACTIONS, newest, acted.times_us)
             self._save_payload(transaction, changes, dict(full))
             for number in changes.gone:
-                _delete_pieces(transaction, _PAYLOAD, number)
+                _delete_segment_data(transaction, _PAYLOAD, number)
             if is_tidying:
                 expired = self._expired_segments(oldest_us, newest)
                 for kind, number in expired:
-                    _delete_pieces(transaction, kind, number)
+                    _delete_segment_data(transaction, kind, number)
                 latest_us = max([forgotten_us, *(self._newest_us[place] for place in expired)])
                 transaction.put(_FORGOTTEN, msgpack.packb(latest_us))
             if examples is not None:
@@ -359,20 +361,22 @@ class JoinStore:
         merged = {
             number
             for number in full.keys() - set(changes.gone)
-            if len(_piece_keys(transaction, _KEYS, number)) > _MOST_PIECES
+            if len(_segment_data_keys(transaction, _KEYS, number)) > _MOST_PIECES
         }
         for number in merged:
-            _delete_pieces(transaction, _PAYLOAD, number)
+            _delete_segment_data(transaction, _PAYLOAD, number)
             _put_payload(transaction, number, 0, full[number])
             for kind in (_KEYS, _ACTIONS):
-                parts = _read_pieces(transaction, kind, number)
+                parts = _read_segment_data(transaction, kind, number)
                 if len(parts) > 1:
-                    _delete_pieces(transaction, kind, number)
+                    _delete_segment_data(transaction, kind, number)
                     transaction.put(_make_key(kind, number, 0), b"".join(parts))
         for number in by_segment.keys() - merged - set(changes.gone):
             _put_payload(transaction, number, self._part, concat_batches(by_segment[number]))
 
-    def _append_piece(self, transaction: Any, kind: bytes, segment: int, data: bytes) -> None:
+    def _append_segment_data(
+        self, transaction: Any, kind: bytes, segment: int, data: bytes
+    ) -> None:
         key = _make_key(kind, segment, self._part)
         transaction.put(key, (transaction.get(key) or b"") + data)
 
@@ -414,16 +418,16 @@ def _put_payload(transaction: Any, segment: int, part: int, rows: pa.RecordBatch
         begin += len(own)
 
 
-def _piece_keys(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
+def _segment_data_keys(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
     return keys_between(transaction, _make_key(kind, segment, 0), _make_key(kind, segment, _LAST))
 
 
-def _read_pieces(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
-    return [transaction.get(key) for key in _piece_keys(transaction, kind, segment)]
+def _read_segment_data(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
+    return [transaction.get(key) for key in _segment_data_keys(transaction, kind, segment)]
 
 
-def _delete_pieces(transaction: Any, kind: bytes, segment: int) -> None:
-    for key in _piece_keys(transaction, kind, segment):
+def _delete_segment_data(transaction: Any, kind: bytes, segment: int) -> None:
+    for key in _segment_data_keys(transaction, kind, segment):
         transaction.delete(key)
 
 

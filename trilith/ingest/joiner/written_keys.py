@@ -51,7 +51,7 @@ class WrittenKeys:
                 found[rows] = self._buckets[part].contains(keys[rows])
         return found
 
-    def ever_contains(self, keys: U64) -> Bool:
+    def contains_at_any_time(self, keys: U64) -> Bool:
         """Return a mask of the keys that were added with any time."""
         found = np.zeros(len(keys), np.bool_)
         for bucket in self._buckets.values():

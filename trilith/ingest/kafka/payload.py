@@ -16,7 +16,12 @@ import pyarrow as pa
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.sources.json_records import ObjectParser
 from trilith.ingest.sources.stored_columns import ColumnSelector
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, lost_chunks
+from trilith.ingest.stream.events import (
+    DEFAULT_CHUNK_ROWS,
+    EventChunk,
+    RejectedRecord,
+    chunks_for_lost_range,
+)
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -93,7 +98,7 @@ class _ObjectPayload:
         for at in range(0, len(messages), DEFAULT_CHUNK_ROWS):
             part = messages[at : at + DEFAULT_CHUNK_ROWS]
             start, end = _OFFSET(part[0]) - first, _OFFSET(part[-1]) - first + 1
-            yield from lost_chunks(partition, begin, start, self.columns)
+            yield from chunks_for_lost_range(partition, begin, start, self.columns)
             values: Any = list(map(_VALUE, part))
             if None in values:
                 # Tombstones mark deleted keys and are not records.
@@ -164,7 +169,7 @@ class _ArrowPayload:
             if at > begin:
                 if start < begin:
                     yield build_chunk()
-                yield from lost_chunks(partition, begin, at, self.columns)
+                yield from chunks_for_lost_range(partition, begin, at, self.columns)
                 held, offsets, rejected, start = [], [], [], at
                 begin = at
             try:

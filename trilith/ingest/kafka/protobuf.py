@@ -76,7 +76,7 @@ class ProtobufDecoder:
             self._add_file("the schema", file, schema.references)
         except (TypeError, RecursionError) as error:
             raise BadSchemaError(str(error)) from error
-        self._file = self._indexed_file(file)
+        self._file = self._defining_file(file)
         self._build_lock = threading.Lock()
         self._readers: dict[tuple[int, ...], tuple[Callable[[bytes], Any], Convert]] = {}
         self._converters: dict[str, Convert] = {}
@@ -84,7 +84,9 @@ class ProtobufDecoder:
         self._roots: list[SchemaShape] = []
 
     def decode(self, message: bytes, at: int, room: ValueBudget) -> dict[str, Any]:
-        index, at = ((0,), at + 1) if message[at : at + 1] == b"\0" else _parse_index(message, at)
+        index, at = (
+            ((0,), at + 1) if message[at : at + 1] == b"\0" else _parse_message_index(message, at)
+        )
         parse, convert = self._readers.get(index) or self._message_reader(index)
         try:
             parsed = parse(message[at:])
@@ -107,7 +109,7 @@ class ProtobufDecoder:
         file.name = name
         self._pool.Add(file)
 
-    def _indexed_file(self, file: Any) -> Any:
+    def _defining_file(self, file: Any) -> Any:
         """Return the .proto file that defines the message types, following files that only re-export another."""
         # The pool has rejected cycles of imports.
         while not file.message_type and len(file.public_dependency) == 1:
@@ -192,7 +194,7 @@ class ProtobufDecoder:
         if name in _WELL_KNOWN:
             return _as_converter(_WELL_KNOWN[name])
         if name in _FREE_FORM:
-            return _convert_free_form
+            return _convert_struct_value
         if _WRAPPER.fullmatch(name):
             step = self._value_converter(kind.fields_by_name["value"]) or _identity_converter
             return lambda box, room, depth: step(box.value, room, depth)
@@ -219,7 +221,7 @@ class ProtobufDecoder:
         return self._shapes[kind.full_name]
 
 
-def _parse_index(message: bytes, at: int) -> tuple[tuple[int, ...], int]:
+def _parse_message_index(message: bytes, at: int) -> tuple[tuple[int, ...], int]:
     """Parse a message index, which is the path to a nested type. Return it and the next position."""
     count, at = _parse_zigzag_varint(message, at)
     if count > MOST_DEPTH:
@@ -271,17 +273,17 @@ def _builtin_file(name: str) -> Any:
     raise BadSchemaError(f"the schema imports {name}, which is not among its references")
 
 
-def _convert_free_form(message: Any, room: ValueBudget, depth: int) -> Any:
+def _convert_struct_value(message: Any, room: ValueBudget, depth: int) -> Any:
     _check_depth_and_budget(room, depth, 1)
     name = message.DESCRIPTOR.name
     if name == "Struct":
         fields = message.fields
-        return {key: _convert_free_form(fields[key], room, depth + 1) for key in sorted(fields)}
+        return {key: _convert_struct_value(fields[key], room, depth + 1) for key in sorted(fields)}
     if name == "ListValue":
-        return [_convert_free_form(item, room, depth + 1) for item in message.values]
+        return [_convert_struct_value(item, room, depth + 1) for item in message.values]
     chosen = message.WhichOneof("kind")
     if chosen in ("struct_value", "list_value"):
-        return _convert_free_form(getattr(message, chosen), room, depth)
+        return _convert_struct_value(getattr(message, chosen), room, depth)
     return None if chosen in (None, "null_value") else getattr(message, chosen)
 
 

@@ -99,7 +99,7 @@ class RegistryClient:
 
     def check_connection(self) -> None:
         """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
-        self._call_optional(self._client.get_schema_types)
+        self._call_or_none(self._client.get_schema_types)
 
     def schema(self, schema_id: SchemaId) -> Schema | None:
         """Fetch a schema and the schemas that it references, or return None if the ID is unknown.
@@ -113,7 +113,7 @@ class RegistryClient:
             subject = None
         else:
             subject = self._subject
-            found = self._call_optional(
+            found = self._call_or_none(
                 self._client.get_schema, schema_id, subject, fmt=self._schema_format
             )
             if found is None:
@@ -134,7 +134,7 @@ class RegistryClient:
 
     def _schema_context(self, schema_id: SchemaId) -> str:
         """Return a schema ID's registry context (a namespace such as ":.eu:"), or "" for the default."""
-        subjects = self._call_optional(
+        subjects = self._call_or_none(
             self._client.get_subjects_by_schema_id, schema_id, self._subject, deleted=True
         )
         return _subject_context(subjects[0]) if subjects and isinstance(subjects, list) else ""
@@ -170,7 +170,7 @@ class RegistryClient:
             waiting += [(inner, own) for inner in found.schema.references or ()]
         return texts
 
-    def _call_optional(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+    def _call_or_none(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
         """Call the registry, and return None if the response is 403 Forbidden or 404 Not Found."""
         try:
             return self._call_registry(ask, *arguments, **named)

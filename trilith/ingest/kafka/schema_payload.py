@@ -18,8 +18,8 @@ from trilith.ingest.kafka.payload import split_metadata, timestamp_ms, with_meta
 from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schemas import UnusableMessage
 from trilith.ingest.sources.json_records import ObjectParser, parse_json_object
-from trilith.ingest.sources.records import printable
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, RejectedRecord, lost_chunks
+from trilith.ingest.sources.records import printable_text
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, RejectedRecord, chunks_for_lost_range
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class SchemaPayload:
             chunk, count = self._decode_chunk(partition, first, part)
             if chunk is None:
                 return
-            yield from lost_chunks(partition, begin, chunk.span.begin, self.columns)
+            yield from chunks_for_lost_range(partition, begin, chunk.span.begin, self.columns)
             yield chunk
             at, begin = at + count, chunk.span.end
 
@@ -109,7 +109,7 @@ class SchemaPayload:
                     raise
                 offset = message.offset() - first
                 if isinstance(found, UnusableMessage):
-                    text = printable(value)
+                    text = printable_text(value)
                     rejected.append(
                         RejectedRecord(partition, offset, found.reason, text, found.value)
                     )

@@ -95,25 +95,25 @@ class SchemaCache:
         members, written_us: The top-level fields to convert (None for all), and the message's timestamp.
         """
         if schema_id not in self._schemas:
-            if self._is_unknown(schema_id, written_us):
+            if self._is_unknown_schema_id(schema_id, written_us):
                 return UnusableMessage(_UNKNOWN, str(schema_id))
             self._fetch_schema(schema_id)
         if schema_id in self._schemas:
             return self._build_decoder(schema_id, members)
         return (
             UnusableMessage(_UNKNOWN, str(schema_id))
-            if self._is_unknown(schema_id, written_us)
+            if self._is_unknown_schema_id(schema_id, written_us)
             else None
         )
 
-    def log_waiting(self) -> None:
+    def log_registry_wait(self) -> None:
         """Log, at most once a minute, that messages are waiting for the registry."""
         now_s = self._clock.monotonic_s()
         if self.fault is not None and now_s >= self._reported_s + _REPORTED_EVERY_S:
             self._reported_s = now_s
             logger.warning("%s. Reading is paused, and the request is being retried", self.fault)
 
-    def _is_unknown(self, schema_id: SchemaId, written_us: int | None) -> bool:
+    def _is_unknown_schema_id(self, schema_id: SchemaId, written_us: int | None) -> bool:
         """Return whether the registry still did not know a message's schema ID long after it was written."""
         requested_us, now_us = self._unknown_us.get(schema_id), self._clock.now_us()
         if written_us is None or written_us > now_us + _SETTLED_US:

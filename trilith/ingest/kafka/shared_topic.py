@@ -70,8 +70,8 @@ class SharedTopic(KafkaTopicSource):
         prefix = f"{self._topic.topic}/"
         numbers = [self._parse_partition_name(name)[0] for name in known if name.startswith(prefix)]
         if not all(map(self._is_own_partition, numbers)):
-            self._read_all("it read all partitions before its restart")
-        if error := self._poll_reports(_CALL_TIMEOUT_S):
+            self._switch_to_all_partitions("it read all partitions before its restart")
+        if error := self._poll_misrouting_reports(_CALL_TIMEOUT_S):
             reason = f"consumer group {self._share.group} does not respond: {error}"
             raise SourceError(self._topic.topic, 0, f"{reason}; check the broker")
         if not numbers and not self._reads_all:
@@ -80,12 +80,12 @@ class SharedTopic(KafkaTopicSource):
 
     def partitions(self) -> Sequence[str]:
         """List the Kafka partitions to read: this joiner's share, or all if a record was misrouted."""
-        if error := self._poll_reports(_POLL_S):
+        if error := self._poll_misrouting_reports(_POLL_S):
             logger.warning("consumer group %s does not respond: %s", self._share.group, error)
         self.has_new_partitions = False
         return super().partitions()
 
-    def filter_owned(self, chunk: EventChunk) -> EventChunk:
+    def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
         """Return a chunk reduced to the records that this joiner process owns. Raises SourceError."""
         is_own = self._owning_joiners(chunk) == self._share.part
         return chunk if is_own.all() else replace(chunk, columns=filter_rows(chunk.columns, is_own))
@@ -116,7 +116,7 @@ class SharedTopic(KafkaTopicSource):
         ):
             key = chunk.columns[share.column][int(is_misplaced.argmax())]
             self._report_misrouted(number)
-            self._read_all(
+            self._switch_to_all_partitions(
                 f"{share.column} {str(key)[:100]} is in partition {number}, where {share.partitioner} does not put "
                 f"it. Other joiners may have missed such records so far. Use {share.column} as the message key, "
                 "with the partitioner in join.kafka.partitioner"
@@ -133,7 +133,7 @@ class SharedTopic(KafkaTopicSource):
                 for chunk in whole.preview(name) if whole.count_records(name) else ():
                     self._owning_joiners(chunk)
 
-    def _poll_reports(self, timeout_s: float) -> str | None:
+    def _poll_misrouting_reports(self, timeout_s: float) -> str | None:
         """Read all partitions if another joiner reported a misrouted record. Return any Kafka error."""
         if self._reads_all:
             return None
@@ -146,11 +146,15 @@ class SharedTopic(KafkaTopicSource):
             if error.code() != kafka.KafkaError.GROUP_AUTHORIZATION_FAILED:
                 return str(error.str())
             self._has_reported = True  # the other joiners are denied too
-            self._read_all(f"the broker denies access to consumer group {self._share.group}")
+            self._switch_to_all_partitions(
+                f"the broker denies access to consumer group {self._share.group}"
+            )
             return None
         for report in reports:
             if report.offset >= 0:
-                self._read_all(f"a joiner found a misplaced record in partition {report.partition}")
+                self._switch_to_all_partitions(
+                    f"a joiner found a misplaced record in partition {report.partition}"
+                )
         return next(
             (str(report.error.str()) for report in reports if report.error is not None), None
         )
@@ -174,7 +178,7 @@ class SharedTopic(KafkaTopicSource):
             )
         self._has_reported = True
 
-    def _read_all(self, reason: str) -> None:
+    def _switch_to_all_partitions(self, reason: str) -> None:
         """Start reading all Kafka partitions, the added ones from their beginning. Raises SourceError."""
         if not self._reads_all:
             self._record_fallback(reason)

@@ -97,7 +97,7 @@ class KafkaSink:
             return
         values = dict(enumerate(map(msgspec.json.encode, unpack_columns(records).to_pylist())))
         count = len(values)
-        while too_large := self._write_missing(values, sequence, count):
+        while too_large := self._write_missing_records(values, sequence, count):
             if self._rejected and not self._sends_singly:
                 self._sends_singly = True
             else:
@@ -111,7 +111,9 @@ class KafkaSink:
             self._start_producer()
         self._newest = _Append(sequence, count, range(count))
 
-    def _write_missing(self, values: Mapping[int, bytes], sequence: int, count: int) -> set[int]:
+    def _write_missing_records(
+        self, values: Mapping[int, bytes], sequence: int, count: int
+    ) -> set[int]:
         """Send an append's missing records. If any are too large, return their indices and do not commit."""
         written = self._newest.places if sequence == self._newest.sequence else set()
         too_large, self._rejected = set(), {}

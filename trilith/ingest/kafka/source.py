@@ -25,7 +25,7 @@ from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schema_payload import SchemaPayload
 from trilith.ingest.kafka.schemas import SchemaCache
 from trilith.ingest.sources.stored_columns import nested_column_names
-from trilith.ingest.stream.events import PREVIEWED_RECORDS, lost_chunks, quiet_chunk
+from trilith.ingest.stream.events import PREVIEWED_RECORDS, chunks_for_lost_range, idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -89,7 +89,7 @@ class KafkaTopicSource:
         self._topic = topic
         self._view = view
         self._schemas: SchemaCache | None = None
-        self._payload = self._open_payload()
+        self._payload = self._open_payload_decoder()
         # Partitions whose next message waits for its schema.
         self._held_partitions: set[str] = set()
         self._consumer = TopicConsumer(topic)
@@ -166,7 +166,7 @@ class KafkaTopicSource:
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         return self._read_chunks(partition, begin)
 
-    def _open_payload(self) -> PayloadDecoder:
+    def _open_payload_decoder(self) -> PayloadDecoder:
         view = self._view
         if view.payload != "avro" and view.payload != "protobuf":  # spelled out for mypy
             return make_payload_decoder(view.payload, view.columns)
@@ -224,14 +224,14 @@ class KafkaTopicSource:
                     )
                     if is_over and not self._view.follow:
                         raise SourceError(partition, begin, error.reason) from None
-                    self._schemas.log_waiting()
+                    self._schemas.log_registry_wait()
                 messages = messages[bisect_left(messages, first + begin, key=_OFFSET) :]
                 if not messages:
                     return
                 attention.elapsed_s()
                 self._held_partitions.add(partition)
                 if self._view.follow:
-                    yield quiet_chunk(partition, begin, is_silent=True)
+                    yield idle_marker_chunk(partition, begin, is_silent=True)
                 else:
                     _sleep(_AGAIN_S)
         finally:
@@ -266,7 +266,9 @@ class KafkaTopicSource:
                             partition, offset, now_s - heard_s, opened.cut_off_at
                         )
                         end = (oldest - first) * stride
-                        yield from lost_chunks(partition, begin, end, self._payload.columns)
+                        yield from chunks_for_lost_range(
+                            partition, begin, end, self._payload.columns
+                        )
                         begin = max(begin, end)
                         opened = self._consumer.open(number, oldest)
                 elif not self._view.follow and opened.is_at_end and not opened.messages:
@@ -283,7 +285,7 @@ class KafkaTopicSource:
                         )
                         if is_at_end:
                             vouched_s = now_s + _VOUCH_EVERY_S
-                    yield quiet_chunk(partition, begin, is_silent=not is_at_end)
+                    yield idle_marker_chunk(partition, begin, is_silent=not is_at_end)
                 elif now_s > heard_s + _MOST_SILENT_S:
                     fault = self._consumer.fault(number)
                     reason = f": {fault}; check source.topic, tls and sasl" if fault else ""

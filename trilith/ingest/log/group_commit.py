@@ -56,7 +56,7 @@ class GroupCommitQueue(Generic[T]):
                 with self._lock:
                     turn.has_left = True
                     if self._waiting and self._waiting[0] is turn:
-                        self._wake_next(0)
+                        self._wake_done_and_next(0)
                 raise
         if not turn.is_done:
             self._run_next_group()
@@ -69,9 +69,9 @@ class GroupCommitQueue(Generic[T]):
             self._do([turn.work for turn in group])
         finally:
             with self._lock:
-                self._wake_next(count)
+                self._wake_done_and_next(count)
 
-    def _wake_next(self, done: int) -> None:
+    def _wake_done_and_next(self, done: int) -> None:
         """Wake the first `done` threads, whose work is finished, and the next thread to run the queue."""
         for _ in range(done):
             turn = self._waiting.popleft()

@@ -14,7 +14,7 @@ from trilith.ingest.errors import CorruptSegmentError, RecordsGoneError
 from trilith.ingest.log.frame import FrameKind, next_valid_frame, read_frames
 from trilith.ingest.log.lease import WriterExclusionLock
 from trilith.ingest.log.records import decode_records, decode_schema
-from trilith.ingest.log.recovery import read_tail
+from trilith.ingest.log.recovery import find_valid_tail
 from trilith.ingest.log.segment import find_indexed_position, list_segments, read_header
 from trilith.ingest.log.watermark import Watermark, WatermarkFile
 
@@ -78,7 +78,7 @@ class LogReader:
             newest = self._require_segments()[-1]
             fd = os.open(newest.path, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                tail = read_tail(fd, newest, os.fstat(fd).st_size, self.watermark())
+                tail = find_valid_tail(fd, newest, os.fstat(fd).st_size, self.watermark())
                 sync_file(fd)
             finally:
                 os.close(fd)

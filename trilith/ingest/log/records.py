@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.ingest.errors import RecordsError
-from trilith.model.columns.arrow import simplify
+from trilith.model.columns.arrow import to_simplest_type
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 MOST_COLUMNS = 10_000
 
 
-def to_stored_form(records: pa.RecordBatch) -> pa.RecordBatch:
+def to_storage_format(records: pa.RecordBatch) -> pa.RecordBatch:
     """Return the records in their stored form, without metadata and with dictionaries decoded.
 
     Raises RecordsError for missing or duplicate columns, unsupported types, or invalid data such as a string
@@ -35,7 +35,7 @@ def to_stored_form(records: pa.RecordBatch) -> pa.RecordBatch:
     for name, column in zip(names, records.columns, strict=True):
         try:
             column.validate(full=True)
-            columns.append(simplify(column) if _needs_dictionary(column.type) else column)
+            columns.append(to_simplest_type(column) if _needs_dictionary(column.type) else column)
         except (pa.ArrowException, ValueError, TypeError) as error:
             raise RecordsError(
                 f"column {name!r} ({column.type}) cannot be stored: {error}"

@@ -42,7 +42,7 @@ class Tail:
     indexed_at: int = 0
 
 
-def read_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> Tail:
+def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> Tail:
     """Scan a log segment of `size` bytes to find the end of its valid frames.
 
     An invalid frame is treated as an incomplete write, which ends the segment, unless the high watermark

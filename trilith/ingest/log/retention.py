@@ -49,7 +49,7 @@ class FullSegment:
     newest_us: int
 
 
-def removable(
+def removable_segments(
     full: Sequence[FullSegment], active_bytes: int, retention: Retention, needed: int, now_us: int
 ) -> list[FullSegment]:
     """Return the oldest segments that exceed a retention limit and hold only offsets below `needed`."""

@@ -22,9 +22,14 @@ from trilith.ingest.log.active_segment import ActiveSegment
 from trilith.ingest.log.frame import MOST_FRAME_BYTES
 from trilith.ingest.log.group_commit import GroupCommitQueue
 from trilith.ingest.log.lease import LogLease
-from trilith.ingest.log.records import cast_null_columns, to_stored_form
-from trilith.ingest.log.recovery import read_tail
-from trilith.ingest.log.retention import FullSegment, Retention, committed_offsets, removable
+from trilith.ingest.log.records import cast_null_columns, to_storage_format
+from trilith.ingest.log.recovery import find_valid_tail
+from trilith.ingest.log.retention import (
+    FullSegment,
+    Retention,
+    committed_offsets,
+    removable_segments,
+)
 from trilith.ingest.log.segment import DRAFTS, Producer, list_segments, read_header, segment_at
 from trilith.ingest.log.watermark import Watermark, WatermarkFile
 
@@ -103,7 +108,7 @@ class LogWriter(CloseOnExit):
         self._clock = clock
         self._settings = settings or LogSettings()
         self._commit_queue: GroupCommitQueue[_Append | _ExclusiveTask] = GroupCommitQueue(
-            _group_size, self._run_group
+            _group_size, self._run_commit_group
         )
         self._is_closed = False
         self._producers: dict[str, Producer] = {}
@@ -148,7 +153,7 @@ class LogWriter(CloseOnExit):
         fd = os.open(newest.path, os.O_RDWR | os.O_CLOEXEC)
         try:
             size = os.fstat(fd).st_size
-            tail = read_tail(fd, newest, size, self._watermark_file.read())
+            tail = find_valid_tail(fd, newest, size, self._watermark_file.read())
             if tail.position < size:
                 logger.info("%s: removed %d torn bytes", newest.path, size - tail.position)
                 os.ftruncate(fd, tail.position)  # 2
@@ -187,7 +192,7 @@ class LogWriter(CloseOnExit):
             )
         if len(producer) > _MOST_NAME:
             raise RecordsError(f"a producer's name must have at most {_MOST_NAME} characters")
-        records = to_stored_form(records)
+        records = to_storage_format(records)
         n_bytes = records.nbytes
         if n_bytes > _MOST_APPEND_BYTES:
             raise RecordsError(
@@ -200,7 +205,7 @@ class LogWriter(CloseOnExit):
             raise request.error
         return request.is_new
 
-    def _run_group(self, group: Sequence[_Append | _ExclusiveTask]) -> None:
+    def _run_commit_group(self, group: Sequence[_Append | _ExclusiveTask]) -> None:
         failure: SinkError | None = SinkError("the write was interrupted; try again")
         try:
             if isinstance(group[0], _ExclusiveTask):
@@ -230,7 +235,7 @@ class LogWriter(CloseOnExit):
         if self._is_closed:
             raise SinkError(f"log {self.folder} is closed")
         if self._active.position >= self._settings.segment_bytes and self._end > self._first_offset:
-            self._roll()
+            self._roll_segment()
         now_us = self._clock.now_us()
         taken: dict[str, Producer] = {}
         for request in group:
@@ -264,7 +269,7 @@ class LogWriter(CloseOnExit):
         self._durable_end = self._end
         local_writers.wake_readers(self.identity)
 
-    def _roll(self) -> None:
+    def _roll_segment(self) -> None:
         full, now_us = self._active, self._clock.now_us()
         full.sync()
         self._publish()
@@ -280,7 +285,7 @@ class LogWriter(CloseOnExit):
         self._full_segments.append(
             FullSegment(full.segment.first, self._end, full.position, now_us)
         )
-        self._remove_old()
+        self._remove_old_segments()
 
     def _create_segment(self) -> ActiveSegment:
         return ActiveSegment.create(
@@ -322,12 +327,12 @@ class LogWriter(CloseOnExit):
 
         This also runs whenever a segment fills up. Raises LogWriteError.
         """
-        self._run_exclusively(self._remove_old)
+        self._run_exclusively(self._remove_old_segments)
 
-    def _remove_old(self) -> None:
+    def _remove_old_segments(self) -> None:
         """Delete the oldest segments first, so that a crash leaves no gap."""
         needed = min(committed_offsets(self.folder).values(), default=self._end)
-        for expired in removable(
+        for expired in removable_segments(
             self._full_segments,
             self._active.position,
             self._settings.retention,

@@ -18,7 +18,7 @@ from trilith.ingest.sources.stored_columns import (
     find_column,
     is_inside_list,
     nested_column_names,
-    project,
+    project_columns,
     undecodable_rows,
 )
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
@@ -108,7 +108,7 @@ class ColumnarReader:
                         rows = batch.slice(start, self._chunk_rows)
                         undecodable = undecodable_rows(rows)
                         if paths is not None and self._select is not None:
-                            rows = project(rows, paths, self._select)
+                            rows = project_columns(rows, paths, self._select)
                         raw.check_unchanged()
                         at = first + start + rows.num_rows
                         span = Span(file.partition, at - rows.num_rows, at)

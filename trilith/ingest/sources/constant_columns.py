@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 
 
-def hive_values(path: str) -> dict[str, str | None]:
+def hive_partition_values(path: str) -> dict[str, str | None]:
     """Return the Hive partition values in a path such as "clicks/day=2026-03-02/part-0.parquet".
 
     Values are strings, which give the same IDs, numbers and times as typed values, or None for null.
@@ -43,7 +43,10 @@ def hive_values(path: str) -> dict[str, str | None]:
 
 def hive_partition_scalars(file: DataFile) -> Constants:
     """Return a file's Hive partition values as Arrow scalars."""
-    return {name: pa.scalar(value, pa.string()) for name, value in hive_values(file.path).items()}
+    return {
+        name: pa.scalar(value, pa.string())
+        for name, value in hive_partition_values(file.path).items()
+    }
 
 
 class ConstantColumnsReader:

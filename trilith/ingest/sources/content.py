@@ -7,7 +7,7 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO, Self, cast
 
-from trilith.base.system import has_writer
+from trilith.base.system import is_open_for_writing
 from trilith.ingest.errors import MovedError, SourceError
 from trilith.ingest.sources.files import READ_ERRORS
 from trilith.ingest.sources.fingerprint import open_decompressed
@@ -121,7 +121,7 @@ class WatchedFile:
 
     def is_being_written(self) -> bool:
         """Return whether a local process is known to have the file open for writing."""
-        return self._fd is not None and has_writer(self._fd)
+        return self._fd is not None and is_open_for_writing(self._fd)
 
     def is_deleted(self) -> bool:
         """Return whether the open file has been deleted from the file system."""

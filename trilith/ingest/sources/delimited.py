@@ -18,7 +18,7 @@ from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
     PREVIEWED_RECORDS,
     EventChunk,
-    quiet_chunk,
+    idle_marker_chunk,
 )
 from trilith.ps.stream import Span
 
@@ -100,7 +100,7 @@ class DelimitedReader:
             parser: RecordParser | None = None
             for text in records.read(begin, self._chunk_rows):
                 if text.is_idle_marker:
-                    yield quiet_chunk(file.partition, text.end)
+                    yield idle_marker_chunk(file.partition, text.end)
                     continue
                 if parser is None:  # the encoding is known now
                     parser = self._parser_for(file, file_format, records.encoding, names)

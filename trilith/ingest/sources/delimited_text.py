@@ -17,7 +17,7 @@ from trilith.ingest.arrow import as_arrow_file, filter_rows, table_to_batch
 from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.headers import split_fields
 from trilith.ingest.sources.quoting import FieldRewriter
-from trilith.ingest.sources.records import printable, split_records
+from trilith.ingest.sources.records import printable_text, split_records
 from trilith.ingest.stream.events import EventChunk, RejectedRecord
 from trilith.ps.stream import Span
 
@@ -186,10 +186,10 @@ class RecordParser:
                 line = self._recode_to_utf8(record)
             except UnicodeDecodeError:
                 reason = f"not {self._encoding} text; is source.encoding that of the file?"
-                bad.append((i, reason, printable(record)))
+                bad.append((i, reason, printable_text(record)))
                 continue
             if forbidden := self._find_forbidden_byte(line):
-                bad.append((i, forbidden, printable(record)))
+                bad.append((i, forbidden, printable_text(record)))
                 continue
             lines.append(line)
             kept.append(i)
@@ -220,12 +220,12 @@ class RecordParser:
         if n == 0:
             return []
         wrong: list[_Bad] = []
-        table = self._parse_whole(data, indices, wrong)
+        table = self._try_arrow_parse(data, indices, wrong)
         if table is not None and table.num_rows + len(wrong) == n:
             bad += wrong
             return [table]
         if n == 1:
-            text = self._restore_delimiter(printable(data))
+            text = self._restore_delimiter(printable_text(data))
             bad.append((int(indices[0]), "unclosed quote or stray carriage return", text))
             return []
         records = split_records(data, self._format.framing)
@@ -235,7 +235,7 @@ class RecordParser:
             *self._parse(b"".join(records[half:]), indices[half:], bad),
         ]
 
-    def _parse_whole(self, data: bytes, indices: I64, wrong: list[_Bad]) -> pa.Table | None:
+    def _try_arrow_parse(self, data: bytes, indices: I64, wrong: list[_Bad]) -> pa.Table | None:
         """Call Arrow's parser once. Return None if it fails or the data has a lone carriage return.
 
         If the data has quotes, a sentinel record is appended and must come out as the last row. Otherwise the
@@ -255,7 +255,7 @@ class RecordParser:
                 return "error"
             few = row.actual_columns < row.expected_columns
             reason = f"{'fewer' if few else 'more'} than {row.expected_columns} fields"
-            text = self._restore_delimiter(printable((row.text or "").encode()))
+            text = self._restore_delimiter(printable_text((row.text or "").encode()))
             wrong.append((int(indices[row.number - 1]), reason, text))
             return "skip"
 

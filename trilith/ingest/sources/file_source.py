@@ -19,7 +19,7 @@ from trilith.ingest.sources.parts import (
     sorted_file_parts,
     unsorted_file_parts,
 )
-from trilith.ingest.sources.recognition import KnownPartitions, name_partitions
+from trilith.ingest.sources.recognition import KnownPartitions, assign_partition_names
 from trilith.ingest.stream.events import count_records
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ class FileSource:
         if sorts is None:
             return unsorted_file_parts(name, known, self._trained_offsets)
 
-        def was_trained_in_place(part: FilePart, records: int) -> bool:
+        def trained_in_file_order(part: FilePart, records: int) -> bool:
             return self._call_with_file(
                 part.name, lambda file: sorts.was_trained_unsorted(file, records, self._until_us)
             )
@@ -189,7 +189,7 @@ class FileSource:
                 known,
                 self._trained_offsets,
                 partial(self._count_records, name, sorts),
-                was_trained_in_place,
+                trained_in_file_order,
             )
         except SourceError:
             # The error recurs and is reported when the file is read.
@@ -233,7 +233,7 @@ class FileSource:
                         # The earlier head may have held only half a record, which many files could share.
                         head = _reread_head(file, head)
                     heads.append(partitions.match_head(file, head))
-                named, more = name_partitions(heads, partitions)
+                named, more = assign_partition_names(heads, partitions)
             except MovedError:
                 self.files = self._list_files()
                 continue

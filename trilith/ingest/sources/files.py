@@ -182,7 +182,7 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
         base = root
         found = filesystem.find(root)
         if tables := find_tables_by_log(found):
-            _reject_tables(url, filesystem, root, tables)
+            _reject_lake_tables(url, filesystem, root, tables)
         paths = [path for path in found if not _is_hidden(path, root)]
         nothing = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
@@ -192,7 +192,7 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
     elif _GLOB_SIGNS & set(root):
         base, paths = _expand_glob(filesystem, root)
         if tables := find_enclosing_tables(filesystem, paths):
-            _reject_tables(url, filesystem, root, tables)
+            _reject_lake_tables(url, filesystem, root, tables)
         nothing = "no file matches this pattern; check the path, or quote it in the shell"
     else:
         raise SourceError(_display_url(url), 0, "no such file or folder; check the path")
@@ -204,7 +204,9 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
     ]
 
 
-def _reject_tables(url: str, filesystem: Any, root: str, tables: Mapping[str, str]) -> NoReturn:
+def _reject_lake_tables(
+    url: str, filesystem: Any, root: str, tables: Mapping[str, str]
+) -> NoReturn:
     folder, kind = next(iter(tables.items()))
     if folder == root.rstrip("/"):
         raise SourceSpecError(

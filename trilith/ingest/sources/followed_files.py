@@ -83,7 +83,7 @@ class FollowedFiles(FileSource):
         """Follow a partition until its file is deleted or compressed."""
         at, retries = begin, 0
         while True:
-            file = self._bookmarked_file(partition, at)
+            file = self._file_with_bookmarks(partition, at)
             stamp = self._stamp.get(file.path)
             try:
                 for chunk in self.reader.read(file, at):
@@ -137,7 +137,7 @@ class FollowedFiles(FileSource):
         # An unterminated first line could start many files, so it cannot identify one.
         return super()._is_empty(replace(file, bookmarks=Bookmarks()))
 
-    def _bookmarked_file(self, partition: str, begin: int) -> DataFile:
+    def _file_with_bookmarks(self, partition: str, begin: int) -> DataFile:
         bookmarks = self._bookmarks.setdefault(partition, Bookmarks())
         return replace(self._resolve_file(partition, begin), bookmarks=bookmarks)
 

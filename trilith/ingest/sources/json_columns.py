@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.arrow import ArrowArray
 
-__all__ = ["all_members", "get_member", "json_column", "member_names", "objects_as_columns"]
+__all__ = ["all_member_names", "get_member", "json_column", "member_names", "objects_as_columns"]
 
 # A float64 represents every integer up to this one exactly.
 _EXACT = 1 << 53
@@ -47,7 +47,7 @@ def json_column(values: list[Any]) -> ArrowArray:
     return _mixed_column(values) if hides or pa.types.is_struct(kind) else column
 
 
-def all_members(objects: Sequence[dict[str, Any]]) -> list[str]:
+def all_member_names(objects: Sequence[dict[str, Any]]) -> list[str]:
     """Return the names of all members of all objects, including nested members and repeats."""
     return [name for value in objects for name in _nested_object_names(value)]
 

@@ -13,13 +13,13 @@ import pyarrow as pa
 
 from trilith.ingest.sources.fast_json import LEAST_BYTES, supports_fast_path, try_fast_parse
 from trilith.ingest.sources.json_columns import (
-    all_members,
+    all_member_names,
     get_member,
     json_column,
     objects_as_columns,
 )
 from trilith.ingest.sources.json_types import find_type_errors
-from trilith.ingest.sources.records import printable
+from trilith.ingest.sources.records import printable_text
 from trilith.ingest.stream.events import EventChunk, RejectedRecord, reject_rows
 
 if TYPE_CHECKING:
@@ -65,10 +65,10 @@ class ObjectParser:
         # The top-level members that are used, or None for all.
         self.members: Collection[str] | None = None
         if select is not None:
-            self.members = {name[:i] for name in select for i in _prefix_ends(name)} | {
+            self.members = {name[:i] for name in select for i in _dotted_prefix_ends(name)} | {
                 *_OF_CHANGES
             }
-        self._parse_object = parse_object if encoding == "json" else _parse_msgpack_object
+        self._parse_object = parse_object_leniently if encoding == "json" else _parse_msgpack_object
         # This is only a hint, so any thread may set it.
         self._last_schema: pa.Schema | None = None
 
@@ -87,7 +87,9 @@ class ObjectParser:
         try:
             found = list(map(self._members.decode, objects))
         except _REJECTIONS:
-            found, offsets, rejected = self._parse_each(span.partition, offsets, objects, rejected)
+            found, offsets, rejected = self._parse_individually(
+                span.partition, offsets, objects, rejected
+            )
         columns = self._members.columns(found)
         skipped = count - len(offsets) - len(rejected)
         return self._reject_wrong_types(EventChunk(span, offsets, columns, rejected, skipped))
@@ -135,7 +137,7 @@ class ObjectParser:
         skipped = span.end - span.begin - len(offsets) - len(rejected)
         return EventChunk(span, offsets, columns, rejected, skipped)
 
-    def _parse_each(
+    def _parse_individually(
         self,
         partition: str,
         offsets: I64,
@@ -151,7 +153,9 @@ class ObjectParser:
             value = self._decode_record(record)
             if isinstance(value, str):
                 good[i] = False
-                more.append(RejectedRecord(partition, int(offsets[i]), value, printable(record)))
+                more.append(
+                    RejectedRecord(partition, int(offsets[i]), value, printable_text(record))
+                )
             else:
                 found.append(value)
         return found, offsets[good], sorted(more, key=attrgetter("offset"))
@@ -172,7 +176,7 @@ class _AllMembersDecoder:
         return value
 
     def columns(self, found: list[Any]) -> pa.RecordBatch:
-        names = dict.fromkeys(all_members(found))
+        names = dict.fromkeys(all_member_names(found))
         return pa.RecordBatch.from_pydict(
             {name: json_column(values) for name, values in objects_as_columns(found, names)}
         )
@@ -183,7 +187,7 @@ class _SelectedMembersDecoder:
 
     def __init__(self, select: Sequence[str], encoding: Encoding) -> None:
         # "a.b" is either a member with that name or member b of a.
-        outer = dict.fromkeys(name[:i] for name in select for i in _prefix_ends(name))
+        outer = dict.fromkeys(name[:i] for name in select for i in _dotted_prefix_ends(name))
         self._fields = {name: f"f{i}" for i, name in enumerate(outer)}
         self._struct = msgspec.defstruct(
             "Members",
@@ -203,7 +207,7 @@ class _SelectedMembersDecoder:
 
     def _member_values(self, found: list[Any], name: str) -> list[Any]:
         values = list(map(attrgetter(self._fields[name]), found))
-        for i in _prefix_ends(name)[1:]:
+        for i in _dotted_prefix_ends(name)[1:]:
             inner = map(attrgetter(self._fields[name[:i]]), found)
             values = [
                 get_member(outer, name[i + 1 :]) if value is None else value
@@ -221,7 +225,7 @@ def _make_decoder(encoding: Encoding, kind: type) -> Callable[[bytes], Any]:
     return decode
 
 
-def _prefix_ends(name: str) -> list[int]:
+def _dotted_prefix_ends(name: str) -> list[int]:
     return [len(name), *(i for i in range(len(name) - 1, -1, -1) if name[i] == ".")]
 
 
@@ -230,10 +234,10 @@ def parse_json_object(text: bytes) -> dict[str, Any] | str:
     try:
         return msgspec.json.decode(text, type=dict)
     except _REJECTIONS:
-        return parse_object(text)
+        return parse_object_leniently(text)
 
 
-def parse_object(line: bytes) -> dict[str, Any] | str:
+def parse_object_leniently(line: bytes) -> dict[str, Any] | str:
     """Parse a line with Python's parser, which accepts NaN. Return the object or a rejection reason."""
     try:
         value = json.loads(line.decode())

@@ -35,12 +35,12 @@ def get_member(value: Any, name: str) -> Any:
     Strings that contain objects or lists are parsed first.
     """
     if isinstance(value, str):
-        value = parse_embedded(value)
+        value = parse_embedded_json(value)
     if isinstance(value, list):
         if not value:
             return None
         if isinstance(value[0], str):
-            value = [parse_embedded(item) if isinstance(item, str) else item for item in value]
+            value = [parse_embedded_json(item) if isinstance(item, str) else item for item in value]
         pair = key_value_member_names(value)
         if pair is not None and name.partition(".")[0] not in value[0]:
             return _look_up_entry(value, *pair, name)
@@ -57,7 +57,7 @@ def get_member(value: Any, name: str) -> Any:
     return None
 
 
-def parse_embedded(text: str) -> Any:
+def parse_embedded_json(text: str) -> Any:
     """Parse a string as a JSON or Python object or list. Return None if it is neither."""
     if not text.lstrip().startswith(("{", "[")):
         return None
@@ -89,10 +89,10 @@ def key_value_member_names(items: Sequence[Any]) -> tuple[str, str] | None:
 def nested_field_names(value: Any, prefix: str) -> Iterator[str]:
     """Yield the dotted names of the fields nested in a JSON value, such as "user.id" for the prefix "user"."""
     if isinstance(value, str):
-        value = parse_embedded(value)
+        value = parse_embedded_json(value)
     if isinstance(value, list):
         if value and isinstance(value[0], str):
-            value = [parse_embedded(item) if isinstance(item, str) else item for item in value]
+            value = [parse_embedded_json(item) if isinstance(item, str) else item for item in value]
         pair = key_value_member_names(value)
         if pair is not None:
             yield from (f"{prefix}.{item[pair[0]]}" for item in value)

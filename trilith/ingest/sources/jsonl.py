@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.json_columns import member_names
-from trilith.ingest.sources.json_records import ObjectParser, parse_object
+from trilith.ingest.sources.json_records import ObjectParser, parse_object_leniently
 from trilith.ingest.sources.last_line import LastLinePolicy
 from trilith.ingest.sources.records import PREVIEW_BYTES, Framing, RecordScanner
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
     PREVIEWED_RECORDS,
     EventChunk,
-    quiet_chunk,
+    idle_marker_chunk,
 )
 from trilith.ps.stream import Span
 
@@ -61,7 +61,7 @@ class JsonLinesReader:
         with RecordScanner(file, self._framing) as records:
             for text in records.read(0, _NAMED_RECORDS):
                 for line in text.data.split(b"\n"):
-                    value = parse_object(line)
+                    value = parse_object_leniently(line)
                     names |= dict.fromkeys(member_names(value) if isinstance(value, dict) else ())
                 break
         return list(names)
@@ -79,7 +79,7 @@ class JsonLinesReader:
         with RecordScanner(file, self._framing) as records:
             for text in records.read(begin, self._chunk_rows):
                 if text.is_idle_marker:
-                    yield quiet_chunk(file.partition, text.end)
+                    yield idle_marker_chunk(file.partition, text.end)
                     continue
                 chunk = self._parse_text(file.partition, text)
                 if self._last_lines.is_complete_chunk(file, text, chunk):

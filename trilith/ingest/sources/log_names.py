@@ -44,7 +44,7 @@ class LogNames:
         """Assign a partition name to a log, unless it already has one."""
         self._names.setdefault(identity, partition_name(log, identity, first))
 
-    def reuse_names(self, known: Collection[str]) -> None:
+    def reuse_partition_names(self, known: Collection[str]) -> None:
         """Reuse the partition names from an earlier run, so that its saved offsets stay valid."""
         for partition in known:
             found = parse_log_partition(partition)

@@ -19,7 +19,7 @@ from trilith.ingest.errors import (
 )
 from trilith.ingest.log.reader import LogCursor
 from trilith.ingest.sources.stored_columns import ColumnSelector
-from trilith.ingest.stream.events import EventChunk, lost_chunks
+from trilith.ingest.stream.events import EventChunk, chunks_for_lost_range
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -135,7 +135,9 @@ class LogPartition:
             ) from error
         logger.warning("%s; skipping %d records", error, lost)
         begin = self.next_offset
-        for chunk in lost_chunks(self._name, begin, begin + lost, self._view.columns or ()):
+        for chunk in chunks_for_lost_range(
+            self._name, begin, begin + lost, self._view.columns or ()
+        ):
             self._next_offset = self._first + chunk.span.end
             yield chunk
 

@@ -17,7 +17,7 @@ from trilith.ingest.log.writer import LogWriter
 from trilith.ingest.sources.log_names import LogNames, parse_log_partition
 from trilith.ingest.sources.log_partition import LogPartition, LogReadSettings
 from trilith.ingest.sources.stored_columns import column_names, find_column
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, PREVIEWED_RECORDS, quiet_chunk
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, PREVIEWED_RECORDS, idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -112,7 +112,7 @@ class LogSource:
         return list(self._logs.values())
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
-        self._names.reuse_names(known)
+        self._names.reuse_partition_names(known)
         return []
 
     def count_records(self, partition: str) -> int:
@@ -186,7 +186,9 @@ class LogSource:
             writer = WriterStallDetector(log)
             while follow:
                 self._read_to[log.identity] = (threading.get_ident(), first + records.next_offset)
-                yield quiet_chunk(partition, records.next_offset, is_silent=writer.is_stalled())
+                yield idle_marker_chunk(
+                    partition, records.next_offset, is_silent=writer.is_stalled()
+                )
                 yield from records.read_to(log.watermark())
         except (CorruptSegmentError, OSError) as error:
             raise SourceError(partition, records.next_offset, str(error)) from error

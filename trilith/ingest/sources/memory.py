@@ -8,7 +8,7 @@ import numpy as np
 import xxhash
 
 from trilith.ingest.arrow import table_to_batch
-from trilith.ingest.sources.stored_columns import find_column, project, undecodable_rows
+from trilith.ingest.sources.stored_columns import find_column, project_columns, undecodable_rows
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
 from trilith.ps.stream import Span
 
@@ -56,7 +56,9 @@ class MemorySource:
 
     def select_columns(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         """Return the columns to read of some of the table's rows."""
-        return project(rows, [*self._paths.values()], [*self._paths]) if self._paths else rows
+        return (
+            project_columns(rows, [*self._paths.values()], [*self._paths]) if self._paths else rows
+        )
 
     def _batch_at(self, begin: int) -> pa.RecordBatch:
         return table_to_batch(self.table.slice(begin, DEFAULT_CHUNK_ROWS))

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.constant_columns import hive_values
+from trilith.ingest.sources.constant_columns import hive_partition_values
 from trilith.ingest.sources.content import BrokenStreamError, TextContent
 from trilith.ingest.sources.jsonl import JsonLinesReader
 
@@ -38,7 +38,7 @@ def find_missing_columns(
             names = reader.columns(file)
         except SourceError:  # reported when the file is read
             continue
-        known |= dict.fromkeys([*names, *hive_values(file.path)] if names else names)
+        known |= dict.fromkeys([*names, *hive_partition_values(file.path)] if names else names)
         missing = [name for name in missing if name not in known]
         if not missing:
             break

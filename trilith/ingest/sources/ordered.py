@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.sources.parts import PartReader
-from trilith.ingest.stream.event_times import readable_times
+from trilith.ingest.stream.event_times import parsable_event_times
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
     EventChunk,
@@ -107,7 +107,7 @@ class OrderedReader:
         if self._event_time is None:
             return False
         for chunk in self._reader.read(file, 0):
-            times = np.array(readable_times(chunk, self._event_time, records), np.int64)
+            times = np.array(parsable_event_times(chunk, self._event_time, records), np.int64)
             # Ignore times far in the future, which training corrects (ingest.stream.event_times).
             if ((times > until_us) & (times < until_us + _NEAR_US)).any():
                 return False

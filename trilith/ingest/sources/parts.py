@@ -91,7 +91,7 @@ def unsorted_file_parts(
     file: str, known: Iterable[FilePart], learned: Mapping[str, int]
 ) -> Sequence[FilePart]:
     """Return the record ranges to read from an unsorted file: unfinished ones, then the rest of the file."""
-    closed, last = _split_closed_and_open(known)
+    closed, last = _split_bounded_and_open(known)
     if last is None:
         last = FilePart(file, max((part.end or 0 for part in closed), default=0))
     return [*_unfinished_parts(closed, learned), last]
@@ -108,7 +108,7 @@ def sorted_file_parts(
 
     `known` lists the ranges that earlier runs used, and `learned` the offset that training reached in each.
     """
-    closed, last = _split_closed_and_open(known)
+    closed, last = _split_bounded_and_open(known)
     end = max((part.end or 0 for part in closed), default=0)
     if last is not None:
         done = learned.get(last.name, 0)
@@ -121,7 +121,7 @@ def sorted_file_parts(
     return _unfinished_parts(closed, learned) or closed[-1:]
 
 
-def _split_closed_and_open(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
+def _split_bounded_and_open(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
     parts = sorted(known, key=lambda part: part.first)
     closed = [part for part in parts if part.end is not None]
     last = next((part for part in reversed(parts) if part.end is None), None)

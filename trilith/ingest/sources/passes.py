@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
 
 
-# The partition names of later passes. See name_in_pass().
+# The partition names of later passes. See partition_name_in_pass().
 _LATER = re.compile(r"(.*)#([1-9][0-9]*|labels)", re.DOTALL)
 # The pass that reads each record again when its label arrives. It runs beside the first (docs/design/joiner.md#replay).
 LABELS = -1
 
 
-def name_in_pass(partition: str, number: int) -> str:
+def partition_name_in_pass(partition: str, number: int) -> str:
     """Return a partition's name in a pass: unchanged in pass 0, and "name#number" in later passes."""
     return f"{partition}#{'labels' if number == LABELS else number}" if number else partition
 
@@ -45,7 +45,9 @@ def strip_pass_suffix(name: str) -> str:
 def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[str, int]:
     """Return, for each partition of the source, the offset that every pass over the data has reached."""
     return {
-        name: min(positions.get(name_in_pass(name, number), 0) for number in range(passes))
+        name: min(
+            positions.get(partition_name_in_pass(name, number), 0) for number in range(passes)
+        )
         for name in positions
         if pass_number(name) == 0
     }
@@ -53,17 +55,21 @@ def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[s
 
 def passes_done(positions: Mapping[str, int], partition: str, length: int) -> int:
     """Return how many passes have reached the end of a partition with `length` offsets."""
-    return next(n for n in count() if positions.get(name_in_pass(partition, n), -1) < length)
+    return next(
+        n for n in count() if positions.get(partition_name_in_pass(partition, n), -1) < length
+    )
 
 
-def skips_in_pass(skips: Skips, number: int) -> Skips:
+def skipped_ranges_in_pass(skips: Skips, number: int) -> Skips:
     """Return the offset ranges to skip in pass `number` over the data.
 
     Ranges listed for a partition "p" apply in every pass. Ranges listed for "p#2" apply only in pass 2.
     """
     if number == 0:
         return skips
-    renamed = {name_in_pass(partition, number): ranges for partition, ranges in skips.items()}
+    renamed = {
+        partition_name_in_pass(partition, number): ranges for partition, ranges in skips.items()
+    }
     return union_ranges(skips, renamed)
 
 
@@ -82,4 +88,4 @@ class SourcePass:
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         for chunk in self._source.read(partition.removesuffix(self._suffix), begin):
-            yield chunk.renamed(partition)
+            yield chunk.with_partition_name(partition)

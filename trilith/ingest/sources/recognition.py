@@ -8,7 +8,7 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import MovedError
-from trilith.ingest.sources.constant_columns import hive_values
+from trilith.ingest.sources.constant_columns import hive_partition_values
 from trilith.ingest.sources.fingerprint import (
     Fingerprint,
     KnownFile,
@@ -85,7 +85,7 @@ class KnownPartitions:
         )
 
 
-def name_partitions(
+def assign_partition_names(
     heads: Sequence[FileHead], known: KnownPartitions
 ) -> tuple[Mapping[str, KnownFile], list[str]]:
     """Assign a partition name to each file. Return the files by name, and notices for the user.
@@ -168,7 +168,7 @@ def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterat
 
 def _values_differ(first: str, other: str) -> bool:
     """Return whether two paths have conflicting partition values, such as country=DE and country=FR."""
-    values, others = hive_values(first), hive_values(other)
+    values, others = hive_partition_values(first), hive_partition_values(other)
     return any(values[name] != others[name] for name in values.keys() & others.keys())
 
 

@@ -91,7 +91,7 @@ class _RecordSpans:
     ends_at: int | None = None
 
 
-def printable(record: bytes) -> str:
+def printable_text(record: bytes) -> str:
     """Return a record as text, cut to REJECTED_TEXT_BYTES and with undecodable bytes escaped."""
     return record[:REJECTED_TEXT_BYTES].decode("utf-8", "backslashreplace").rstrip("\r\n")
 
@@ -278,7 +278,7 @@ class _PendingRecords:
         offset = self._begin + self.count
         self.count += until - at
         if cut.rejected is not None:
-            text = printable(cut.data)
+            text = printable_text(cut.data)
             self._rejected.append(RejectedRecord(self._partition, offset, cut.rejected, text))
             return
         starts, ends = cut.starts[at:until], cut.ends[at:until]

@@ -15,11 +15,11 @@ import numpy as np
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import resume_source
-from trilith.ingest.stream.event_times import BEFORE_ALL, readable_times, timed_chunks
+from trilith.ingest.stream.event_times import BEFORE_ALL, iter_timed_chunks, parsable_event_times
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
     ContentAddressedSource,
-    as_live,
+    as_live_source,
     as_retaining_source,
     count_records,
     match_partitions,
@@ -27,7 +27,7 @@ from trilith.ingest.stream.events import (
     preview,
 )
 from trilith.model.features.rows import InputRows
-from trilith.ps.stream import split_stage, staged_name
+from trilith.ps.stream import parse_stage_partition, stage_partition_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -75,10 +75,10 @@ class StagedSource:
 
     @property
     def is_live(self) -> bool:
-        return as_live(self._sources["live"]) is not None
+        return as_live_source(self._sources["live"]) is not None
 
     def wait(self, timeout_s: float) -> None:
-        stream = as_live(self._sources["live"])
+        stream = as_live_source(self._sources["live"])
         if stream is not None:
             stream.wait(timeout_s)
 
@@ -96,7 +96,7 @@ class StagedSource:
     def source_for(self, partitions: Sequence[str]) -> StageSource:
         """Return the history or live source that holds these partitions, or the live one if none is given."""
         match_partitions(self, partitions)
-        found = split_stage(partitions[0]) if partitions else None
+        found = parse_stage_partition(partitions[0]) if partitions else None
         return self.stage_source("live" if found is None else found[0])
 
     def partitions(self) -> Sequence[str]:
@@ -119,7 +119,7 @@ class StagedSource:
         """Restore the history-to-live switch time from saved partition names, and pass them to each stage."""
         by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
         for name in known:
-            found = split_stage(name)
+            found = parse_stage_partition(name)
             if found is not None:
                 stage, self._until_us, own = found
                 by_stage[stage].append(own)
@@ -132,7 +132,7 @@ class StagedSource:
         ]
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        named = [(split_stage(name), at) for name, at in learned.items()]
+        named = [(parse_stage_partition(name), at) for name, at in learned.items()]
         for stage, source in self._sources.items():
             own = {
                 parsed[2]: at for parsed, at in named if parsed is not None and parsed[0] == stage
@@ -146,7 +146,7 @@ class StagedSource:
         """Tell the live stream which offsets a consumer still needs, if the stream deletes old records."""
         stream = as_retaining_source(self._sources["live"])
         if stream is not None:
-            named = ((split_stage(name), at) for name, at in positions.items())
+            named = ((parse_stage_partition(name), at) for name, at in positions.items())
             stream.retain_from(
                 consumer,
                 {
@@ -181,24 +181,27 @@ class StageSource:
     @property
     def is_live(self) -> bool:
         """Whether this stage reads the live stream and that stream can still receive new records."""
-        return self.stage == "live" and as_live(self._source) is not None
+        return self.stage == "live" and as_live_source(self._source) is not None
 
     def wait(self, timeout_s: float) -> None:
-        stream = as_live(self._source)
+        stream = as_live_source(self._source)
         if stream is not None:
             stream.wait(timeout_s)
 
     def partitions(self) -> Sequence[str]:
-        return [staged_name(self.stage, self._until_us, name) for name in self._source.partitions()]
+        return [
+            stage_partition_name(self.stage, self._until_us, name)
+            for name in self._source.partitions()
+        ]
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         """Yield a partition's first records, including those outside this stage's range of event times."""
         for chunk in preview(self._source, _strip_stage_prefix(partition)):
-            yield chunk.renamed(partition)
+            yield chunk.with_partition_name(partition)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         for chunk in self._source.read(_strip_stage_prefix(partition), begin):
-            yield self._filter_by_event_time(chunk.renamed(partition))
+            yield self._filter_by_event_time(chunk.with_partition_name(partition))
 
     def count_records(self, partition: str) -> int:
         """Return a partition's record count, including skipped ones. Raises SourceError if it is corrupt."""
@@ -213,7 +216,7 @@ class StageSource:
         for partition in self._source.partitions():
             chunk = next(iter(preview(self._source, partition)), None)
             if chunk is not None and not chunk.is_idle_marker:
-                times += readable_times(
+                times += parsable_event_times(
                     chunk, self._event_time, int(chunk.span.begin) + PREVIEWED_RECORDS
                 )
         first_us = min(times, default=None)
@@ -276,7 +279,7 @@ def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: in
     """Read a finite source and return its latest plausible event time. Raises SourceError if it has none."""
     newest = BEFORE_ALL
     for partition in source.partitions():
-        for chunk in timed_chunks(partial(source.read, partition), 0, event_time, max_jump_us):
+        for chunk in iter_timed_chunks(partial(source.read, partition), 0, event_time, max_jump_us):
             if len(chunk.keys):
                 newest = max(newest, int(chunk.keys[-1]))
     if newest == BEFORE_ALL:
@@ -287,5 +290,5 @@ def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: in
 
 
 def _strip_stage_prefix(partition: str) -> str:
-    found = split_stage(partition)
+    found = parse_stage_partition(partition)
     return partition if found is None else found[2]

@@ -17,7 +17,7 @@ from trilith.ingest.sources.stored_entries import (
     nested_key_names,
     unwrap_typed_values,
 )
-from trilith.model.columns.packed import coalesce_columns, member_column, packed_members
+from trilith.model.columns.packed import coalesce_columns, packed_statistic_names, unpack_statistic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -110,8 +110,8 @@ class ColumnSelector:
         self._names: list[str] = []
         self._members: set[str] = set()
         for name in names:
-            self._members.update(packed_members(name))
-            if not packed_members(name) and name not in self._members:
+            self._members.update(packed_statistic_names(name))
+            if not packed_statistic_names(name) and name not in self._members:
                 self._names.append(name)
         # The plans for the latest schemas, of which a stream alternates between a few.
         self._plans: tuple[_ReadPlan, ...] = ()
@@ -127,10 +127,10 @@ class ColumnSelector:
             for at in plan.missing:
                 found = found.add_column(at, plan.names[at], pa.nulls(batch.num_rows))
         else:
-            found = project(batch, plan.paths, plan.names)
+            found = project_columns(batch, plan.paths, plan.names)
         for at, packed in plan.packed.items():
             name = plan.names[at]
-            parts = [member_column(column, batch.column(column), name) for column in packed]
+            parts = [unpack_statistic(column, batch.column(column), name) for column in packed]
             found = found.set_column(at, name, coalesce_columns([*parts, found.column(at)]))
         return found
 
@@ -139,14 +139,14 @@ class ColumnSelector:
         carriers = (
             column
             for column in stored
-            if not self._members.isdisjoint((column, *packed_members(column)))
+            if not self._members.isdisjoint((column, *packed_statistic_names(column)))
         )
         names = list(dict.fromkeys([*self._names, *carriers]))
-        packs = [name for name in stored if packed_members(name)]
+        packs = [name for name in stored if packed_statistic_names(name)]
         packed = {
             at: found
             for at, name in enumerate(names)
-            if (found := [pack for pack in packs if name in packed_members(pack)])
+            if (found := [pack for pack in packs if name in packed_statistic_names(pack)])
         }
         fields: Any = schema
         fields = list(fields)
@@ -154,7 +154,7 @@ class ColumnSelector:
         places = {name: at for at, name in enumerate(stored)}
         own = [places[path[0]] for path in paths if path]
         is_plain = all(len(path or ()) <= 1 for path in paths) and all(
-            _without_views(fields[at].type) == fields[at].type for at in own
+            _without_view_types(fields[at].type) == fields[at].type for at in own
         )
         missing = [at for at, path in enumerate(paths) if path is None]
         return _ReadPlan(
@@ -177,7 +177,7 @@ class _ReadPlan(NamedTuple):
     missing: list[int]
 
 
-def project(
+def project_columns(
     batch: pa.RecordBatch, paths: Sequence[ColumnPath | None], names: Sequence[str]
 ) -> pa.RecordBatch:
     """Return the columns at `paths` under the given names. A column without a path is null."""
@@ -188,7 +188,7 @@ def project(
             columns.append(pa.nulls(batch.num_rows))
             continue
         column: Any = stored[path[0]]
-        if (kind := _without_views(column.type)) != column.type:
+        if (kind := _without_view_types(column.type)) != column.type:
             column = column.cast(kind)
         for name in path[1:]:
             column = _extract_member(column, name)
@@ -214,14 +214,14 @@ def undecodable_rows(batch: pa.RecordBatch) -> dict[int, str]:
     return reasons
 
 
-def _without_views(kind: Any) -> Any:
+def _without_view_types(kind: Any) -> Any:
     """Replace Arrow's string and binary view types, which cannot be sorted, with ordinary types."""
     if pt.is_string_view(kind):
         return pa.large_string()
     if pt.is_binary_view(kind):
         return pa.large_binary()
     inner = [kind.field(i) for i in range(kind.num_fields)]
-    plain = [field.with_type(_without_views(field.type)) for field in inner]
+    plain = [field.with_type(_without_view_types(field.type)) for field in inner]
     if plain == inner:
         return kind
     if pt.is_map(kind):
@@ -235,8 +235,8 @@ def _nested_field_names(field: pa.Field[Any], prefix: str = "") -> list[str]:
         kind = kind.value_type
     inner = [kind.field(i) for i in range(kind.num_fields)] if pt.is_struct(kind) else []
     name = prefix + field.name
-    if packed_members(name):
-        return list(packed_members(name))
+    if packed_statistic_names(name):
+        return list(packed_statistic_names(name))
     return [name, *(found for field in inner for found in _nested_field_names(field, name + "."))]
 
 

@@ -126,7 +126,7 @@ class ClickStreamSpec(_StreamSpec):
         for name in ("records_per_s", "user_life_s", "item_life_s"):
             if not getattr(self, name) > 0:
                 raise SourceSpecError(f"{name} must be above 0")
-        _check_stream(self.records, self.malformed_share)
+        _check_stream_settings(self.records, self.malformed_share)
 
 
 @section
@@ -160,7 +160,7 @@ class WideStreamSpec(_StreamSpec):
             raise SourceSpecError("n_categorical or n_numeric must be at least 1")
         if self.max_cardinality < 10:
             raise SourceSpecError("max_cardinality must be 10 or more")
-        _check_stream(self.records, self.malformed_share)
+        _check_stream_settings(self.records, self.malformed_share)
 
 
 SpecT = TypeVar("SpecT", ClickStreamSpec, WideStreamSpec)
@@ -314,7 +314,7 @@ class WideSyntheticClicks(_SyntheticSource[WideStreamSpec]):
         return _event_chunk(partition, begin, columns, clicks, truth, malformed)
 
 
-def _check_stream(records: int | None, malformed_share: float) -> None:
+def _check_stream_settings(records: int | None, malformed_share: float) -> None:
     if records is not None and records < 1:
         raise SourceSpecError("records must be 1 or more, or null for an endless stream")
     if not 0.0 <= malformed_share < 1.0:

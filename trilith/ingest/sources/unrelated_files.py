@@ -12,10 +12,10 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.ingest.errors import CutShortError, MovedError, SourceError
-from trilith.ingest.sources.constant_columns import hive_values
+from trilith.ingest.sources.constant_columns import hive_partition_values
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.missing_columns import find_missing_columns
-from trilith.ingest.stream.events import close_stream, quiet_chunk
+from trilith.ingest.stream.events import close_stream, idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -77,7 +77,7 @@ class RelatedFilesReader:
             raise
         except SourceError:
             if self._is_unrelated(file):
-                return quiet_chunk(file.partition, 0)
+                return idle_marker_chunk(file.partition, 0)
             raise
         if chunk is None or chunk.is_idle_marker:
             return chunk
@@ -85,7 +85,7 @@ class RelatedFilesReader:
         if not absent:
             return chunk
         if self._may_be_unrelated(chunk, absent) and self._is_unrelated(file):
-            return quiet_chunk(file.partition, 0)
+            return idle_marker_chunk(file.partition, 0)
         if len(absent) == len(self._select):
             next(self._reader.read(file, 0), None)  # raises an explanatory error
         columns = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
@@ -145,7 +145,7 @@ class RelatedFilesReader:
         part = self._reference_file()
         if part is None:
             return False
-        given = hive_values(file.path)
+        given = hive_partition_values(file.path)
         wanted = [name for name in self._select if name not in given]
         if len(self._keys) < 2 and self._has_any_column(file, wanted):
             return False  # labels may be sparse, and ruling them out in JSON takes a full read
@@ -157,7 +157,7 @@ class RelatedFilesReader:
             return False
         if len(known) >= len(wanted) and any(_looks_like_number(name) for name in known):
             return False  # a data file without its header
-        likely = [name for name in missing if _likely_name(name, known)]
+        likely = [name for name in missing if _find_similar_name(name, known)]
         return len(likely) < _RENAMED_SHARE * len(wanted)
 
     def _has_any_column(self, file: DataFile, wanted: Sequence[str]) -> bool:
@@ -201,7 +201,7 @@ class RelatedFilesReader:
         return note
 
     def _describe_renames(self, file: DataFile, absent: tuple[str, ...]) -> str:
-        part, given = self._reference_file(), hive_values(file.path)
+        part, given = self._reference_file(), hive_partition_values(file.path)
         try:
             own = self._reader.columns(file)
         except SourceError:  # reported when the file is read
@@ -212,7 +212,7 @@ class RelatedFilesReader:
                 continue
             # A name that occurs together with the column in the data set is not a renaming of it.
             beside = part.columns if part is not None and name in part.columns else frozenset()
-            other = _likely_name(name, [column for column in own if column not in beside])
+            other = _find_similar_name(name, [column for column in own if column not in beside])
             if other is not None:
                 found[name] = other
         if not found:
@@ -275,7 +275,7 @@ def attached_rename_warning(head: EventChunk) -> str | None:
     return note
 
 
-def _likely_name(name: str, others: Sequence[str]) -> str | None:
+def _find_similar_name(name: str, others: Sequence[str]) -> str | None:
     """Return the name in `others` that probably means `name`, such as userId or user_id for user."""
     own = _normalize_name(name)
     by_letters = {_normalize_name(other): other for other in reversed(others)}
@@ -284,13 +284,13 @@ def _likely_name(name: str, others: Sequence[str]) -> str | None:
     within = [
         letters
         for letters in by_letters
-        if _extends_name(letters, own) or _extends_name(own, letters)
+        if _starts_or_ends_with(letters, own) or _starts_or_ends_with(own, letters)
     ]
     nearest = within or difflib.get_close_matches(own, by_letters, 1, 0.75)
     return by_letters[min(nearest, key=len)] if nearest else None
 
 
-def _extends_name(name: str, short: str) -> bool:
+def _starts_or_ends_with(name: str, short: str) -> bool:
     return len(short) > 2 and (name.startswith(short) or name.endswith(short))
 
 

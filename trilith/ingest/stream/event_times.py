@@ -24,8 +24,14 @@ from trilith.ingest.stream.clock_errors import (
     corrected_times,
     has_time_jump,
 )
-from trilith.ingest.stream.events import NO_TIME, NOT, count_only_mask, counting_mask, reject_rows
-from trilith.ingest.stream.time_units import wrong_units
+from trilith.ingest.stream.events import (
+    NO_TIME,
+    NOT,
+    count_only_mask,
+    counting_mode_mask,
+    reject_rows,
+)
+from trilith.ingest.stream.time_units import find_wrong_time_units
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
@@ -114,7 +120,7 @@ class TimeContext:
     first_times: Callable[[], I64] = lambda: np.ones(1, np.int64)
 
 
-def timed_chunks(
+def iter_timed_chunks(
     read: Callable[[int], Iterator[EventChunk]],
     begin: int,
     spec: EventTimeSpec | OffsetClock,
@@ -145,7 +151,7 @@ def timed_chunks(
     def are_times_consistent(held: Iterable[Read]) -> bool:
         """Return whether the buffered records' times are consistent enough to skip the outlier checks."""
         parts = [part for part in (behind, *(marks for _, marks in held)) if part.shape[1]]
-        return max_jump_us is not None and _is_long_steady_run(parts, max_jump_us)
+        return max_jump_us is not None and _is_long_without_jumps(parts, max_jump_us)
 
     for (chunk, marks), following in _with_lookahead(chunks, reach, are_times_consistent):
         if chunk.is_idle_marker:
@@ -156,7 +162,9 @@ def timed_chunks(
             if not are_times_consistent([(chunk, marks), *following]):
                 ahead = [later[:, :_REACH] for _, later in following]
                 around = np.concatenate([behind, marks, *ahead], axis=1)
-                judged = _flag_times(around, behind.shape[1], marks.shape[1], max_jump_us, context)
+                judged = _flag_implausible_times(
+                    around, behind.shape[1], marks.shape[1], max_jump_us, context
+                )
                 is_live = any(later.is_idle_marker for later, _ in following)
                 if _has_stray_future_times(around, context, is_live=is_live):
                     judged = np.where(judged > context.now_us() + LEAST_JUMP_US, NO_TIME, judged)
@@ -177,12 +185,14 @@ def timed_chunks(
         next(read(begin), None)  # lets the source raise its own error for ending early
 
 
-def _flag_times(around: I64, first: int, count: int, max_jump_us: int, context: TimeContext) -> I64:
+def _flag_implausible_times(
+    around: I64, first: int, count: int, max_jump_us: int, context: TimeContext
+) -> I64:
     """Return the event times of `count` records from index `first`; implausible times become negative."""
     own = slice(first, first + count)
     offsets, times, has_waited = around
     corrected = np.empty_like(times)
-    for rows in _row_group_selectors(has_waited):
+    for rows in _joined_and_other_rows(has_waited):
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
@@ -248,18 +258,18 @@ def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int)
     return absurd
 
 
-def _is_long_steady_run(parts: Sequence[I64], max_jump_us: int) -> bool:
+def _is_long_without_jumps(parts: Sequence[I64], max_jump_us: int) -> bool:
     """Return whether these records cover at least _REACH offsets and their event times have no large jump."""
     if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
         return False
     _, times, has_waited = np.concatenate(parts, axis=1)
     jump_us = min(max_jump_us, LEAST_JUMP_US)
     return int(times.max() - times.min()) <= max_jump_us and not any(
-        has_time_jump(times[rows], jump_us) for rows in _row_group_selectors(has_waited)
+        has_time_jump(times[rows], jump_us) for rows in _joined_and_other_rows(has_waited)
     )
 
 
-def _row_group_selectors(has_waited: I64) -> Sequence[Bool | slice]:
+def _joined_and_other_rows(has_waited: I64) -> Sequence[Bool | slice]:
     """Return separate selectors for joined examples, which lag by the label window, and for all other rows."""
     return (has_waited == 0, has_waited == 1) if has_waited.any() else (slice(None),)
 
@@ -284,7 +294,7 @@ def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I
     return latest
 
 
-def readable_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[int]:
+def parsable_event_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[int]:
     """Return the readable event times of a chunk's rows before the offset `stop`."""
     offsets, times, _ = _extract_times(chunk, spec)[1]
     found: list[int] = times[offsets < stop].tolist()
@@ -301,12 +311,12 @@ def _extract_times(
     times = spec.extract(rows)
     reasons = {row: found.reason for row, found in rows.rejections.items()}
     if first_times is not None:
-        reasons |= wrong_units(times, spec, first_times)
+        reasons |= find_wrong_time_units(times, spec, first_times)
     if reasons:
         values = {row: format_scalar(chunk.columns[spec.column][row]) for row in reasons}
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
     is_tallied = count_only_mask(chunk.columns) is not None
-    kinds = counting_mask(chunk.columns, NOT) if is_tallied else np.zeros_like(times)
+    kinds = counting_mode_mask(chunk.columns, NOT) if is_tallied else np.zeros_like(times)
     return chunk, np.stack([chunk.offsets, times, kinds])
 
 

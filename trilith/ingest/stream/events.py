@@ -100,7 +100,7 @@ class EventChunk:
         """Whether this chunk only signals that a live partition has no new records. See LiveSource."""
         return self.span.begin == self.span.end
 
-    def renamed(self, partition: str) -> EventChunk:
+    def with_partition_name(self, partition: str) -> EventChunk:
         """Return the same records under another partition name."""
         return replace(
             self,
@@ -109,13 +109,13 @@ class EventChunk:
         )
 
 
-def quiet_chunk(partition: str, end: int, *, is_silent: bool = False) -> EventChunk:
+def idle_marker_chunk(partition: str, end: int, *, is_silent: bool = False) -> EventChunk:
     """Return the empty chunk that a live source yields if a partition is idle or does not respond."""
     span = Span(partition, end, end)
     return EventChunk(span, np.empty(0, np.int64), _NO_COLUMNS, is_silent=is_silent)
 
 
-def lost_chunks(
+def chunks_for_lost_range(
     partition: str, begin: int, end: int, columns: Sequence[str] = ()
 ) -> Iterator[EventChunk]:
     """Yield empty chunks that advance the offset from `begin` to `end`, past deleted or missing records."""
@@ -157,7 +157,7 @@ class LiveSource(Source, Protocol):
     """A source that can still receive records and partitions.
 
     If `is_live`, read() never ends. It yields existing records as a finite source would, then immediately
-    yields an empty chunk (quiet_chunk), and polls again when it is resumed. If the server does not respond,
+    yields an empty chunk (idle_marker_chunk), and polls again when it is resumed. If the server does not respond,
     that chunk has `is_silent` set. Other partitions need not wait for it, but it does not prove that the
     partition is idle.
     """
@@ -172,7 +172,7 @@ class LiveSource(Source, Protocol):
         ...
 
 
-def as_live(source: Source) -> LiveSource | None:
+def as_live_source(source: Source) -> LiveSource | None:
     """Return the source if it is live, or else None."""
     return source if isinstance(source, LiveSource) and source.is_live else None
 
@@ -315,10 +315,10 @@ def count_only_mask(columns: pa.RecordBatch) -> Bool | None:
     at = columns.schema.get_field_index(COUNTER)
     if at < 0 or not pt.is_string(columns.column(at).type):
         return None
-    return counting_mask(columns, SHOWN) | counting_mask(columns, ACTED)
+    return counting_mode_mask(columns, SHOWN) | counting_mode_mask(columns, ACTED)
 
 
-def counting_mask(columns: pa.RecordBatch, how: str) -> Bool:
+def counting_mode_mask(columns: pa.RecordBatch, how: str) -> Bool:
     """Return a mask of the rows marked `how` for statistics: NOT (uncounted), SHOWN, ACTED or OUTSIDE."""
     equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)

@@ -22,7 +22,7 @@ def union_ranges(*skips: Skips) -> Skips:
     return {partition: _merge_adjacent(ranges) for partition, ranges in gathered.items() if ranges}
 
 
-def difference(skips: Skips, other: Skips) -> Skips:
+def subtract_ranges(skips: Skips, other: Skips) -> Skips:
     """Return the sorted parts of `skips` that `other` does not cover."""
     left: dict[str, list[tuple[int, int]]] = {}
     for partition, ranges in union_ranges(skips).items():

@@ -24,7 +24,7 @@ _CLOSE_S = 1.0
 
 
 class Idle(Enum):
-    """The result of next_within() if no item is ready in time."""
+    """The result of next_with_timeout() if no item is ready in time."""
 
     IDLE = "idle"
 
@@ -67,7 +67,7 @@ class Prefetcher(CloseOnExit, Generic[T]):
         assert item is not IDLE  # noqa: S101  # there was no timeout
         return item
 
-    def next_within(self, timeout_s: float) -> T | Literal[Idle.IDLE]:
+    def next_with_timeout(self, timeout_s: float) -> T | Literal[Idle.IDLE]:
         """Return the next item, or IDLE if it is not ready within `timeout_s`.
 
         Raises StopIteration after the last item, and any error of the inner iterator.
@@ -75,7 +75,7 @@ class Prefetcher(CloseOnExit, Generic[T]):
         return self._next_item(timeout_s)
 
     def wake(self) -> None:
-        """End the current or next wait of next_within() early. Thread-safe."""
+        """End the current or next wait of next_with_timeout() early. Thread-safe."""
         with self._changed:
             self._is_woken = True
             self._changed.notify_all()

@@ -22,7 +22,9 @@ _YEAR_US = 31_556_952_000_000
 _FIRST_LIKELY_US, _LAST_LIKELY_US = 32 * _YEAR_US, 70 * _YEAR_US
 
 
-def wrong_units(times: I64, spec: EventTimeSpec, first_times: Callable[[], I64]) -> dict[int, str]:
+def find_wrong_time_units(
+    times: I64, spec: EventTimeSpec, first_times: Callable[[], I64]
+) -> dict[int, str]:
     """Return a rejection reason for each row whose event time is plausible only in another unit.
 
     `times` is in microseconds, parsed by `spec`. `first_times` returns the source's earliest records' times.

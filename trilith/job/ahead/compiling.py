@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.jit.parallel import run_compiling
+from trilith.base.jit.parallel import run_with_parallel_jit
 from trilith.base.jit.signatures import all_kernels, signatures_of
 from trilith.job.warmup import warm_up_tasks
 
@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 _BY_PLAN = ("ps.kernels.examples.", "ps.kernels.logistic.")
 
 
-def compile_ahead(plan: JobConfig | None) -> None:
+def precompile_kernels(plan: JobConfig | None) -> None:
     """Compile the numba kernels for one job, or for any job if None, on all cores."""
     kernels = all_kernels()
     tasks = [] if plan is None else warm_up_tasks(plan, "everything")
     slowest = [name for name in kernels if name.startswith(_BY_PLAN) and plan is None]
     others = [name for name in kernels if not name.startswith(_BY_PLAN)]
-    run_compiling(
+    run_with_parallel_jit(
         [*tasks, *(partial(_compile_signatures, name, kernels[name]) for name in slowest + others)]
     )
 

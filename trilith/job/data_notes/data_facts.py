@@ -121,7 +121,7 @@ def profile_data(plan: Plan) -> DataFacts:
         total = None if total is None or length is None else total + length
         for begin, end in sample_spans(length, count):
             seen.add(_read_sample(plan, name, begin, end))
-    return seen.facts(len(names), len(chosen), total, failure)
+    return seen.to_data_facts(len(names), len(chosen), total, failure)
 
 
 def partitions_to_sample(names: Sequence[str]) -> list[str]:
@@ -220,7 +220,7 @@ class _SampleTotals:
             self._labeled_count += len(given)
             self._label_sum += float(given.sum(dtype=np.float64))
 
-    def facts(
+    def to_data_facts(
         self, partitions: int, looked_at: int, total: int | None, failure: SourceError | None
     ) -> DataFacts:
         rejection: SourceError | UnusableDataError | None = failure
@@ -245,7 +245,7 @@ class _SampleTotals:
             else None,
             first_us=min(self._times) if is_timed else None,
             last_us=max(self._times) if is_timed else None,
-            columns=self._columns.facts(),
+            columns=self._columns.to_column_facts(),
             reasons=_summarize_rejections(self._rejection_counts),
             retimed=self._retimed,
             notes=self._collect_warnings(),
@@ -282,7 +282,7 @@ class _ColumnStats:
                 self._features.computed, records.columns, self._features.missing
             )
             self.unsteady.update(dict.fromkeys(found_out))
-        columns, _ = self._features.with_computed(records.columns)
+        columns, _ = self._features.with_computed_columns(records.columns)
         times = records.event_ts_us
         self._examples += columns.num_rows
         extracted = self._features.extract(columns, times)
@@ -296,7 +296,7 @@ class _ColumnStats:
                     self._missing[at] += int(numbers.missing_mask.sum())
                     self._update_range(at, numbers.values[np.isfinite(numbers.values)])
                 elif feature.is_vector:
-                    vectors = extracted.dense[:, self._features.layout.spans[feature.name]]
+                    vectors = extracted.dense[:, self._features.layout.dense_slices[feature.name]]
                     self._missing[at] += int((~np.nan_to_num(vectors).any(axis=1)).sum())
                 elif isinstance(feature, FidFeature):
                     fids, offsets = found[feature.name].fids, found[feature.name].offsets
@@ -310,7 +310,7 @@ class _ColumnStats:
             least, most = self._ranges.get(at, (np.inf, -np.inf))
             self._ranges[at] = (min(least, float(values.min())), max(most, float(values.max())))
 
-    def facts(self) -> list[ColumnFacts]:
+    def to_column_facts(self) -> list[ColumnFacts]:
         found = []
         for at in (
             (feature.name, column)

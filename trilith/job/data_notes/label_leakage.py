@@ -27,7 +27,7 @@ class LeakageDetector:
         self._ids: dict[str, dict[int, float]] = {field.name: {} for field in layout.fields}
         # The range of values for each numeric feature and label.
         self._ranges: dict[str, dict[float, tuple[float, float]]] = {
-            name: {} for name in layout.spans if name not in layout.vectors
+            name: {} for name in layout.dense_slices if name not in layout.vectors
         }
         self._counts = {0.0: 0, 1.0: 0}
 

@@ -51,7 +51,7 @@ def check_feed_label(poll: DataPreview) -> Iterator[str]:
         return
     name, has_events = label.click.column, False
     for head in poll.heads:
-        columns, _ = poll.examples.features.with_computed(head.columns)
+        columns, _ = poll.examples.features.with_computed_columns(head.columns)
         rows = InputRows(columns, np.empty(0, np.int64), poll.examples.features.missing)
         if rows.has_typed_column(name):
             return
@@ -74,7 +74,9 @@ def check_label_delays(poll: DataPreview) -> Iterator[str]:
         return
     heads = poll.source.read("", 0) if isinstance(poll.source, MemorySource) else poll.heads
     for columns in islice(chain(poll.first_chunks(), (head.columns for head in heads)), 1):
-        rows = InputRows(poll.examples.features.with_computed(columns)[0], np.empty(0, np.int64))
+        rows = InputRows(
+            poll.examples.features.with_computed_columns(columns)[0], np.empty(0, np.int64)
+        )
         rows.encodings = poll.examples.encodings
         times, labels = time.extract(rows), poll.examples.label.extract(rows)
         known, reasons = delay.arrival_times(columns, times)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join_reason
-from trilith.job.recipe.examples import is_unstable_sum, unstable_sum_warning
+from trilith.job.recipe.examples import is_unstable_sum_pooling, unstable_sum_warning
 from trilith.job.schema.join import JoinSection
 
 if TYPE_CHECKING:
@@ -62,10 +62,10 @@ def _check_numeric_only_model(poll: DataPreview) -> Iterator[str]:
         )
 
 
-def _check_unstable_sums(poll: DataPreview) -> Iterator[str]:
+def _check_sum_pooling(poll: DataPreview) -> Iterator[str]:
     """Warn about each history whose `pooling: sum` can make training diverge."""
     for feature in poll.examples.features.features:
-        if is_unstable_sum(feature, poll.job):
+        if is_unstable_sum_pooling(feature, poll.job):
             yield unstable_sum_warning(feature.name)
 
 
@@ -80,13 +80,13 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     ids.check_ids,
     texts.check_list_separators,
     repeats.check_duplicate_events,
-    shared_users.check_shared_users,
+    shared_users.check_user_overlap,
     slates.check_undeclared_slates,
     slates.check_shared_slate_ids,
     _check_pause_tolerance,
     _check_missing_join,
     _check_numeric_only_model,
-    _check_unstable_sums,
+    _check_sum_pooling,
 )
 
 

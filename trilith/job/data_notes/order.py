@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import timed_chunks
+from trilith.ingest.stream.event_times import iter_timed_chunks
 from trilith.ingest.stream.events import close_stream
 from trilith.job.schema.event_source import FilesSource
 from trilith.model.assembly.event_time import EventTimeSpec
@@ -38,7 +38,7 @@ def check_time_order(poll: DataPreview) -> Iterator[str]:
     for head in poll.heads:
         partition = head.span.partition
         read = partial(poll.source.read, partition)
-        times = _first_times(read, event_time, poll.job.settings.train.max_jump_s)
+        times = _first_event_times(read, event_time, poll.job.settings.train.max_jump_s)
         how = _describe_disorder(times, section.lateness)
         if how is not None:
             yield (
@@ -48,10 +48,12 @@ def check_time_order(poll: DataPreview) -> Iterator[str]:
             return
 
 
-def _first_times(
+def _first_event_times(
     read: Callable[[int], Iterator[EventChunk]], spec: EventTimeSpec, max_jump_s: float | None
 ) -> I64:
-    chunks = timed_chunks(read, 0, spec, None if max_jump_s is None else round(max_jump_s * _US))
+    chunks = iter_timed_chunks(
+        read, 0, spec, None if max_jump_s is None else round(max_jump_s * _US)
+    )
     try:
         times = next((chunk.event_ts_us for chunk in chunks), np.empty(0, np.int64))
     except SourceError:

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.stream.events import close_stream, row_text
-from trilith.job.schema.event_source import FilesSource, unique_column
+from trilith.job.schema.event_source import FilesSource, deduplication_column
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids, missing_fid
@@ -32,7 +32,7 @@ _NO_SLOT = np.uint64(0)
 def check_duplicate_events(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if the first records contain duplicate events and source.unique is not set."""
     source = poll.job.settings.source
-    if not isinstance(source, FilesSource) or unique_column(source) is not None:
+    if not isinstance(source, FilesSource) or deduplication_column(source) is not None:
         return
     if isinstance(poll.source, MemorySource):
         return
@@ -50,7 +50,7 @@ def check_duplicate_events(poll: DataPreview) -> Iterator[str]:
     if head is None:
         return
     for name in found:
-        repeated = _count_repeats(head, name)
+        repeated = _count_duplicate_ids(head, name)
         if repeated:
             yield (
                 f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "
@@ -77,7 +77,7 @@ def _read_id_columns(
         close_stream(chunks)
 
 
-def _count_repeats(head: EventChunk, name: str) -> int:
+def _count_duplicate_ids(head: EventChunk, name: str) -> int:
     """Count the records that repeat an earlier value of column `name`. Return 0 if it is not an event ID."""
     column, _ = to_identifiers(head.columns.column(name))
     fids = column_fids(_NO_SLOT, column)

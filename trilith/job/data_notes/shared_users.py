@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.job.data_notes.preview import DataPreview
 
 
-def check_shared_users(poll: DataPreview) -> Iterator[str]:
+def check_user_overlap(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if two partitions have events of the same user in the period that both previews cover."""
     model = poll.job.settings.model
     if not isinstance(model, RecommenderModel) or poll.workers < 2:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 LAST_PORT = 65_535
 
 
-def service_access(
+def resolve_tls_and_tokens(
     job: LoadedJob, errors: ErrorLocations, service: str, section: Any
 ) -> dict[str, Any]:
     """Return the TLS settings and tokens of the job file section `service`. Raises JobFileError."""
@@ -87,7 +87,9 @@ def resolve_admin_section(job: LoadedJob, errors: ErrorLocations) -> AdminSectio
             f"found {section.listen}, which other machines reach, so anyone could roll the model back: "
             f"add admin.{' and admin.'.join(missing)}, or listen on 127.0.0.1:{port}",
         )
-    return replace(section, host=host, port=port, **service_access(job, errors, "admin", section))
+    return replace(
+        section, host=host, port=port, **resolve_tls_and_tokens(job, errors, "admin", section)
+    )
 
 
 def resolve_status_page_section(job: LoadedJob, errors: ErrorLocations) -> StatusPageSection | None:
@@ -103,7 +105,7 @@ def resolve_status_page_section(job: LoadedJob, errors: ErrorLocations) -> Statu
             f"127.0.0.1:{port}",
         )
     return replace(
-        section, host=host, port=port, **service_access(job, errors, "status_page", section)
+        section, host=host, port=port, **resolve_tls_and_tokens(job, errors, "status_page", section)
     )
 
 

@@ -104,7 +104,7 @@ class StoredBases:
                 f"snapshot {snapshots[0].name} cannot be the base model: {self._incompatibility_reason(snapshots[0])}"
             )
 
-    def newest_number(self) -> int:
+    def newest_model_number(self) -> int:
         newest, now_s = self._newest, self.clock.monotonic_s()
         if newest.polled_s is None or now_s - newest.polled_s >= self.poll_every_s:
             newest.polled_s = now_s
@@ -185,7 +185,7 @@ class StoredBases:
 
     def _incompatibility_reason(self, snapshot: Snapshot) -> str:
         manifest = snapshot.manifest
-        if not manifest.holds_model:
+        if not manifest.has_trained_model:
             return f"it was created before job {self.spec.name} had trained"
         stored, own = manifest.description.features, self.features
         if own is None:

@@ -19,7 +19,7 @@ from trilith.base.errors import (
 )
 from trilith.job.model_spec import ModelSpec, TrainedModel, redistribute_shards
 from trilith.ps.dense.store import DenseStore
-from trilith.ps.shard.headers import check_weights
+from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.description import describe_model
@@ -61,7 +61,7 @@ class Checkpoint:
         cls, spec: ModelSpec, location: Location, manifest: Manifest, notify: Callable[[str], None]
     ) -> Self:
         """Fit a job's spec to a checkpoint. Raises NoCheckpointError if that predates the first example."""
-        if not manifest.holds_model:
+        if not manifest.has_trained_model:
             raise NoCheckpointError(
                 f"checkpoint {manifest.at.epoch} of store {location.url} holds no model yet; "
                 "train the job first"
@@ -111,7 +111,7 @@ class Checkpoint:
                 )
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)
-                other = CheckpointCatalog(location).manifest_without(self.manifest, damaged)
+                other = CheckpointCatalog(location).manifest_avoiding_damage(self.manifest, damaged)
                 if other is None:
                     raise
                 self.notify(f"{error}; restoring from other files")
@@ -170,10 +170,10 @@ def _read_weights(
 
     def read_pieces(chain: ShardChain, spec: ShardSpec) -> Iterator[Block]:
         for piece in read_shard_pieces(location, manifest, chain, buckets):
-            yield check_weights(
+            yield check_weights_finite(
                 spec, adapt_block(replace(piece, dense={}), spec, reset_filter, None)
             )
-        head = check_weights(spec, adapt_block(piece, spec, reset_filter, resliced))
+        head = check_weights_finite(spec, adapt_block(piece, spec, reset_filter, resliced))
         begun = DenseStore(
             [variable for variable in spec.dense if variable.key not in head.dense], spec.seed
         )

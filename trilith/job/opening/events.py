@@ -10,8 +10,8 @@ from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import host_of, is_host_port, is_loopback
 from trilith.base.rpc.tokens import pick_internal_token
 from trilith.ingest.errors import EventsStartError
-from trilith.job.opening.access import service_access
-from trilith.job.opening.feedback import stream_rules
+from trilith.job.opening.access import resolve_tls_and_tokens
+from trilith.job.opening.feedback import resolve_stream_rules
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -45,9 +45,12 @@ def resolve_events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServ
     if section.sync_every_s == 0:
         errors.reject(("events", "sync_every"), "the interval must be above 0, or omitted")
     folder = job.document.resolve_path(str(section.folder))
-    rules = stream_rules(job, errors)
+    rules = resolve_stream_rules(job, errors)
     return replace(
-        section, folder=folder, rules=rules, **service_access(job, errors, "events", section)
+        section,
+        folder=folder,
+        rules=rules,
+        **resolve_tls_and_tokens(job, errors, "events", section),
     )
 
 

@@ -15,13 +15,13 @@ from trilith.ingest.events_service.stream_rules import (
 from trilith.job.opening.join import JOINER_STATE, streams_folder
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import (
+    catalog_update_rule,
     draws_negatives,
+    join_bypass_rule,
     resolve_event_time,
-    unjoined_rule,
-    update_rule,
 )
-from trilith.job.recipe.recommender import feed_events, is_feed
-from trilith.job.schema.columns import named_columns
+from trilith.job.recipe.recommender import feed_event_reader, is_labeled_recommender
+from trilith.job.schema.columns import used_columns
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.model.assembly.event_time import OffsetClock
 
@@ -100,7 +100,7 @@ def _check_impressions_are_joined(
         )
 
 
-def stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
+def resolve_stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
     """Derive the rules by which the job's events service checks records. Raises JobFileError."""
     events, join = job.settings.events, job.settings.join
     source_rules, join_rules, misplaced = None, None, {}
@@ -129,7 +129,9 @@ def stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
             others |= {_ACTIONS}
         else:
             unjoined = UnjoinedStream(_ACTIONS, reason, JOINER_STATE)
-    updates = update_rule(job, _label_columns(job)) if join is None else unjoined_rule(job)
+    updates = (
+        catalog_update_rule(job, _label_columns(job)) if join is None else join_bypass_rule(job)
+    )
     return StreamRules(source_rules, join_rules, others, misplaced, unjoined, updates)
 
 
@@ -137,9 +139,11 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
     settings, explode = job.settings, job.settings.explode
     features = {name for feature in settings.features for name in feature.to_feature().columns}
     features |= {name for column in (settings.computed or {}).values() for name in column.of}
-    columns = {*named_columns(job), *features}
+    columns = {*used_columns(job), *features}
     if explode is None:
-        required = () if draws_negatives(job) or is_feed(job) else _label_columns(job)
+        required = (
+            () if draws_negatives(job) or is_labeled_recommender(job) else _label_columns(job)
+        )
     else:
         required = (next(iter(explode.lists.values())),)
         # The keys of explode.columns name columns of the examples, not of the records.
@@ -149,7 +153,7 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
     time = resolve_event_time(job, errors)
     spec = None if isinstance(time, OffsetClock) else time
     read = frozenset(columns if spec is None else {*columns, spec.column})
-    return SourceRules(stream, required, frozenset(features), read, spec, feed_events(job))
+    return SourceRules(stream, required, frozenset(features), read, spec, feed_event_reader(job))
 
 
 def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
@@ -163,7 +167,7 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
         frozenset(() if events is None else events.other_actions) - actions,
         None if impressions is None else "position" if impressions.item is None else "id",
         int(join.max_ahead * 1_000_000),
-        feed_events(job),
+        feed_event_reader(job),
     )
 
 

@@ -19,7 +19,7 @@ from trilith.ingest.sources.missing_columns import find_missing_columns
 from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
 from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
 from trilith.job.opening.reader import make_reader
-from trilith.job.schema.columns import named_columns, number_columns
+from trilith.job.schema.columns import number_columns, used_columns
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
     CsvSource,
@@ -120,7 +120,7 @@ class JobDataFile:
             section,
             list(columns),
             numbers=number_columns(self._job),
-            known=sorted(named_columns(self._job)),
+            known=sorted(used_columns(self._job)),
             are_final=True,
         )
         return ConstantColumnsReader(reader, list(columns))

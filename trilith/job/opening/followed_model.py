@@ -47,7 +47,7 @@ def describe_followed_model(
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
     require_compatible(job.document, "challenger", SpecError)
     _check_imports_allowed(
-        job, () if host is None else (*_imported_code(host), *host.settings.serve.modules)
+        job, () if host is None else (*_imported_code_names(host), *host.settings.serve.modules)
     )
     base = _base_model_source(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
@@ -65,7 +65,7 @@ def describe_followed_model(
         raise NoStoreError(f"serving model {job.name}")
     url, location = store.url, open_location(store.url)
     manifest = CheckpointCatalog(location).newest_intact()
-    if manifest is None or not manifest.holds_model:
+    if manifest is None or not manifest.has_trained_model:
         raise NoCheckpointError(
             f"store {redact_url(url)} of job {job.name} holds no model yet; start the job with "
             f"trilith train {source.file}, and add its model after the first checkpoint"
@@ -90,7 +90,7 @@ def describe_followed_model(
     )
 
 
-def _imported_code(job: LoadedJob) -> tuple[str, ...]:
+def _imported_code_names(job: LoadedJob) -> tuple[str, ...]:
     of_features = (
         name for feature in job.settings.features for name in feature.to_feature().dependencies
     )
@@ -98,7 +98,7 @@ def _imported_code(job: LoadedJob) -> tuple[str, ...]:
 
 
 def _check_imports_allowed(job: LoadedJob, allowed: Collection[str]) -> None:
-    for name in _imported_code(job):
+    for name in _imported_code_names(job):
         if name not in allowed:
             raise SpecError(
                 f"{job.name} runs {name}, but running servers cannot load new code; name it in "
@@ -115,7 +115,7 @@ def _base_model_source(job: LoadedJob) -> ModelSource | None:
                 source.text, file=source.file, folder=Path(source.folder), environment={}
             )
             require_compatible(base.document, "challenger", SpecError)
-            if names := _imported_code(base):
+            if names := _imported_code_names(base):
                 raise SpecError(
                     f"the base model of {job.name} runs {names[0]}, but running servers cannot load new "
                     f"code; serve {job.name} as a separate job"

@@ -13,8 +13,8 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
 from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
 from trilith.job.opening.runtime import impression_settings
-from trilith.job.recipe.examples import resolve_event_time, unjoined_rule
-from trilith.job.recipe.recommender import feed_events, is_feed
+from trilith.job.recipe.examples import join_bypass_rule, resolve_event_time
+from trilith.job.recipe.recommender import feed_event_reader, is_labeled_recommender
 from trilith.job.recipe.state import counter_record_columns
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.join import MOST_PARTITIONS
@@ -177,15 +177,15 @@ def open_join(
             more_sinks=streams.sinks[1:],
             partitioned_by=_partition_column(job),
             partitioner=streams.partitioner,
-            updates=unjoined_rule(job),
+            updates=join_bypass_rule(job),
             event_time=_logged_event_time(job, errors),
-            is_feed=is_feed(job),
+            is_feed=is_labeled_recommender(job),
         )
 
 
 def _partition_column(job: LoadedJob) -> str:
     """Return the column that keeps a slate's examples together, and in a feed all those of a user."""
-    if (label := feed_events(job)) is not None:
+    if (label := feed_event_reader(job)) is not None:
         return label.user
     return job.settings.slate_column or REQUEST
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from trilith.base.redaction import ALMOST_A_URL, is_malformed_credential_url, redact_url
 from trilith.base.section import section_to_dict
 from trilith.base.units import format_duration
-from trilith.job.opening.access import LAST_PORT, host_and_port, service_access
+from trilith.job.opening.access import LAST_PORT, host_and_port, resolve_tls_and_tokens
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.examples import (
     model_heads,
@@ -19,7 +19,7 @@ from trilith.job.recipe.examples import (
     resolve_event_time,
     resolve_label,
 )
-from trilith.job.recipe.recommender import is_feed
+from trilith.job.recipe.recommender import is_labeled_recommender
 from trilith.job.recipe.slates import has_ranking_metrics
 from trilith.job.schema.columns import position_column
 from trilith.job.schema.compatibility import require_compatible
@@ -132,7 +132,7 @@ def resolve_serve_section(
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
                 "choose a lower one, or 0 for any free ones",
             )
-    reached = service_access(job, errors, "serve", serve)
+    reached = resolve_tls_and_tokens(job, errors, "serve", serve)
     with errors.located_at("serve"):
         found = replace(
             serve,
@@ -161,7 +161,11 @@ def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
     section = replace(
         section,
         item=section.item
-        or (resolve_label(job, ErrorLocations(job.document)).columns[0] if is_feed(job) else None),
+        or (
+            resolve_label(job, ErrorLocations(job.document)).columns[0]
+            if is_labeled_recommender(job)
+            else None
+        ),
         has_random_share=job.settings.serve.random_share is not None,
         infers_slates=job.settings.slates is None,
         ignores_position=bool(position_column(job)),
@@ -321,7 +325,7 @@ def check_cluster(plan: Deployment, errors: ErrorLocations) -> None:
             f"found {redact_url(plan.store.url)}, which is in the memory of one process; on a cluster every "
             "machine must reach the store: name a shared folder, s3://... or the like",
         )
-    if plan.closes_loop and plan.events is not None and plan.events.listen.endswith(":0"):
+    if plan.needs_ingest_process and plan.events is not None and plan.events.listen.endswith(":0"):
         errors.reject(
             ("events", "listen"),
             f"found {plan.events.listen}; on a cluster the service must keep its port across restarts: "

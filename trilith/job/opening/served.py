@@ -8,7 +8,7 @@ from trilith.ingest.joiner.spec import SCORE
 from trilith.job.opening.feedback import reads_joined_examples
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import draws_negatives
-from trilith.job.schema.columns import named_columns, position_column
+from trilith.job.schema.columns import position_column, used_columns
 from trilith.model.assembly.served_scores import ServedScores
 from trilith.worker.metrics.spec import LoopSpec
 
@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.spec import MetricsSpec
 
 
-def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> ServedScores | None:
+def served_scores_reader(
+    job: LoadedJob, metrics: MetricsSpec, *, follow: bool
+) -> ServedScores | None:
     """Return the reader of logged predictions if the job follows its own joiner's examples, or else None.
 
     A run that reads the examples to their end, as `trilith compare` does, measures another model than the one
@@ -30,7 +32,7 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
     if not (follow if own is None else own) or not metrics.has_labels:
         return None
     # Drawn negatives and the items of a list would repeat the score of their record.
-    if draws_negatives(job) or settings.explode is not None or SCORE in named_columns(job):
+    if draws_negatives(job) or settings.explode is not None or SCORE in used_columns(job):
         return None
     from trilith.serving.server.impressions import MODEL
 
@@ -41,7 +43,7 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
     return ServedScores(SCORE, MODEL, job.name, of_numbers, tuple(held))
 
 
-def resolve_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
+def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
     """Return how to measure a closed loop's clicks, or None if the job does not read its joiner's examples.
 
     recommended: The name of the feature whose IDs servers recommend, if any.

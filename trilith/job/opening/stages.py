@@ -15,9 +15,9 @@ from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_ev
 from trilith.job.opening.source import open_source
 from trilith.job.recipe.examples import (
     build_feature_spec,
-    negative_settings,
+    catalog_update_rule,
+    drawn_negative_settings,
     resolve_event_time,
-    update_rule,
 )
 from trilith.job.recipe.feature_slots import assign_slots
 from trilith.job.schema.document import ErrorLocations
@@ -50,7 +50,7 @@ class _HistoryErrors(ErrorLocations):
         super().reject(_history_key_path(path), message)
 
 
-def open_staged(
+def open_staged_source(
     job: LoadedJob,
     columns: Sequence[str],
     errors: ErrorLocations,
@@ -182,5 +182,5 @@ def open_with_negatives(
     wanted.pop(LABEL, None)
     source = open_source(job, list(wanted), errors, follow=follow, events_at=events_at)
     return with_negatives(
-        source, draw, None if negative_settings(job) is None else update_rule(job, ())
+        source, draw, None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
     )

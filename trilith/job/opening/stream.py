@@ -14,10 +14,10 @@ from trilith.ingest.sources.parts import resume_source
 from trilith.ingest.sources.passes import (
     LABELS,
     SourcePass,
-    name_in_pass,
+    partition_name_in_pass,
     pass_number,
     positions_in_all_passes,
-    skips_in_pass,
+    skipped_ranges_in_pass,
     strip_pass_suffix,
 )
 from trilith.ingest.sources.staged import source_for_partitions
@@ -28,17 +28,17 @@ from trilith.ingest.stream.events import (
     match_partitions,
 )
 from trilith.job.model_spec import source_columns
-from trilith.job.recipe.delay import waiting_folder
+from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.job.recipe.training_mode import batch_size_schedule
 from trilith.model.assembly.assemble import concat_batches
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.pipeline import Pipeline
 from trilith.ps.stream import min_positions
-from trilith.worker.stream.batching import OffsetSizes, batches_at_once
+from trilith.worker.stream.batching import OffsetSizes, batches_per_read
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest
 from trilith.worker.stream.replay import with_replays
-from trilith.worker.stream.skip_ranges import drop_skipped
+from trilith.worker.stream.skip_ranges import drop_skipped_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -71,7 +71,7 @@ def open_stream(
         unread.clear()
     _, stage = source_for_partitions(plan.source, request.partitions)
     for number, stream in iter_passes(plan, request, unread):
-        size_at = _batch_sizes(plan, request, number) if _is_splittable(plan, stage) else None
+        size_at = _batch_sizes(plan, request, number) if _can_merge_batches(plan, stage) else None
         delay = None if number else plan.train.delay
         is_loop = plan.train.metrics.loop is not None and stage != "history"
         prepared = prepare_batches(
@@ -81,14 +81,14 @@ def open_stream(
             from trilith.worker.stream.determinism import check_determinism
 
             prepared = check_determinism(prepared, plan.examples.features)
-        if _may_have_counts(plan):
-            counting = _make_counting(plan, clock, request.skips, request.partitions)
+        if _may_have_count_weights(plan):
+            counting = _make_repeat_counting(plan, clock, request.skips, request.partitions)
             prepared = counting.apply_to(prepared)
         if plan.train.replay is not None:
             earlier = partial(_reread_examples, plan, clock, request.skips)
             prepared = with_replays(prepared, plan.train.replay, earlier)
         if number:
-            prepared = (batch.mark_repeated(0) for batch in prepared)
+            prepared = (batch.mark_already_trained(0) for batch in prepared)
         yield number, _backdate_ingestion_times(prepared) if stage == "history" else prepared
 
 
@@ -109,9 +109,11 @@ def iter_passes(
     at = min_positions(states)
     resume_source(plan.source, positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
-        _check_no_waiting_labels(plan, partitions, at)
+        _check_no_pending_labels(plan, partitions, at)
     # Held-out records (docs/design/sources.md#passes) come last, so their reader waits for the other workers' extra passes.
-    is_held_out = any(at.get(name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions)
+    is_held_out = any(
+        at.get(partition_name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions
+    )
     for number in range(1 if stage == "live" else plan.train.passes):
         reader = _make_stream_reader(
             plan,
@@ -127,13 +129,13 @@ def iter_passes(
         )
         place = _records_in_pass(at, number)
         stream = reader.read(
-            [name_in_pass(name, number) for name in partitions],
+            [partition_name_in_pass(name, number) for name in partitions],
             states,
             place=place,
             stop=_record_limit(plan, len(existing), partitions, place),
             only_uneven=request.only_uneven,
         )
-        yield number, drop_skipped(stream, skips_in_pass(request.skips, number))
+        yield number, drop_skipped_records(stream, skipped_ranges_in_pass(request.skips, number))
 
 
 def _records_in_pass(at: Positions, number: int) -> int:
@@ -143,7 +145,7 @@ def _records_in_pass(at: Positions, number: int) -> int:
 def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
     """Return a worker's batch size by position. The size grows with the records of all workers."""
     size_at, windows = batch_size_schedule(plan.train, len(request.states)), request.windows
-    if windows is None and not _may_have_counts(plan):
+    if windows is None and not _may_have_count_weights(plan):
         return size_at
     first = _records_in_pass(min_positions(request.states), number)
     if windows is None:  # counts split batches, so a restart first completes the interrupted one
@@ -167,7 +169,7 @@ def _make_stream_reader(
     train, explode, features = plan.train, plan.examples.explode, plan.examples.features
     batch_size = size_at(0)
     sizes = None if explode is None else OffsetSizes(explode.sizes)
-    if _is_padded(plan, stage):
+    if _has_padded_offsets(plan, stage):
         is_divided = windows is not None and train.active_workers == "all"
         padding = _PADDING_IF_DIVIDED if is_divided else _PADDING
         sizes = (sizes or OffsetSizes())._replace(of_skipped=padding)
@@ -176,7 +178,7 @@ def _make_stream_reader(
     if train.delay is not None and not number:
         from trilith.worker.stream.delayed import DelayedReader
 
-        folder = None if plan.store is None else waiting_folder(plan)
+        folder = None if plan.store is None else delayed_examples_folder(plan)
         make = partial(DelayedReader, delay=train.delay, folder=folder)
     return make(
         SourcePass(source, number) if number else source,
@@ -185,7 +187,7 @@ def _make_stream_reader(
         batch_size=batch_size,
         max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
         sizes=sizes,
-        at_once=batches_at_once(batch_size) if _is_splittable(plan, stage) else 1,
+        at_once=batches_per_read(batch_size) if _can_merge_batches(plan, stage) else 1,
         is_over=is_over,
         on_broken=None if unread is None else unread.record,
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
@@ -195,11 +197,13 @@ def _make_stream_reader(
     )
 
 
-def _check_no_waiting_labels(plan: Plan, partitions: Sequence[str], at: Positions) -> None:
+def _check_no_pending_labels(plan: Plan, partitions: Sequence[str], at: Positions) -> None:
     """Raise SourceError if an earlier run with a label delay has left labels waiting."""
     for name in partitions:
-        labeled = at.get(name_in_pass(name, LABELS), at.get(name, 0))
-        if labeled < at.get(name, 0) and labeled not in waiting_folder(plan).safe_offsets(name):
+        labeled = at.get(partition_name_in_pass(name, LABELS), at.get(name, 0))
+        if labeled < at.get(name, 0) and labeled not in delayed_examples_folder(
+            plan
+        ).safe_resume_offsets(name):
             raise SourceError(
                 name,
                 labeled,
@@ -217,11 +221,11 @@ def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
     return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)
 
 
-def _is_padded(plan: Plan, stage: Stage | None) -> bool:
+def _has_padded_offsets(plan: Plan, stage: Stage | None) -> bool:
     return (stage or "live") in plan.train.padded
 
 
-def _is_splittable(plan: Plan, stage: Stage | None) -> bool:
+def _can_merge_batches(plan: Plan, stage: Stage | None) -> bool:
     """Return whether several batches may be prepared as one, and split afterwards at any offset."""
     features = plan.examples.features
     return not (
@@ -229,15 +233,17 @@ def _is_splittable(plan: Plan, stage: Stage | None) -> bool:
         or features.selection
         or features.slate_columns
         or plan.train.delay
-        or _is_padded(plan, stage)
+        or _has_padded_offsets(plan, stage)
     )
 
 
-def _may_have_counts(plan: Plan) -> bool:
+def _may_have_count_weights(plan: Plan) -> bool:
     return plan.examples.weight is not None and plan.examples.weight.counts is not False
 
 
-def _make_counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str]) -> Counting:
+def _make_repeat_counting(
+    plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str]
+) -> Counting:
     """Return the repeats of a job with weights. A source that can be live has no second reader."""
     from trilith.worker.stream.counts import Counting
 
@@ -247,8 +253,10 @@ def _make_counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[
     is_bandit = hasattr(model.core, "uncertainty")  # it filters each batch by example
     is_stepwise = plan.train.grain != "example" and not is_bandit
     is_finite, is_fake = not isinstance(source, LiveSource), model.loss.name.startswith("fake")
-    others = examples.explode, examples.sampling, examples.update_rule, plan.train.replay
-    is_possible = _is_splittable(plan, stage) and not (any(others) or plan.train.unique or is_fake)
+    others = examples.explode, examples.sampling, examples.catalog_update_rule, plan.train.replay
+    is_possible = _can_merge_batches(plan, stage) and not (
+        any(others) or plan.train.unique or is_fake
+    )
     is_possible &= not examples.features.is_stateful
     is_possible &= is_finite or not (is_stepwise or model.is_layered)
 
@@ -272,7 +280,7 @@ def _reread_span(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Iterator
         plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
     ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
     yield from prepare_batches(
-        drop_skipped(stream, skips_in_pass(skips, number)), plan.examples, clock
+        drop_skipped_records(stream, skipped_ranges_in_pass(skips, number)), plan.examples, clock
     )
 
 

@@ -81,7 +81,7 @@ class Defaults:
         )
 
     @property
-    def _sampling_shift(self) -> float:
+    def _sampling_logit_shift(self) -> float:
         sampling = resolve_negative_sampling(self.job)
         return 0.0 if sampling is None else sampling.logit_shift
 
@@ -109,7 +109,7 @@ class Defaults:
         """Return the initial bias as log-odds, or None to use the positive rate observed so far."""
         if self.job.settings.base is not None:
             # Start at the base model's prediction, which assumes that no negatives are dropped.
-            return Decision(-self._sampling_shift)
+            return Decision(-self._sampling_logit_shift)
         if self._model_options.adds_evidence:
             # A moving offset would invalidate the evidence of earlier examples.
             return Decision(0.0)
@@ -119,7 +119,7 @@ class Defaults:
         has_base_rate = self._model_options.predicts and self.loss.variable == BASE_RATE
         return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)
 
-    def uses_base_rate_floor(self, stored: ModelRecipe | None) -> Decision[bool]:
+    def shrinks_to_base_rate(self, stored: ModelRecipe | None) -> Decision[bool]:
         """Return whether predictions shrink toward the base rate while the model loses to it (docs/design/optimizers.md#floor)."""
         settings, key = self.job.settings, "train.floor"
         if self._model_options.adds_evidence or not (
@@ -176,12 +176,16 @@ class Defaults:
         options |= {FLOOR: True} if self.recipe.floor.value else {}
         full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
         bias, precision = self.recipe.initial_bias.value, self.precision.value
-        spec = PipelineSpec(layout, self.loss, bias, self._sampling_shift, options, full, precision)
+        spec = PipelineSpec(
+            layout, self.loss, bias, self._sampling_logit_shift, options, full, precision
+        )
         return ModelFactory(self._model_options, layout, self.loss.heads, spec)
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:
         """Return the statistics that a user's module gets without stacking, because its code may name them."""
-        reads_all = statistics.depend_on_slate or getattr(self.job.settings.statistics, "of", None)
+        reads_all = statistics.has_slate_statistics or getattr(
+            self.job.settings.statistics, "of", None
+        )
         return frozenset(
             statistic.name
             for statistic in statistics.inputs

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from trilith.job.recipe.examples import resolve_event_time, resolve_label
-from trilith.job.recipe.recommender import is_feed
+from trilith.job.recipe.recommender import is_labeled_recommender
 from trilith.job.recipe.slates import configured_slates
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.model.assembly.event_time import EventTimeSpec
@@ -49,7 +49,7 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
     found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
     train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}
     slates = (configured_slates(job) if recipe is None else recipe.slates).value
-    if slates is not None and slates.column is not None and not is_feed(job):
+    if slates is not None and slates.column is not None and not is_labeled_recommender(job):
         train["metrics"] = {**train.get("metrics", {}), "impression": slates.column}
     if train:
         found["train"] = train

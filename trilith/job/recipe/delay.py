@@ -49,20 +49,20 @@ def with_delay(train: TrainSection, *, is_live: bool) -> TrainSection:
     return replace(train, metrics=replace(train.metrics, frozen_s=None), waiting=WaitingFolder())
 
 
-def check_waiting_folder(plan: JobConfig, job: LoadedJob) -> None:
+def check_delay_folder(plan: JobConfig, job: LoadedJob) -> None:
     """Raise JobFileError if the job's store cannot hold the examples that wait for labels."""
     is_durable = plan.store is not None and not plan.store.url.startswith("memory:")
-    if plan.train.delay is not None and is_durable and _waiting_path(plan) is None:
+    if plan.train.delay is not None and is_durable and _delayed_examples_path(plan) is None:
         require_compatible(job.document, "object store")
 
 
-def waiting_folder(plan: JobConfig) -> WaitingFolder:
+def delayed_examples_folder(plan: JobConfig) -> WaitingFolder:
     """Return the folder for the job's waiting examples: in its store, or else a temporary one."""
-    folder = _waiting_path(plan)
+    folder = _delayed_examples_path(plan)
     return WaitingFolder(folder / WAITING) if folder else plan.train.waiting or WaitingFolder()
 
 
-def _waiting_path(plan: Deployment) -> Path | None:
+def _delayed_examples_path(plan: Deployment) -> Path | None:
     url = plan.store_url
     if not url or ("://" in url and not url.startswith(("file:", "local:"))):
         return None

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 
 from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.ingest.sources.passes import strip_pass_suffix
-from trilith.job.recipe.recommender import event_weights, feed_events, selection_rules
+from trilith.job.recipe.recommender import event_weights, feed_event_reader, selection_rules
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.catalog_updates import UpdateRule
@@ -106,7 +106,7 @@ def build_feature_spec(
         if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
             with errors.located_at(*path):
                 feature = feature.with_pinned_encoder(known.get(feature.name))
-        if is_unstable_sum(feature, job) and "pooling" not in section.model_fields_set:
+        if is_unstable_sum_pooling(feature, job) and "pooling" not in section.model_fields_set:
             feature = _with_default_pooling(feature, known, names)
         if isinstance(feature, Numeric) and feature.normalised:
             scale = known.get(feature.name, {}).get("scale")
@@ -125,12 +125,12 @@ def build_feature_spec(
             },
             recommended=_recommended_feature_name(job, features.values(), errors),
             item=_item_feature_name(job, features.values()),
-            drawn=negative_settings(job),
+            drawn=drawn_negative_settings(job),
             selection=selection_rules(job, errors),
         )
 
 
-def is_unstable_sum(feature: Feature, job: LoadedJob) -> TypeGuard[History]:
+def is_unstable_sum_pooling(feature: Feature, job: LoadedJob) -> TypeGuard[History]:
     """Return whether a feature is a sum-pooled history that can make the job's training diverge.
 
     With drawn negatives, a sum of many embeddings saturates the logit. The loss then has no curvature to damp
@@ -143,7 +143,7 @@ def is_unstable_sum(feature: Feature, job: LoadedJob) -> TypeGuard[History]:
 
 
 def unstable_sum_warning(name: str) -> str:
-    """Return the warning for a feature of which is_unstable_sum() is true."""
+    """Return the warning for a feature of which is_unstable_sum_pooling() is true."""
     return (
         f"feature {name} uses sum pooling, which can make training diverge with negatives.draw: "
         "set pooling: mean on it, and train into a new store"
@@ -161,7 +161,7 @@ def _with_default_pooling(
     before = (
         [history.name] if history.name in known else [name for name in known if name not in names]
     )
-    if not any(known[name] == history.trained_settings() for name in before):
+    if not any(known[name] == history.checkpointed_settings() for name in before):
         return replace(history, pooling="mean")
     logger.warning("%s", unstable_sum_warning(history.name))
     return history
@@ -183,7 +183,7 @@ def _recommended_feature_name(
     JobFileError.
     """
     settings, path = job.settings, ("serve", "recommend")
-    _check_available(job, features, errors)
+    _check_availability_key(job, features, errors)
     if isinstance(settings.model, RecommenderModel):
         return settings.model.item
     if settings.serve.recommend is None:
@@ -211,7 +211,9 @@ def _recommended_feature_name(
     return item
 
 
-def _check_available(job: LoadedJob, features: Collection[Feature], errors: ErrorLocations) -> None:
+def _check_availability_key(
+    job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
+) -> None:
     """Raise JobFileError unless serve.recommend.available is unset, or names a suitable attribute."""
     section = job.settings.serve.recommend
     if section is None or section.available is None:
@@ -227,7 +229,7 @@ def _check_available(job: LoadedJob, features: Collection[Feature], errors: Erro
         )
 
 
-def negative_settings(job: LoadedJob) -> tuple[int, int] | None:
+def drawn_negative_settings(job: LoadedJob) -> tuple[int, int] | None:
     """Return `per_record` and `pool` of negatives.draw, if it draws the items that the job recommends."""
     settings = job.settings
     draw = None if settings.negatives is None else settings.negatives.draw
@@ -238,7 +240,7 @@ def negative_settings(job: LoadedJob) -> tuple[int, int] | None:
     return (draw.per_record, draw.pool) if is_drawn else None
 
 
-def update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
+def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
     """Return the test for catalog updates among raw records, or None if the job can have none."""
     settings = job.settings
     if settings.explode is not None:
@@ -257,13 +259,13 @@ def update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
     )
 
 
-def unjoined_rule(job: LoadedJob) -> UpdateRule | None:
+def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
     """Return the test for the actions that go straight to the examples: catalog updates, and a feed's events."""
-    rule, label = update_rule(job, (REQUEST, ACTION)), feed_events(job)
+    rule, label = catalog_update_rule(job, (REQUEST, ACTION)), feed_event_reader(job)
     if rule is None or label is None:
         return rule
     users = filter(None, [label.user, label.guest])
-    return rule.with_events(label.column, users, {REQUEST, ACTION} - {label.event or ""})
+    return rule.with_feed_events(label.column, users, {REQUEST, ACTION} - {label.event or ""})
 
 
 def _computed_columns(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:

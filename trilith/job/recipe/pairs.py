@@ -33,7 +33,7 @@ _COARSE, _FINE = 23, 15
 _SPLITS = 0, 2, 4
 
 
-def with_pair_counts(
+def with_cross_counts(
     given: RecipeInputs, features: FeatureSpec
 ) -> tuple[FeatureSpec, Decision[int | None]]:
     """Add the job's pair counts to its features, and return the number of pairs. Raises JobFileError."""
@@ -59,7 +59,7 @@ def with_pair_counts(
         reason = reason if next(every, None) else "all pairs of features"
     else:
         pairs, reason = section.of, "the job lists them"
-        _check_pairs(pairs, members, errors)
+        _check_feature_pairs(pairs, members, errors)
     pairs = list(dict.fromkeys(tuple(sorted(pair)) for pair in pairs))
     singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
     counted: list[tuple[Member, ...]] = [
@@ -104,7 +104,7 @@ def _countable_features(
                 np.unique(np.array(boundaries.get(name, ()), np.float64))
             )
         bits = 0 if len(edges) else _COARSE
-        found[name] = Buckets(name, layout.spans[name].start, bits, tuple(edges.tolist()))
+        found[name] = Buckets(name, layout.dense_slices[name].start, bits, tuple(edges.tolist()))
     return {
         name: member for name, member in found.items() if name not in (*features.held, INTERCEPT)
     }
@@ -128,7 +128,7 @@ def _subdivide_buckets(member: Member, bits: int) -> Member:
     return member._replace(edges=tuple(found.tolist()))
 
 
-def _check_pairs(
+def _check_feature_pairs(
     pairs: Sequence[Sequence[str]], members: Mapping[str, Member], errors: ErrorLocations
 ) -> None:
     for at, pair in enumerate(pairs):

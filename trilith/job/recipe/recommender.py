@@ -43,14 +43,14 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations) -> None:
     _check_features(job, model, errors)
 
 
-def is_feed(job: LoadedJob) -> bool:
+def is_labeled_recommender(job: LoadedJob) -> bool:
     """Return whether the job is a recommender with a label."""
     return isinstance(job.settings.model, RecommenderModel) and job.settings.label is not None
 
 
 def has_selection_rules(job: LoadedJob) -> bool:
     section = job.settings.serve.recommend
-    return is_feed(job) or (section is not None and section.selection is not None)
+    return is_labeled_recommender(job) or (section is not None and section.selection is not None)
 
 
 def selection_rules(job: LoadedJob, errors: ErrorLocations) -> SelectionRules | None:
@@ -60,7 +60,7 @@ def selection_rules(job: LoadedJob, errors: ErrorLocations) -> SelectionRules | 
         None if section is None else section.selection,
         ("serve", "recommend", "selection"),
     )
-    if isinstance(model, RecommenderModel) and is_feed(job):
+    if isinstance(model, RecommenderModel) and is_labeled_recommender(job):
         return replace(rules or SelectionRules(), user=model.user, repeats=model.repeats)
     if section is None or rules is None:
         return None
@@ -107,11 +107,13 @@ def event_weights(job: LoadedJob, model: RecommenderModel) -> EventWeights:
     )
 
 
-def feed_events(job: LoadedJob) -> EventWeights | None:
+def feed_event_reader(job: LoadedJob) -> EventWeights | None:
     """Return the reader of a feed's events, or None if the job is no feed."""
     model = job.settings.model
     return (
-        event_weights(job, model) if isinstance(model, RecommenderModel) and is_feed(job) else None
+        event_weights(job, model)
+        if isinstance(model, RecommenderModel) and is_labeled_recommender(job)
+        else None
     )
 
 
@@ -159,7 +161,7 @@ def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocati
     for place, feature in enumerate(features):
         is_id = feature.name in ids.values()
         owner = getattr(feature, "attribute_of", None)
-        if not is_id and owner != model.item and not is_feed(job):
+        if not is_id and owner != model.item and not is_labeled_recommender(job):
             errors.reject(
                 ("features", place),
                 f"a recommender uses only {', '.join(ids.values())} and the item's attributes; set "

@@ -14,7 +14,7 @@ from trilith.base.errors import SpecError
 from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.pairs import with_pair_counts
+from trilith.job.recipe.pairs import with_cross_counts
 from trilith.job.recipe.slates import configured_slates, decide_slates
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
@@ -43,13 +43,13 @@ def resolve_recipe(
     # Even without slates, an example must not see the labels of its own request.
     groups = slates.value or configured_slates(given.job).value
     features = replace(features, slate_columns=groups.keys if groups else ())
-    features, pairs = with_pair_counts(given, features)
+    features, pairs = with_cross_counts(given, features)
     features, statistics = with_statistics(given, features, label, slates.value)
     stacking = (
         decide_stacking(given) if statistics.value or features.pair_counts else Decision(False)
     )
     initial_bias = Defaults(given.job).initial_bias(given.stored)
-    floor = Defaults(given.job).uses_base_rate_floor(given.stored)
+    floor = Defaults(given.job).shrinks_to_base_rate(given.stored)
     recipe = ModelRecipe(given.version, slates, statistics, stacking, initial_bias, pairs, floor)
     return msgspec.structs.replace(recipe, labels=_label_encodings(given, features)), features
 

@@ -22,7 +22,7 @@ from trilith.model.features import describe_features
 from trilith.model.labeling.sample_weights import HISTOGRAM
 from trilith.ps.admission import AdmitAfter, AdmitAll, AdmitWithProbability
 from trilith.ps.dense.spec import DenseSpec
-from trilith.ps.features import reserved_features
+from trilith.ps.features import removed_stored_features
 from trilith.ps.optimizers import GAINS, Kalman, QuantileSketch, RunningMean, Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.buckets import specs_by_shard
@@ -65,10 +65,10 @@ def build_shard_specs(
     described = describe_features(features)
     reserved: Features = ()
     if learned is not None and learned.description.features is not None:
-        reserved = reserved_features(learned.description.features, described, learned.reset)
+        reserved = removed_stored_features(learned.description.features, described, learned.reset)
         described = (*described, *reserved)
     tables = tuple(
-        _with_reserved(
+        _with_reserved_slots(
             _table_spec(job, features, name, model, shards, errors, defaults), learned, reserved
         )
         for name in features.tables
@@ -168,7 +168,9 @@ def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations)
             )
 
 
-def _with_reserved(table: TableSpec, learned: TrainedModel | None, reserved: Features) -> TableSpec:
+def _with_reserved_slots(
+    table: TableSpec, learned: TrainedModel | None, reserved: Features
+) -> TableSpec:
     """Keep removed features' ID namespaces in a table, so that their embeddings stay until they expire."""
     if learned is None or not reserved:
         return table

@@ -9,7 +9,7 @@ import numpy as np
 from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, Slates
 from trilith.job.recipe.examples import draws_negatives
-from trilith.job.recipe.recommender import is_feed
+from trilith.job.recipe.recommender import is_labeled_recommender
 from trilith.model.features.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_slate, slate_keys
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ _LEAST_RECORDS = 16
 def decide_slates(given: RecipeInputs, missing: MissingStrings) -> Decision[Slates | None]:
     """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
     settings, own = given.job.settings, configured_slates(given.job)
-    if is_feed(given.job):
+    if is_labeled_recommender(given.job):
         return NO_SLATES  # it compares no items, although its batches keep each request whole
     is_new = given.version > LEGACY_VERSION
     trained = given.stored or (given.base if is_new else None)
@@ -40,7 +40,11 @@ def decide_slates(given: RecipeInputs, missing: MissingStrings) -> Decision[Slat
     if kept is not None:
         if own.value and kept.value:
             return own
-        if given.is_loaded or kept == _SINGLE_ROWS or not (_is_declared(own) or _is_declared(kept)):
+        if (
+            given.is_loaded
+            or kept == _SINGLE_ROWS
+            or not (_model_declares_slates(own) or _model_declares_slates(kept))
+        ):
             return kept
     if not is_new or own.value is None or own.value.column is None:
         return own
@@ -50,7 +54,7 @@ def decide_slates(given: RecipeInputs, missing: MissingStrings) -> Decision[Slat
         keys = slate_keys(records, own.value.keys, missing)
         if is_in_slate(keys).any():
             return own if len(keys) >= LEAST_MEAN_SIZE * len(np.unique(keys)) else _SINGLE_ROWS
-    return own if _is_declared(own) or _ranks_candidates(given.job) else NO_SLATES
+    return own if _model_declares_slates(own) or _ranks_candidates(given.job) else NO_SLATES
 
 
 def configured_slates(job: LoadedJob) -> Decision[Slates | None]:
@@ -58,7 +62,7 @@ def configured_slates(job: LoadedJob) -> Decision[Slates | None]:
     settings = job.settings
     named = settings.slate_column
     column = named or (
-        REQUEST if (settings.join or is_feed(job)) and not settings.explode else None
+        REQUEST if (settings.join or is_labeled_recommender(job)) and not settings.explode else None
     )
     keys = tuple(filter(None, [column, DRAWN_SLATE if draws_negatives(job) else None]))
     if settings.explode:
@@ -76,7 +80,7 @@ def has_ranking_metrics(job: LoadedJob) -> bool:
     join = job.settings.join
     # The other policies write a slate before its clicks are known.
     is_whole = join is not None and join.policy in ("wait", "drop")
-    return _is_declared(configured_slates(job)) or (is_whole and _ranks_candidates(job))
+    return _model_declares_slates(configured_slates(job)) or (is_whole and _ranks_candidates(job))
 
 
 def _ranks_candidates(job: LoadedJob) -> bool:
@@ -90,6 +94,6 @@ def _ranks_candidates(job: LoadedJob) -> bool:
     return any({item, POSITION} & {*section.to_feature().columns} for section in settings.features)
 
 
-def _is_declared(slates: Decision[Slates | None]) -> bool:
+def _model_declares_slates(slates: Decision[Slates | None]) -> bool:
     """Return whether a key of the model asks for slates. `join` belongs to the deployment."""
     return slates.value is not None and slates.key != "join"

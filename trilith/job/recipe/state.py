@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST, SCORE
 from trilith.job.recipe.recommender import has_selection_rules
-from trilith.job.schema.columns import named_columns
+from trilith.job.schema.columns import used_columns
 from trilith.model.features import ENRICHERS
 from trilith.model.features.pair_counts import PairCounts
 from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.state.names import filter_name_tables
-from trilith.ps.state.tables import state_spec
+from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -75,11 +75,11 @@ def with_state_tables(
             )
             if (before := stored.get(enricher.table)) is not None:
                 width, own = max(width, before.width), {**dict.fromkeys(before.slots, 1), **own}
-            tables.append(state_spec(enricher.table, width, enricher.rule, own))
+            tables.append(state_table_spec(enricher.table, width, enricher.rule, own))
     for name, before in stored.items():
         if all(table.name != name for table in tables):
             unused = Overwrite(before.optimizer), dict.fromkeys(before.slots, 1)
-            tables.append(replace(state_spec(name, before.width, *unused), is_served=False))
+            tables.append(replace(state_table_spec(name, before.width, *unused), is_served=False))
     return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
 
 
@@ -101,7 +101,7 @@ def counter_record_columns(job: LoadedJob) -> frozenset[str] | None:
         return None
     checked = () if settings.guard is None else settings.guard.columns
     slate = settings.slate_column
-    names = {*named_columns(job), *checked, REQUEST, ITEM, SCORE, *([slate] if slate else [])}
+    names = {*used_columns(job), *checked, REQUEST, ITEM, SCORE, *([slate] if slate else [])}
     names |= {POSITION} if has_rules else set()
     # A nested field such as a.b also needs its parent column a.
     return frozenset(name[:i] for name in names for i, sign in enumerate(f"{name}.") if sign == ".")

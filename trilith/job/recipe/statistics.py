@@ -62,7 +62,9 @@ def with_statistics(
     has_slates, is_reduced = slates is not None, False
     if section.of is not None:
         roles, reason = SlateRoles(tuple(section.of)), "the full set for each listed feature"
-        counted, inputs = _named_statistics(section.of, labels, windows_s, has_slates=has_slates)
+        counted, inputs = _statistics_for_features(
+            section.of, labels, windows_s, has_slates=has_slates
+        )
     else:
         # A bandit's crosses, and fixed features such as the position, are neither items nor users.
         skipped = {
@@ -80,7 +82,7 @@ def with_statistics(
             reason = f"item features: {items}; user: {roles.who or 'none'}"
         else:
             names = roles.items if is_legacy else (*roles.items, *roles.shared)
-            counted, inputs = _named_statistics(names, labels, windows_s, has_slates=False)
+            counted, inputs = _statistics_for_features(names, labels, windows_s, has_slates=False)
             reason = "the full set for each ID feature"
             if why := _reduced_statistics_reason(given, len(inputs)):
                 is_reduced, reason = True, f"a few for each ID feature, because {why}"
@@ -184,7 +186,7 @@ def _full_statistics(
     yield from _expand_statistics(of, "since", (VIEW, *labels), (0,), contexts)
 
 
-def _named_statistics(
+def _statistics_for_features(
     names: Sequence[str], labels: Sequence[str], windows_s: Sequence[int], *, has_slates: bool
 ) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
     contexts = _IN_SLATES if has_slates else ("",)

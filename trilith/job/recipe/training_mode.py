@@ -160,7 +160,7 @@ def _is_batch_size_invariant(
         all(setting is None for setting in per_batch)
         and not (features.layout.dense_width or features.is_stateful or features.slate_columns)
         # Expiry, eviction and admission use the batch's event time or its random seed.
-        and not any(table.expires or table.on_full == "evict" for table in tables)
+        and not any(table.has_ttl or table.on_full == "evict" for table in tables)
         and all(
             isinstance(policy.admission, AdmitAll) for table in tables for policy in table.slots
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
-from trilith.job.schema.event_source import unique_column
+from trilith.job.schema.event_source import deduplication_column
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import CsvSource, TsvSource
 
@@ -37,7 +37,7 @@ def number_columns(job: LoadedJob) -> frozenset[str]:
     return frozenset([*numbers, *labels, *weights, *computed])
 
 
-def named_columns(job: LoadedJob) -> frozenset[str]:
+def used_columns(job: LoadedJob) -> frozenset[str]:
     """Return the columns used by features, labels, weights, event time and computed columns."""
     settings = job.settings
     # A time feature often has the name of a column.
@@ -88,7 +88,7 @@ def reject_missing_column(
         key = ("train", "metrics", "group_by")
     elif getattr(settings.source, "order_by", None) == column:
         key = ("source", "order_by")
-    elif column == unique_column(settings.source):
+    elif column == deduplication_column(settings.source):
         key = ("source", "unique")
     elif column in (getattr(settings.guard, "columns", None) or {}):
         key = ("guard", "columns", column)

@@ -304,7 +304,7 @@ class _Reader:
 
     def read_value(self, node: yaml.Node, path: KeyPath) -> Any:
         self.lines.setdefault(path, node.start_mark.line + 1)
-        self._count_expansion(node, path, _VALUE_SIZE)
+        self._track_expanded_size(node, path, _VALUE_SIZE)
         if isinstance(node, yaml.ScalarNode):
             return self._read_scalar(node, path)
         if any(node is outer for outer in self._open_nodes):
@@ -340,7 +340,7 @@ class _Reader:
             if text != node.value:
                 self.written[text] = _VARIABLE.sub(r"${\1}", node.value)
         self._check_encodable(text, node, path)
-        self._count_expansion(node, path, len(text))
+        self._track_expanded_size(node, path, len(text))
         if node.style is not None:  # quoted or block scalar
             return text
         if text in _CONSTANTS:
@@ -366,7 +366,7 @@ class _Reader:
                 node, path, "this string contains an unpaired surrogate or bytes that are not UTF-8"
             )
 
-    def _count_expansion(self, node: yaml.Node, path: KeyPath, size: int) -> None:
+    def _track_expanded_size(self, node: yaml.Node, path: KeyPath, size: int) -> None:
         self._expansion += size
         if self._expansion > _LARGEST_EXPANSION:
             self._reject(

@@ -47,12 +47,12 @@ class EventSource(PydanticSection):
     )
 
 
-def unique_column(source: object) -> str | None:
+def deduplication_column(source: object) -> str | None:
     unique: UniqueSection | None = getattr(source, "unique", None)
     return None if unique is None else unique.column
 
 
-def path_key() -> Any:
+def path_field() -> Any:
     return key(
         "File, folder, glob or URL to read, relative to the job file. Each file is one partition of "
         "the stream.",
@@ -63,7 +63,7 @@ def path_key() -> Any:
     )
 
 
-def order_by_key(default: str | None = None) -> Any:
+def order_by_field(default: str | None = None) -> Any:
     return key(
         "Column to sort each file by, in memory. If null, the records must already be in time order.",
         "shown_at",
@@ -74,8 +74,8 @@ def order_by_key(default: str | None = None) -> Any:
 class FilesSource(EventSource):
     """Keys shared by all file sources. Files are read in time order."""
 
-    path: str = path_key()
-    order_by: str | None = order_by_key()
+    path: str = path_field()
+    order_by: str | None = order_by_field()
     follow: bool = key(
         "Whether to keep reading as lines are appended, files are rotated and new files appear, "
         "instead of stopping at the end. Only complete lines are read.",

@@ -12,7 +12,7 @@ from trilith.job.schema.section import PydanticSection
 from trilith.model.features import KINDS, Feature, FidFeature, ValueFeature
 
 
-def _column_key() -> Any:
+def _column_field() -> Any:
     return key(
         "Input column of the feature. If null, the column with the feature's name is used.",
         "user_country",
@@ -21,7 +21,7 @@ def _column_key() -> Any:
     )
 
 
-def _keep_names_key() -> Any:
+def _keep_names_field() -> Any:
     return key(
         "Whether to store each ID's original string (up to 8,303 bytes), so that explain, inspect and "
         "export can show it. A short string takes about 80 bytes, also in each replica.",
@@ -34,7 +34,7 @@ def _keep_names_key() -> Any:
 _Number = Annotated[float, bounded(ge=-1e30, le=1e30)]
 
 
-def _in_requests_key() -> Any:
+def _in_requests_field() -> Any:
     return key(
         "Fixed value to use for this feature at inference time, whatever the request contains. Use it "
         "to remove position bias: train on the logged position, and score all candidates at the same "
@@ -145,10 +145,10 @@ def make_feature_section(feature: type[Feature]) -> type[FeatureSection]:
     keys: dict[str, Any] = {"kind": (Literal[feature.kind], ...)}
     for name, setting in _fields_by_name(feature).items():
         if name == "column":
-            keys[name] = (str | None, _column_key())
-            keys["in_requests"] = (_Number | Text | None, _in_requests_key())
+            keys[name] = (str | None, _column_field())
+            keys["in_requests"] = (_Number | Text | None, _in_requests_field())
             if issubclass(feature, ValueFeature):
-                keys["keep_names"] = (bool, _keep_names_key())
+                keys["keep_names"] = (bool, _keep_names_field())
         elif setting.metadata:
             keys[name] = (hints[name], setting)
     has_slot = issubclass(feature, FidFeature) and feature.has_own_rows

@@ -9,11 +9,11 @@ from trilith.job.schema.live_sources import (
     KafkaTlsSection,
     OnLost,
     RegistrySection,
-    kafka_tls_key,
-    on_lost_key,
-    registry_key,
-    sasl_key,
-    servers_key,
+    kafka_tls_field,
+    on_lost_field,
+    registry_field,
+    sasl_field,
+    servers_field,
 )
 from trilith.job.schema.section import PydanticSection
 
@@ -50,7 +50,7 @@ class JoinedLabelSection(PydanticSection):
 class JoinKafkaSection(PydanticSection):
     """The Kafka cluster whose topics are joined (needs the 'kafka' extra)."""
 
-    servers: Text = servers_key()
+    servers: Text = servers_field()
     payload: KafkaPayload = key(
         "Encoding of impression and action messages, as in `source`. Examples are written as JSON. "
         "With avro or protobuf, `serve.impressions` also writes JSON.",
@@ -64,9 +64,9 @@ class JoinKafkaSection(PydanticSection):
         "crc32",
         default="murmur2",
     )
-    registry: RegistrySection | None = registry_key()
-    tls: KafkaTlsSection | None = kafka_tls_key()
-    sasl: KafkaSaslSection | None = sasl_key()
+    registry: RegistrySection | None = registry_field()
+    tls: KafkaTlsSection | None = kafka_tls_field()
+    sasl: KafkaSaslSection | None = sasl_field()
     settings: dict[str, str] | None = key(
         "Additional librdkafka settings, which override Trilith's own. If null, there are none.",
         {"linger.ms": "5"},
@@ -125,7 +125,7 @@ class JoinSection(PydanticSection):
         "1m",
         default=None,
     )
-    on_lost: OnLost = on_lost_key()
+    on_lost: OnLost = on_lost_field()
     lateness: Annotated[Duration, at_most("365d")] = key(
         "How far a record's event time may lag the newest in its stream, for example because one "
         "producer stalled. Label windows close this much later.",

@@ -11,7 +11,7 @@ OnLost = Literal["stop", "skip"]
 KafkaPayload = Literal["json", "msgpack", "arrow", "avro", "protobuf"]
 
 
-def _begin_key() -> Any:
+def _begin_field() -> Any:
     return key(
         "Where a new model starts reading: at the oldest retained record (beginning), or with new "
         "records only (end).",
@@ -21,7 +21,7 @@ def _begin_key() -> Any:
     )
 
 
-def _follow_key() -> Any:
+def _follow_field() -> Any:
     return key(
         "Whether to wait for new records at the end of the stream. If null, `trilith serve` waits and "
         "`trilith train` stops.",
@@ -30,7 +30,7 @@ def _follow_key() -> Any:
     )
 
 
-def on_lost_key() -> Any:
+def on_lost_field() -> Any:
     return key(
         "What to do if unread records were deleted or damaged: stop with an error, or skip them and "
         "report their number.",
@@ -48,9 +48,9 @@ class EmbeddedLogSource(EventSource):
         "events/examples",
         min_length=1,
     )
-    begin: _Begin = _begin_key()
-    follow: bool | None = _follow_key()
-    on_lost: OnLost = on_lost_key()
+    begin: _Begin = _begin_field()
+    follow: bool | None = _follow_field()
+    on_lost: OnLost = on_lost_field()
 
 
 class KafkaTlsSection(PydanticSection):
@@ -132,7 +132,7 @@ class RegistrySection(PydanticSection):
     )
 
 
-def registry_key() -> Any:
+def registry_field() -> Any:
     return key(
         "Schema registry for avro and protobuf payloads. Leave it null for other payloads.",
         {"url": "https://registry:8081"},
@@ -140,17 +140,17 @@ def registry_key() -> Any:
     )
 
 
-def servers_key() -> Any:
+def servers_field() -> Any:
     return key(
         "HOST:PORT of one or more brokers, separated by commas.", "broker-1:9092,broker-2:9092"
     )
 
 
-def kafka_tls_key() -> Any:
+def kafka_tls_field() -> Any:
     return key("TLS settings; plaintext if null.", {"ca": "tls/ca.crt"}, default=None)
 
 
-def sasl_key() -> Any:
+def sasl_field() -> Any:
     return key(
         "SASL credentials for the broker. If null, SASL is not used.",
         {"username": "trilith", "password": "${KAFKA_PASSWORD}"},
@@ -164,7 +164,7 @@ class KafkaSourceSection(EventSource):
     """
 
     format: Literal["kafka"]
-    servers: Text = servers_key()
+    servers: Text = servers_field()
     topic: Text = key("Name of the Kafka topic.", "clicks")
     payload: KafkaPayload = key(
         "Message encoding: one JSON or MessagePack object, an Arrow IPC stream of up to 4,096 rows, or "
@@ -172,12 +172,12 @@ class KafkaSourceSection(EventSource):
         "msgpack",
         default="json",
     )
-    registry: RegistrySection | None = registry_key()
-    begin: _Begin = _begin_key()
-    follow: bool | None = _follow_key()
-    on_lost: OnLost = on_lost_key()
-    tls: KafkaTlsSection | None = kafka_tls_key()
-    sasl: KafkaSaslSection | None = sasl_key()
+    registry: RegistrySection | None = registry_field()
+    begin: _Begin = _begin_field()
+    follow: bool | None = _follow_field()
+    on_lost: OnLost = on_lost_field()
+    tls: KafkaTlsSection | None = kafka_tls_field()
+    sasl: KafkaSaslSection | None = sasl_field()
     settings: dict[str, str] | None = key(
         "Additional librdkafka settings, which override Trilith's own. If null, there are none.",
         {"fetch.message.max.bytes": "10485760"},

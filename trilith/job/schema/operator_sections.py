@@ -2,7 +2,12 @@
 
 from typing import Annotated, Literal
 
-from trilith.base.rpc.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
+from trilith.base.rpc.service_keys import (
+    ServiceTls,
+    ServiceTokens,
+    tls_config_field,
+    tokens_config_field,
+)
 from trilith.base.section import (
     Address,
     Duration,
@@ -29,8 +34,8 @@ class AdminSection:
         "127.0.0.1:8600",
         default="127.0.0.1:0",
     )
-    tls: ServiceTls = tls_key()
-    tokens: ServiceTokens = tokens_key()
+    tls: ServiceTls = tls_config_field()
+    tokens: ServiceTokens = tokens_config_field()
 
 
 @section
@@ -45,8 +50,8 @@ class StatusPageSection:
         "127.0.0.1:8700",
         default="127.0.0.1:0",
     )
-    tls: ServiceTls = tls_key()
-    tokens: ServiceTokens = tokens_key()
+    tls: ServiceTls = tls_config_field()
+    tokens: ServiceTokens = tokens_config_field()
 
 
 MAX_WORKERS, MAX_REPLICAS = 1_024, 64

@@ -14,7 +14,7 @@ from trilith.base.errors import SpecError
 from trilith.base.section import Duration, Text, bounded, key, section
 from trilith.job.schema.section import PydanticSection
 from trilith.model.models import MODELS
-from trilith.ps.optimizers import OPTIMIZERS, Optimizer, optimizer_from_mapping, settings_of
+from trilith.ps.optimizers import OPTIMIZERS, Optimizer, configurable_fields, optimizer_from_mapping
 from trilith.ps.table.spec import ServedAs
 
 if TYPE_CHECKING:
@@ -43,7 +43,10 @@ def _optimizer_schema() -> dict[str, Any]:
                 "description": inspect.getdoc(optimizer),
                 "properties": {
                     "kind": {"const": optimizer.name},
-                    **{name: _setting_schema(key) for name, key in settings_of(optimizer).items()},
+                    **{
+                        name: _setting_schema(key)
+                        for name, key in configurable_fields(optimizer).items()
+                    },
                 },
                 "required": ["kind"],
                 "additionalProperties": False,
@@ -66,7 +69,7 @@ def _read_optimizer(value: Any) -> Optimizer:
         wrong_key = next((key for key in value if f" {key} " in text or f"'{key}'" in text), None)
         kind = str(value.get("kind"))
         is_known = kind in OPTIMIZERS
-        known = settings_of(OPTIMIZERS[kind]) if is_known else OPTIMIZERS
+        known = configurable_fields(OPTIMIZERS[kind]) if is_known else OPTIMIZERS
         wrong = wrong_key if is_known else kind
         nearest = difflib.get_close_matches(str(wrong), [*known], 1)
         hint = f"; did you mean {nearest[0]!r}?" if nearest and nearest[0] != wrong else ""
@@ -95,7 +98,7 @@ class InitializerSection:
     )
 
 
-def _optimizer_key() -> Any:
+def _optimizer_field() -> Any:
     return key(
         "Optimizer and its settings. If null, embeddings of single-label logistic, fm and deepfm "
         "models use kalman, and all other weights use adagrad.",
@@ -108,7 +111,7 @@ def _optimizer_key() -> Any:
 class TableSection:
     """An embedding table, whose embeddings share one optimizer and one initializer."""
 
-    optimizer: OptimizerSetting | None = _optimizer_key()
+    optimizer: OptimizerSetting | None = _optimizer_field()
     initializer: InitializerSection | None = key(
         "Initial weights of a new embedding. If null, they are zeros for logistic regression, and "
         "otherwise normal with scale 0.01.",
@@ -156,7 +159,7 @@ class TableSection:
 class DenseSection:
     """Settings for the dense weights: biases, weights of numeric features, and layers."""
 
-    optimizer: OptimizerSetting | None = _optimizer_key()
+    optimizer: OptimizerSetting | None = _optimizer_field()
 
 
 class BaseSection(PydanticSection):

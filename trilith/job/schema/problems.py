@@ -57,7 +57,9 @@ def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> Job
     path = _to_path(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
     # Below a secret key, any name or value may be a misplaced secret.
     secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret_name(key)), None)
-    found = format_found(document.redact(error["input"], secret or (path[-1] if path else "")))
+    found = format_actual_value(
+        document.redact(error["input"], secret or (path[-1] if path else ""))
+    )
     if kind == _NOT_THERE:
         return document.make_problem(
             path, _with_note("is missing", schema.missing_key_hint(document, path))
@@ -77,7 +79,7 @@ def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> Job
         tag = str(document.redact(context["tag"]))
         return document.make_problem(
             (*path, key),
-            f"found {format_found(tag)}{did_you_mean(tag, tags)}; {_format_allowed(tags)}",
+            f"found {format_actual_value(tag)}{did_you_mean(tag, tags)}; {_format_allowed(tags)}",
         )
     if kind == _WHOLE_MESSAGE:
         wrong_key = context.get("key")
@@ -110,7 +112,7 @@ def _reword_message(message: str) -> str:
     return message
 
 
-def format_found(value: object) -> str:
+def format_actual_value(value: object) -> str:
     text = json.dumps(value, ensure_ascii=False, default=str)
     return text if len(text) <= _LONGEST_FOUND else text[: _LONGEST_FOUND - 1] + "…"
 

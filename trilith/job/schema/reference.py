@@ -120,7 +120,7 @@ class _Walk:
         nothing: Any = [] if {option.get("type") for option in options} == {"array"} else {}
         return ReferenceKey(
             name,
-            _join_with_or(word for option in options for word in self._type_words(option)),
+            _join_with_or(word for option in options for word in self._type_descriptions(option)),
             None if required else self._format_default(schema.get("default", nothing), options),
             schema.get("description", ""),
             format_value(schema.get("examples", [None])[0]),
@@ -140,7 +140,7 @@ class _Walk:
 
     def _format_default(self, value: Any, options: Sequence[Mapping[str, Any]]) -> str:
         """Format a default value in job file syntax, such as 1h instead of 3600.0."""
-        types = {word for option in options for word in self._type_words(option)}
+        types = {word for option in options for word in self._type_descriptions(option)}
         if isinstance(value, dict):
             known: Mapping[str, Any] = next(
                 (option["properties"] for option in options if "properties" in option), {}
@@ -157,7 +157,7 @@ class _Walk:
             return format_size(value)
         return format_value(value)
 
-    def _type_words(self, schema: Mapping[str, Any]) -> list[str]:
+    def _type_descriptions(self, schema: Mapping[str, Any]) -> list[str]:
         return [*map(str, schema["enum"])] if "enum" in schema else [self._describe_type(schema)]
 
     def _describe_type(self, schema: Mapping[str, Any]) -> str:

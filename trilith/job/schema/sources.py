@@ -7,12 +7,12 @@ from pydantic import Discriminator, Field
 from trilith.base.section import Text, key
 from trilith.ingest.sources.json_types import JsonType
 from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
-from trilith.job.schema.event_source import EventSource, FilesSource, order_by_key, path_key
+from trilith.job.schema.event_source import EventSource, FilesSource, order_by_field, path_field
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.section import PydanticSection
 
 
-def _record_bytes_key() -> Any:
+def _record_bytes_field() -> Any:
     return key(
         "Maximum size of a record in bytes. Larger records are quarantined.",
         4_194_304,
@@ -22,7 +22,7 @@ def _record_bytes_key() -> Any:
     )
 
 
-def _delimiter_key(default: str) -> Any:
+def _delimiter_field(default: str) -> Any:
     return key("Field delimiter, of one or more characters.", ";", "::", default=default)
 
 
@@ -67,21 +67,21 @@ class _Delimited(FilesSource):
         pattern=r"[^\w+-]",
         default=None,
     )
-    max_record_bytes: int = _record_bytes_key()
+    max_record_bytes: int = _record_bytes_field()
 
 
 class CsvSource(_Delimited):
     """CSV files with any delimiter, uncompressed or compressed with gzip or zstd."""
 
     format: Literal["csv"]
-    delimiter: Text = _delimiter_key(",")
+    delimiter: Text = _delimiter_field(",")
 
 
 class TsvSource(_Delimited):
     """Tab-separated files, uncompressed or compressed with gzip or zstd."""
 
     format: Literal["tsv"]
-    delimiter: Text = _delimiter_key("\t")
+    delimiter: Text = _delimiter_field("\t")
 
 
 class JsonlSource(FilesSource):
@@ -94,7 +94,7 @@ class JsonlSource(FilesSource):
         {"user_id": "string", "price": "number"},
         default=None,
     )
-    max_record_bytes: int = _record_bytes_key()
+    max_record_bytes: int = _record_bytes_field()
 
 
 class ParquetSource(FilesSource):
@@ -127,16 +127,16 @@ class MovieLensSource(EventSource):
     """MovieLens as published, 1M (ratings.dat) or 100K (*.inter), with users.dat and movies.dat."""
 
     format: Literal["movielens"]
-    path: str = path_key()
-    order_by: str | None = order_by_key("timestamp")
+    path: str = path_field()
+    order_by: str | None = order_by_field("timestamp")
 
 
 class MovieTweetingsSource(EventSource):
     """MovieTweetings as published: ratings.dat, with movies.dat if it is beside it."""
 
     format: Literal["movietweetings"]
-    path: str = path_key()
-    order_by: str | None = order_by_key("timestamp")
+    path: str = path_field()
+    order_by: str | None = order_by_field("timestamp")
 
 
 class CriteoSource(FilesSource):

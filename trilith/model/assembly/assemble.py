@@ -11,7 +11,7 @@ import pyarrow as pa
 from trilith.model.assembly.catalog_updates import UpdateRule
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.batch import Batch, FidColumn
-from trilith.model.columns.arrow import is_list, nulls, simplify
+from trilith.model.columns.arrow import is_list, null_mask, to_simplest_type
 from trilith.model.columns.values import as_strings, format_scalar
 from trilith.model.features.categorical import Categorical, MultiValued
 from trilith.model.features.entries import is_missing
@@ -98,21 +98,21 @@ class ExampleSpec:
     @property
     def columns(self) -> tuple[str, ...]:
         """The distinct names of the required raw columns."""
-        return tuple(dict.fromkeys(self._column_uses))
+        return tuple(dict.fromkeys(self._required_column_uses))
 
     @property
     def id_columns(self) -> frozenset[str]:
         """The raw columns whose only use is to become the feature IDs of categorical features."""
         if self.explode or self.features.computed or isinstance(self.label, EventWeights):
             return frozenset()
-        uses = [*self._column_uses, *self.optional_columns]
+        uses = [*self._required_column_uses, *self.optional_columns]
         for feature in self.features.features:
             if type(feature) is not Categorical or feature.attribute_of or feature in self.named:
                 uses += feature.columns
         return frozenset(name for name in self.features.columns if uses.count(name) == 1)
 
     @property
-    def _column_uses(self) -> list[str]:
+    def _required_column_uses(self) -> list[str]:
         """The required raw columns, once for all features together and once for each other use."""
         if self.explode is None:
             named = [*self.features.columns, *self.label.columns]
@@ -123,7 +123,7 @@ class ExampleSpec:
             named = [*self.explode.columns]
         statistics = self.features.statistics
         reads_slates = self.features.is_stateful and not isinstance(self.label, EventWeights)
-        if statistics.depend_on_slate if statistics else reads_slates:
+        if statistics.has_slate_statistics if statistics else reads_slates:
             named += self._slate_columns
         if not isinstance(self.event_time, OffsetClock):
             named.append(self.event_time.column)
@@ -155,7 +155,7 @@ class ExampleSpec:
             examples.
         Raises FeatureError if a column is missing or has the wrong type.
         """
-        columns, _ = self.features.with_computed(columns)
+        columns, _ = self.features.with_computed_columns(columns)
         rows = InputRows(columns, event_ts_us, self.features.missing)
         rows.encodings = self.encodings
         labels = self.label.extract(rows)
@@ -182,14 +182,14 @@ class ExampleSpec:
             spans=spans,
             ingest_us=ingest_us,
             weights=weights,
-            exact=self.features.exact_numbers(rows),
+            exact=self.features.unrounded_numerics(rows),
             served=None if self.served is None else self.served.extract(columns, labels, spans),
             impressions=impressions,
         )
         return replace(_drop_rejected(batch, numbers, rejections, columns), notes=rows.notes)
 
     @property
-    def update_rule(self) -> UpdateRule | None:
+    def catalog_update_rule(self) -> UpdateRule | None:
         """The test for catalog updates, or None if the job can have none."""
         spec = self.features
         is_recommender = isinstance(self.label, EventWeights)  # it reads its updates as events
@@ -206,7 +206,7 @@ class ExampleSpec:
     def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> AssembledBatch:
         """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""
         spec, size = self.features, columns.num_rows
-        columns, _ = spec.with_computed(columns)
+        columns, _ = spec.with_computed_columns(columns)
         rows = InputRows(columns, event_ts_us, spec.missing)
         owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
         own = [f for f in spec.features if f.attribute_of or (f.name in owners and f.columns)]
@@ -231,7 +231,7 @@ class ExampleSpec:
             *(size, ids, extracted.dense, event_ts_us),
             labels=np.zeros((size, heads) if heads else size, np.float32),
             weights=None if self.weight is None else np.zeros(size, np.float32),
-            exact=spec.exact_numbers(rows),
+            exact=spec.unrounded_numerics(rows),
             impressions=None if self.impressions is None else self.impressions.blank_values(size),
         )
         rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
@@ -259,9 +259,9 @@ class ExampleSpec:
 
 def _list_row_mask(rows: InputRows, feature: MultiValued) -> Bool:
     """Return which rows hold a list, even an empty one, as opposed to a missing value."""
-    column = simplify(rows.column(feature.name, feature.column))
+    column = to_simplest_type(rows.column(feature.name, feature.column))
     if is_list(column.type):
-        return ~nulls(column)
+        return ~null_mask(column)
     return np.array([text == "[]" for text in as_strings(column)[0].to_pylist()], np.bool_)
 
 

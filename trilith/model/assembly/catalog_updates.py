@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import as_lists, is_list, nulls, simplify
+from trilith.model.columns.arrow import as_lists, is_list, null_mask, to_simplest_type
 from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 
@@ -79,7 +79,9 @@ class UpdateRule:
                 owners.append(_OwnerColumns(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
         return cls(tuple(owners), missing) if owners else None
 
-    def with_events(self, item: str, users: Iterable[str], others: Iterable[str]) -> UpdateRule:
+    def with_feed_events(
+        self, item: str, users: Iterable[str], others: Iterable[str]
+    ) -> UpdateRule:
         """Return a rule that also matches a feed's outside events: an item and a user, but none of `others`."""
         events = _OwnerColumns(frozenset([item]), frozenset(users), frozenset(others))
         return UpdateRule((*self.owners, events), self.missing)
@@ -107,11 +109,11 @@ class UpdateRule:
             name = name.rpartition(".")[0]
         if name not in names:
             return np.zeros(columns.num_rows, np.bool_)
-        column = simplify(columns[name])
+        column = to_simplest_type(columns[name])
         if is_list(column.type) and not is_attribute:
             return np.diff(as_lists(column).offsets) > 0
         if pt.is_nested(column.type):
-            return ~nulls(column)
+            return ~null_mask(column)
         values, failed = to_identifiers(column)
         found: Bool = column_fids(np.uint64(0), values, self.missing) != MISSING_IDENTITY
         return found if failed is None else found | failed

@@ -18,11 +18,11 @@ from trilith.base.section import Text, bounded, key, section, written_as
 from trilith.model.columns.arrow import (
     as_lists,
     is_list,
+    null_mask,
     nullify_where,
-    nulls,
-    simplify,
     take_rows,
-    trimmed,
+    to_simplest_type,
+    trim_and_nullify_blanks,
 )
 from trilith.model.columns.list_parsing import NO_LIST, parse_lists
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
@@ -144,19 +144,23 @@ class ExplodeSpec:
             raise FeatureError(_SUBJECT, "a separator is empty; remove it or give it a value")
         if sum(map(bool, (self.positive_in, self.positive_at, self.label_after))) > 1:
             raise FeatureError(_SUBJECT, "set only one of positive_in, positive_at and label_after")
-        made = [*dict.fromkeys(self.lists), *([LABEL] if self.gives_label else []), self.position]
+        made = [
+            *dict.fromkeys(self.lists),
+            *([LABEL] if self.produces_label else []),
+            self.position,
+        ]
         for name in made:
             if made.count(name) > 1:
                 raise FeatureError(_SUBJECT, f"column {name!r} would be created twice")
 
     @property
-    def gives_label(self) -> bool:
+    def produces_label(self) -> bool:
         return bool(self.positive_in or self.positive_at or self.label_after)
 
     @property
     def output_columns(self) -> tuple[str, ...]:
         """The columns created by splitting records into examples. They hide same-named input columns."""
-        label = (LABEL,) if self.gives_label else ()
+        label = (LABEL,) if self.produces_label else ()
         return (*self.lists, *label, *filter(None, [self.position]))
 
     @property
@@ -167,10 +171,14 @@ class ExplodeSpec:
 
     def sizes(self, columns: pa.RecordBatch) -> I64:
         """Estimate the number of examples (at least 1) from each record, as int64[n]. This is deterministic."""
-        column, _ = _decode_utf8(simplify(self._require_column(columns, self._items_column)))
+        column, _ = _decode_utf8(
+            to_simplest_type(self._require_column(columns, self._items_column))
+        )
         if pt.is_string(column.type) and self.separator is not None:
             found: Any = pc.call_function(
-                "count_substring", [trimmed(column)], pc.MatchSubstringOptions(self.separator)
+                "count_substring",
+                [trim_and_nullify_blanks(column)],
+                pc.MatchSubstringOptions(self.separator),
             )
             sizes = found.fill_null(0).to_numpy(zero_copy_only=False).astype(np.int64) + 1
         else:
@@ -191,7 +199,7 @@ class ExplodeSpec:
             name: _take_values(found[source], records, places)
             for name, source in self.lists.items()
         }
-        if self.gives_label:
+        if self.produces_label:
             self._add_label(made, columns, records, sizes, rejections)
         if self.position is not None:
             made[self.position] = pa.array(places + self.first_place)
@@ -283,7 +291,7 @@ class ExplodeSpec:
         self, columns: pa.RecordBatch, name: str, rejections: dict[int, Rejection]
     ) -> _ListSlices:
         """Read a column as lists, and reject records whose strings are not valid lists."""
-        column = simplify(self._require_column(columns, name))
+        column = to_simplest_type(self._require_column(columns, name))
         if not is_list(column.type):
             column, failed = _decode_utf8(column)
             _reject_rows(rejections, failed, name, NOT_TEXT)
@@ -308,20 +316,20 @@ class ExplodeSpec:
             offsets, values = found.lists.offsets[offsets], found.lists.values
         if self.separator is not None and pt.is_string(values.type):
             parts = as_lists(
-                pc.call_function("utf8_split_whitespace", [trimmed(values)])
+                pc.call_function("utf8_split_whitespace", [trim_and_nullify_blanks(values)])
                 if self.separator == " "
                 else pc.split_pattern(values, self.separator)
             )
-            offsets, values = parts.offsets[offsets], trimmed(parts.values)
+            offsets, values = parts.offsets[offsets], trim_and_nullify_blanks(parts.values)
             several = np.flatnonzero(np.diff(offsets) > 1)
-            closed[several] = nulls(take_rows(values, offsets[several + 1] - 1))
+            closed[several] = null_mask(take_rows(values, offsets[several + 1] - 1))
         return _ListSlices(offsets[:-1], np.diff(offsets), values, closed)
 
     def _missing_mask(self, column: Column) -> Bool:
         """Return a mask of the strings that are blank or mean a missing value."""
-        bare = trimmed(column)
+        bare = trim_and_nullify_blanks(column)
         spelled: Any = pc.is_in(bare, value_set=pa.array(self.missing.texts, pa.string()))
-        missing: Bool = nulls(bare) | np.asarray(spelled)
+        missing: Bool = null_mask(bare) | np.asarray(spelled)
         return missing
 
     def _clicks_by_position(self, sizes: I64, chosen: _ListSlices) -> tuple[Bool, Bool]:
@@ -390,7 +398,7 @@ def _take_values(found: _ListSlices, records: I64, places: I64) -> Column:
 def _repeat_per_example(column: Column, records: I64) -> Column:
     """Repeat a record column for each example. Strings are dictionary-encoded, so each is hashed once."""
     index: Any = pa.array(records.astype(np.int32))
-    column = simplify(column)
+    column = to_simplest_type(column)
     if pt.is_string(column.type):
         return pa.DictionaryArray.from_arrays(index, column)
     repeated: Column = column.take(index)

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.columns.arrow import dictionary_encode, simplify
+from trilith.model.columns.arrow import dictionary_encode, to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings
-from trilith.ps.stream import split_stage
+from trilith.ps.stream import parse_stage_partition
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -42,7 +42,7 @@ class ServedScores:
     def extract(self, columns: pa.RecordBatch, labels: F32, spans: Spans) -> F32:
         """Return this model's logged predictions, shaped like `labels`, with NaN if there is none."""
         served = np.full(labels.shape, np.nan, np.float32)
-        stage = split_stage(spans[0].partition) if spans else None
+        stage = parse_stage_partition(spans[0].partition) if spans else None
         # Historical data does not come from the joiner, so its columns may mean anything.
         if self.score_column in columns.schema.names and (stage is None or stage[0] == "live"):
             (served if served.ndim == 1 else served[:, 0])[:] = self._parse_scores(columns)
@@ -50,13 +50,13 @@ class ServedScores:
 
     def _parse_scores(self, columns: pa.RecordBatch) -> F32:
         with np.errstate(over="ignore"):
-            scores = parse_numbers(simplify(columns.column(self.score_column))).values.astype(
-                np.float32
-            )
+            scores = parse_numbers(
+                to_simplest_type(columns.column(self.score_column))
+            ).values.astype(np.float32)
         is_valid = np.isfinite(scores) if self.of_numbers else (scores >= 0) & (scores <= 1)
         names, codes = np.array([""], object), np.zeros(len(scores), np.int64)
         if self.model_column in columns.schema.names:
-            found = as_strings(simplify(columns.column(self.model_column)))[0]
+            found = as_strings(to_simplest_type(columns.column(self.model_column)))[0]
             distinct, codes = dictionary_encode(found.fill_null(""))
             names = distinct.to_numpy(zero_copy_only=False)
         is_own, is_unnamed = (names == self.model)[codes], (names == "")[codes]
@@ -65,5 +65,5 @@ class ServedScores:
             is_own |= is_unnamed
         for name, value in self.assumed:
             if name in columns.schema.names:
-                is_own &= parse_numbers(simplify(columns.column(name))).values == value
+                is_own &= parse_numbers(to_simplest_type(columns.column(name))).values == value
         return np.where(is_own & is_valid, scores, np.float32(np.nan))

@@ -36,7 +36,7 @@ class Encoder:
     Each of the three parts has a norm of about 1.
 
     parts: The part to which each entry of the context vector belongs, int64[size]. edges: The parts' bounds.
-    attributes: The names of the columns of head_scales(), after the first.
+    attributes: The names of the columns of shared_head_multipliers(), after the first.
     """
 
     def __init__(self, layout: FeatureLayout, options: BanditSettings) -> None:
@@ -48,16 +48,18 @@ class Encoder:
         self._ids = [
             field.name for field in layout.fields if roles[field.name] in ("context", "history")
         ]
-        numeric = [name for name in layout.spans if roles.get(name) == "context"]
+        numeric = [name for name in layout.dense_slices if roles.get(name) == "context"]
         self._projection = _random_directions(layout, options, numeric, size)
         features = len(self._ids) + len(numeric)
         self._scale = np.float32(1 / math.sqrt(features or 1))
         norms = np.sqrt(np.array([1, 1, 2] if features else [1, 0, 0]) / sizes)
         self._norms = norms[self.parts].astype(np.float32)
         self._phases = (2 * np.pi * np.array(_hashed_uniforms("", sizes[2]))).astype(np.float32)
-        numeric = [name for name in layout.spans if features and roles.get(name) == "attribute"]
+        numeric = [
+            name for name in layout.dense_slices if features and roles.get(name) == "attribute"
+        ]
         self.attributes = [
-            number for name in numeric for number in layout.numbers[layout.spans[name]]
+            number for name in numeric for number in layout.numbers[layout.dense_slices[name]]
         ]
         if len(self.attributes) <= _MOST_ATTRIBUTES:
             chosen = [
@@ -84,7 +86,7 @@ class Encoder:
         found *= self._norms
         return found
 
-    def head_scales(self, numbers: F32) -> F32:
+    def shared_head_multipliers(self, numbers: F32) -> F32:
         """Return each example's multipliers of the shared heads: 1, and then its numeric attributes."""
         found = np.ones((len(numbers), 1 + len(self.attributes)), np.float32)
         found[:, 1:] = numbers @ self._attribute_projection
@@ -106,7 +108,7 @@ def _random_directions(
     """Return float32[dense_width, size], with standard normal rows for the named features and zeros otherwise."""
     found, normal = np.zeros((layout.dense_width, size), np.float32), NormalDist().inv_cdf
     for name in names:
-        for at, row in enumerate(found[layout.spans[name]]):
+        for at, row in enumerate(found[layout.dense_slices[name]]):
             row[:] = [
                 normal(draw) for draw in _hashed_uniforms(f"{options.columns[name]} {at}", size)
             ]

@@ -18,7 +18,7 @@ from trilith.model.bandit.solved_heads import SolvedHeadCache
 from trilith.model.batch import Gradients
 from trilith.model.model import DenseShape
 from trilith.model.models.scratch import SavedForward
-from trilith.model.stages.normalized import earlier_log_odds
+from trilith.model.stages.normalized import running_label_log_odds
 from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class BayesianRegression:
         # The shared head already has the weights of the numeric context.
         numeric = {
             at: roles.get(name, "statistic")
-            for name, span in layout.spans.items()
+            for name, span in layout.dense_slices.items()
             for at in range(span.start, span.stop)
             if roles.get(name) != "context"
         }
@@ -128,7 +128,7 @@ class BayesianRegression:
         logits: F32 = self._predicted[0].astype(np.float32)
         if inputs.batch.labels is not None and not inputs.dense[WEIGHTS].any():
             # One half for a whole first batch would dominate the metrics. Training does not read these logits.
-            return earlier_log_odds(inputs.batch)
+            return running_label_log_odds(inputs.batch)
         return logits
 
     def uncertainty(self) -> tuple[F64, F64]:
@@ -169,10 +169,10 @@ class BayesianRegression:
             {
                 WEIGHTS: of_weights[-numbers:],
                 SHARED_HEADS: of_heads[-shared:],
-                WEIGHT_PRIORS: _prior_steps(
+                WEIGHT_PRIORS: _prior_variance_gradients(
                     slopes[: len(self._own_mask)], dense[WEIGHT_PRIORS], lowest
                 ),
-                HEAD_PRIORS: _prior_steps(
+                HEAD_PRIORS: _prior_variance_gradients(
                     slopes[len(self._own_mask) :], dense[HEAD_PRIORS], lowest
                 ),
             },
@@ -196,7 +196,7 @@ class BayesianRegression:
         heads = _build_terms(
             inputs,
             self._head_fields,
-            self._encoder.head_scales(numbers),
+            self._encoder.shared_head_multipliers(numbers),
             priors,
             self._own_head_mask,
         )
@@ -266,7 +266,7 @@ def _log_variances(variable: F32) -> F32:
     return found
 
 
-def _prior_steps(slopes: F64, variable: F32, lowest: float) -> F32:
+def _prior_variance_gradients(slopes: F64, variable: F32, lowest: float) -> F32:
     """Return the negated changes of a variable of prior variances.
 
     This is AdaGrad with the Fisher information as its accumulator. Squared gradients would slow the heads'

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.model.bandit.kernels.posterior import solve_heads
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class SolvedHeadCache:
         if len(known) > len(self.solved):
             self._allocate(min(2 * len(known), most))
         begin = 0
-        for rows in map(for_kernel, parts):
+        for rows in map(as_kernel_input, parts):
             solve_heads(rows, priors[begin:], slots[begin:], self._tags, self.solved, self._work)
             begin += len(rows)
         return slots

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _HALVE_ABOVE = 8
 
 
-def nulls(column: Column) -> Bool:
+def null_mask(column: Column) -> Bool:
     """Return a bool[n] mask of the column's nulls."""
     if not column.null_count:
         return np.zeros(len(column), np.bool_)
@@ -31,7 +31,7 @@ def nulls(column: Column) -> Bool:
     return mask
 
 
-def filled_int64(column: Column) -> I64:
+def to_int64_filled(column: Column) -> I64:
     """Convert an integer column to read-only int64[n], with 0 for null. uint64 values keep their bits."""
     whole: Any = column.fill_null(0) if column.null_count else column
     unsigned = pt.is_unsigned_integer(column.type)
@@ -82,7 +82,7 @@ def dictionary_encode(column: Column) -> tuple[Column, I64]:
     return encoded.dictionary, numbers
 
 
-def simplify(column: Column) -> Column:
+def to_simplest_type(column: Column) -> Column:
     """Convert a column to its simplest Arrow type, such as string for all string types.
 
     Dictionary and run-end encodings are decoded. UUIDs become 36-character strings, and other extension types
@@ -93,9 +93,9 @@ def simplify(column: Column) -> Column:
         return column
     whole: Any = column
     if pt.is_dictionary(kind):
-        return simplify(whole.cast(kind.value_type))
+        return to_simplest_type(whole.cast(kind.value_type))
     if pt.is_run_end_encoded(kind):
-        return simplify(pc.call_function("run_end_decode", [column]))
+        return to_simplest_type(pc.call_function("run_end_decode", [column]))
     if isinstance(kind, pa.UuidType):
         texts = [
             None if value is None else str(uuid.UUID(bytes=value))
@@ -103,7 +103,7 @@ def simplify(column: Column) -> Column:
         ]
         return pa.array(texts, pa.string())
     if isinstance(kind, pa.BaseExtensionType):
-        return simplify(whole.storage)
+        return to_simplest_type(whole.storage)
     if pt.is_large_string(kind) or pt.is_string_view(kind):
         text: Column = column.cast(pa.string())
         return text
@@ -146,12 +146,12 @@ def is_list(kind: pa.DataType) -> bool:
 def as_lists(column: Column) -> ListColumn:
     """Convert a column to lists. A scalar becomes a list of one value."""
     offsets = np.zeros(len(column) + 1, np.int64)
-    whole: Any = simplify(column)
+    whole: Any = to_simplest_type(column)
     if is_list(whole.type):
         lengths: Any = pc.call_function("list_value_length", [whole])
         np.cumsum(lengths.fill_null(0).to_numpy(), out=offsets[1:])
-        return ListColumn(offsets, simplify(whole.flatten()))
-    np.cumsum(~nulls(whole), out=offsets[1:])
+        return ListColumn(offsets, to_simplest_type(whole.flatten()))
+    np.cumsum(~null_mask(whole), out=offsets[1:])
     return ListColumn(offsets, whole.drop_null() if whole.null_count else whole)
 
 
@@ -170,7 +170,7 @@ def empty_as_null(column: Column) -> Column:
     return nullify_where(column, empty) if empty.any() else column
 
 
-def trimmed(column: Column) -> Column:
+def trim_and_nullify_blanks(column: Column) -> Column:
     """Strip whitespace from the values of a string column, and replace blank values with null."""
     bare: Any = pc.call_function("utf8_trim_whitespace", [column])
     return empty_as_null(bare)
@@ -192,7 +192,7 @@ def cast_or_null(column: Column, to: pa.DataType, pattern: str) -> tuple[Column,
     rest = nullify_where(column, failed)
     cast = _try_cast(rest, to)
     if cast is None:
-        _mark_failures(rest, to, 0, failed)
+        _mark_cast_failures(rest, to, 0, failed)
         cast = nullify_where(column, failed).cast(to)
     return cast, failed
 
@@ -205,7 +205,7 @@ def nullify_where(column: Column, mask: Bool) -> Column:
     return kept
 
 
-def _mark_failures(column: Column, to: pa.DataType, start: int, failed: Bool) -> None:
+def _mark_cast_failures(column: Column, to: pa.DataType, start: int, failed: Bool) -> None:
     """Set `failed` for the values that cannot be cast. The column must contain at least one."""
     n = len(column)
     if n <= _HALVE_ABOVE:
@@ -216,7 +216,7 @@ def _mark_failures(column: Column, to: pa.DataType, start: int, failed: Bool) ->
     for begin, length in ((0, half), (half, n - half)):
         part = column.slice(begin, length)
         if _try_cast(part, to) is None:
-            _mark_failures(part, to, start + begin, failed)
+            _mark_cast_failures(part, to, start + begin, failed)
 
 
 def _try_cast(column: Column, to: pa.DataType) -> Column | None:

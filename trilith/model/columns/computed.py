@@ -75,7 +75,10 @@ class ComputedColumn:
         An input column with a single value is broadcast to all rows.
         Raises FeatureError if the function returns the wrong number of values.
         """
-        given = [_to_argument(columns[name], kind, size, missing) for name, kind in self.of.items()]
+        given = [
+            _to_function_argument(columns[name], kind, size, missing)
+            for name, kind in self.of.items()
+        ]
         parts: list[Column] = []
         failures: list[str | None] = []
         self._compute(given, size, parts, failures)
@@ -159,7 +162,7 @@ def nondeterministic_columns(
         with suppress(FeatureError):
             first = column.compute(given, rows.num_rows, missing)
             again = column.compute(given, rows.num_rows, missing)
-            if not _are_same(first[0].to_pylist(), again[0].to_pylist()):
+            if not _are_close(first[0].to_pylist(), again[0].to_pylist()):
                 found.append(column.name)
             rows = _set_computed_column(rows, column, *first)
     return found
@@ -174,10 +177,10 @@ def nondeterminism_warning(name: str) -> str:
     )
 
 
-def _are_same(first: Any, other: Any) -> bool:
+def _are_close(first: Any, other: Any) -> bool:
     """Return whether two values are equal up to rounding, treating NaN as equal to NaN."""
     if isinstance(first, list) and isinstance(other, list):
-        return len(first) == len(other) and all(map(_are_same, first, other))
+        return len(first) == len(other) and all(map(_are_close, first, other))
     if isinstance(first, float) and isinstance(other, float):
         return math.isclose(first, other, rel_tol=1e-6) or (first != first and other != other)
     return bool(first == other)
@@ -221,7 +224,7 @@ def conflicting_source_path(path: str, folder: Path) -> Path | None:
     return None if own.read_bytes() == Path(known).read_bytes() else Path(known)
 
 
-def _to_argument(column: Column, kind: Kind, size: int, missing: MissingStrings) -> Any:
+def _to_function_argument(column: Column, kind: Kind, size: int, missing: MissingStrings) -> Any:
     """Convert an Arrow column to the argument of a user function, repeating a single value `size` times."""
     repeated = size if len(column) == 1 else 1
     match kind:

@@ -14,13 +14,13 @@ import pyarrow.types as pt
 from trilith.model.columns.arrow import (
     cast_or_null,
     empty_as_null,
+    null_mask,
     nullify_where,
-    nulls,
-    simplify,
     take_rows,
     text_buffers,
     to_float64_filled,
-    trimmed,
+    to_simplest_type,
+    trim_and_nullify_blanks,
 )
 from trilith.model.columns.formatted_numbers import parse_formatted_numbers
 from trilith.model.columns.missing import USUAL_MISSING
@@ -60,7 +60,7 @@ def parse_numbers(column: Column, missing: MissingStrings = USUAL_MISSING) -> Nu
     strings. Surrounding whitespace is ignored, and unambiguous formatted numbers are parsed
     (model.columns.formatted_numbers).
     """
-    column = simplify(column)
+    column = to_simplest_type(column)
     kind = column.type
     if pt.is_string(kind) or pt.is_binary(kind):
         numbers = _parse_string_column(column, missing)
@@ -70,7 +70,7 @@ def parse_numbers(column: Column, missing: MissingStrings = USUAL_MISSING) -> Nu
         narrow: Any = column.cast(pa.int8())
         numbers = NumericColumn(to_float64_filled(narrow))
     else:
-        return NumericColumn(np.full(len(column), np.nan), ~nulls(column))
+        return NumericColumn(np.full(len(column), np.nan), ~null_mask(column))
     spelled = _missing_values(missing)
     if spelled:
         absent = np.isin(numbers.values, spelled)
@@ -80,7 +80,7 @@ def parse_numbers(column: Column, missing: MissingStrings = USUAL_MISSING) -> Nu
 
 def parse_float_strings(column: Column, missing: MissingStrings) -> tuple[Column, Bool | None]:
     """Parse a string column as float64 with null for failures, and return a mask of those (or None)."""
-    bare = trimmed(column)
+    bare = trim_and_nullify_blanks(column)
     absent: Any = pc.is_in(bare, value_set=_missing_value_strings(missing))
     mask: Bool = absent.to_numpy(zero_copy_only=False)
     return cast_or_null(nullify_where(bare, mask) if mask.any() else bare, pa.float64(), _NUMBER)
@@ -97,7 +97,7 @@ def _parse_string_column(column: Column, missing: MissingStrings) -> NumericColu
     if others == n:
         return _parse_irregular_strings(column, missing)
     if column.null_count:  # the text buffer of a null need not be empty
-        absent = nulls(column)
+        absent = null_mask(column)
         values[absent] = np.nan
         other &= ~absent
     if not others:
@@ -127,7 +127,7 @@ def _parse_irregular_strings(column: Column, missing: MissingStrings) -> Numeric
 def _parse_special_words(
     column: Column, values: F64, failed: Bool, undecodable: Bool | None
 ) -> NumericColumn:
-    lower: Any = pc.call_function("utf8_lower", [trimmed(column)])
+    lower: Any = pc.call_function("utf8_lower", [trim_and_nullify_blanks(column)])
     for word, number in (("true", 1.0), ("false", 0.0)):
         matches: Any = pc.equal(lower, pa.scalar(word)).fill_null(False)
         found: Bool = matches.to_numpy(zero_copy_only=False)

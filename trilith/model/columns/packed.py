@@ -26,12 +26,12 @@ _PREFIX = "statistics as served "
 _FLOAT = np.dtype("<f4")
 
 
-def packed_name(members: Sequence[str]) -> str:
+def packed_column_name(members: Sequence[str]) -> str:
     """Return the name of the column that packs these statistics, in this order."""
     return _PREFIX + json.dumps(list(members), separators=(",", ":"))
 
 
-def packed_members(name: str) -> tuple[str, ...]:
+def packed_statistic_names(name: str) -> tuple[str, ...]:
     """Return the statistics in the column with this name, or () if it is not a packed column."""
     return _parse_member_names(name) if name.startswith(_PREFIX) else ()
 
@@ -67,9 +67,9 @@ def unpack_column(column: Column, width: int) -> tuple[F32, Bool]:
     return np.frombuffer(buffers[2], _FLOAT, count, int(offsets[0])).reshape(-1, width), is_valid
 
 
-def member_column(name: str, column: Column, member: str) -> Column:
+def unpack_statistic(name: str, column: Column, member: str) -> Column:
     """Return one statistic of the packed column `name`, with null where a row has none."""
-    members = packed_members(name)
+    members = packed_statistic_names(name)
     values, is_valid = unpack_column(column, len(members))
     found = np.zeros(len(column), np.float32)
     found[is_valid] = values[:, members.index(member)]
@@ -79,14 +79,14 @@ def member_column(name: str, column: Column, member: str) -> Column:
 
 def unpack_columns(records: pa.RecordBatch) -> pa.RecordBatch:
     """Replace each packed column with one column per statistic, for people and for other programs."""
-    if not any(map(packed_members, records.schema.names)):
+    if not any(map(packed_statistic_names, records.schema.names)):
         return records
     stored = dict(zip(records.schema.names, records.columns, strict=True))
-    columns = {name: column for name, column in stored.items() if not packed_members(name)}
+    columns = {name: column for name, column in stored.items() if not packed_statistic_names(name)}
     for name, column in stored.items():
-        for member in packed_members(name):
+        for member in packed_statistic_names(name):
             columns[member] = coalesce_columns(
-                [member_column(name, column, member), columns.get(member)]
+                [unpack_statistic(name, column, member), columns.get(member)]
             )
     return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
 

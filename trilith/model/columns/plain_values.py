@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import as_lists, is_list, nulls, simplify, take_rows
+from trilith.model.columns.arrow import as_lists, is_list, null_mask, take_rows, to_simplest_type
 from trilith.model.columns.canonical import as_string
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.times import ISO, LIMIT_US, parse_times
@@ -27,9 +27,9 @@ _SECONDS_OF_DAY = 86_400
 
 def column_to_strings(column: Column) -> list[Any]:
     """Return a column's canonical strings, with None for null, JSON for objects and a list for list rows."""
-    column = simplify(column)
+    column = to_simplest_type(column)
     if is_list(column.type):
-        absent = nulls(column).tolist()
+        absent = null_mask(column).tolist()
         return [
             None if gone else values
             for gone, values in zip(absent, string_lists(column), strict=True)
@@ -53,7 +53,7 @@ def column_to_numbers(column: Column, missing: MissingStrings) -> Any:
     Dates and timestamps become seconds since 1970, times of day seconds since midnight, and durations
     seconds.
     """
-    column = simplify(column)
+    column = to_simplest_type(column)
     kind: Any = column.type
     if is_list(kind):
         return number_lists(column, missing)

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.base.units import timestamp_us
-from trilith.model.columns.arrow import filled_int64, nulls, take_rows
+from trilith.model.columns.arrow import null_mask, take_rows, to_int64_filled
 from trilith.model.columns.zone_names import ZONE_NAME, find_zone
 
 if TYPE_CHECKING:
@@ -102,10 +102,10 @@ class TimePattern:
         if not self._letters <= _OF_ARROW:
             return self._parse_with_regex(texts, zone)
         read: Any = pc.strptime(texts, format=self._plain, unit="us", error_is_null=True)
-        times = filled_int64(read.cast(pa.int64()))
+        times = to_int64_filled(read.cast(pa.int64()))
         day_of_month = np.asarray(pc.day(read).fill_null(1).to_numpy(zero_copy_only=False))
-        doubtful = np.flatnonzero((day_of_month <= _FIRST_DAYS) & ~nulls(texts))
-        times = self._local_to_utc(np.where(nulls(read), np.int64(UNREADABLE), times), zone)
+        doubtful = np.flatnonzero((day_of_month <= _FIRST_DAYS) & ~null_mask(texts))
+        times = self._local_to_utc(np.where(null_mask(read), np.int64(UNREADABLE), times), zone)
         if len(doubtful):
             times[doubtful] = self._parse_with_regex(take_rows(texts, doubtful), zone)
         return times
@@ -121,7 +121,7 @@ class TimePattern:
 
     def _parse_with_regex(self, texts: Column, zone: Zone | None) -> I64:
         found: Any = pc.extract_regex(texts, self._regex)
-        good = ~nulls(found)
+        good = ~null_mask(found)
         fields: dict[str, Any] = dict(
             zip((f.name for f in found.type), found.flatten(), strict=True)
         )
@@ -130,7 +130,7 @@ class TimePattern:
             if letter not in fields:
                 return np.full(len(texts), default, np.int64)
             digits: Any = pc.utf8_trim_whitespace(fields[letter])
-            return filled_int64(pc.if_else(pa.array(good), digits, "0").cast(pa.int64()))
+            return to_int64_filled(pc.if_else(pa.array(good), digits, "0").cast(pa.int64()))
 
         date, is_day = self._days_since_epoch(field_values, fields)
         hours, minutes, seconds = field_values("H"), field_values("M"), field_values("S")
@@ -143,7 +143,7 @@ class TimePattern:
         times = date * _DAY_US + ((hours * 60 + minutes) * 60 + seconds) * _SECOND_US
         if "f" in fields:
             fraction: Any = pc.utf8_slice_codeunits(pc.utf8_rpad(fields["f"], 6, "0"), 0, 6)
-            times = times + filled_int64(fraction.cast(pa.int64()))
+            times = times + to_int64_filled(fraction.cast(pa.int64()))
         named = fields.get("z", fields.get("Z"))
         if named is not None:
             times = _named_zones_to_utc(times, named, zone)
@@ -223,13 +223,13 @@ def _month_numbers(names: Any) -> I64:
     lower = pc.utf8_rtrim(pc.utf8_lower(names), ".")
     places: Any = pc.index_in(lower, pa.array(_MONTH_NAMES))
     numbers = np.array([0, *_MONTH_NAMES.values()], np.int64)
-    return numbers[filled_int64(places.fill_null(-1).cast(pa.int64())) + 1]
+    return numbers[to_int64_filled(places.fill_null(-1).cast(pa.int64())) + 1]
 
 
 def _named_zones_to_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
     """Convert local times to UTC, using the zone name of each row."""
     encoded: Any = names.dictionary_encode()
-    rows = filled_int64(encoded.indices.cast(pa.int64()).fill_null(-1))
+    rows = to_int64_filled(encoded.indices.cast(pa.int64()).fill_null(-1))
     times = local_us.copy()
     for number, name in enumerate(encoded.dictionary.to_pylist()):
         mine, tz = rows == number, find_zone(name, zone)

@@ -16,12 +16,12 @@ import pyarrow.types as pt
 from trilith.base.units import timestamp_us
 from trilith.model.columns.arrow import (
     cast_or_null,
-    filled_int64,
-    nulls,
-    simplify,
+    null_mask,
     take_rows,
     text_buffers,
-    trimmed,
+    to_int64_filled,
+    to_simplest_type,
+    trim_and_nullify_blanks,
 )
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.time_patterns import UNKNOWN_ZONE, compile_time_pattern
@@ -98,7 +98,7 @@ def parse_times(column: Column, unit: str = AUTO, zone: Zone | None = None) -> I
         such as 20240103). Strings may be numbers, ISO 8601 and its common variants, or email dates.
     zone: The time zone of values that have none. The default is UTC.
     """
-    column = simplify(column)
+    column = to_simplest_type(column)
     kind = column.type
     if pt.is_date32(kind):
         return _local_to_utc(_parse_int_times(column.view(pa.int32()), _DAY_US), zone)
@@ -155,11 +155,11 @@ def _local_to_utc(times: I64, zone: Zone | None) -> I64:
 
 
 def _parse_int_times(column: Column, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
-    words = filled_int64(column)
+    words = to_int64_filled(column)
     if pt.is_uint64(column.type):  # large ones would be negative
         words = np.where(words < 0, np.int64(NO_TIME), words)
     times = _integers_to_us(words, unit, zone)
-    return np.where(nulls(column), np.int64(NO_TIME), times) if column.null_count else times
+    return np.where(null_mask(column), np.int64(NO_TIME), times) if column.null_count else times
 
 
 def _integers_to_us(words: I64, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
@@ -184,7 +184,7 @@ def _auto_unit_to_us(words: I64, zone: Zone | None) -> I64:
     times = np.full(len(words), NO_TIME, np.int64)
     for unit, mine in _split_by_unit(words, AUTO):
         times[mine] = _integers_to_us(words[mine], unit)
-    return _apply_compact_dates(words, times, zone)
+    return _apply_yyyymmdd_dates(words, times, zone)
 
 
 def _split_by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
@@ -196,7 +196,7 @@ def _split_by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
         yield name, (numbers >= least) & (numbers < below)
 
 
-def _apply_compact_dates(words: I64, times: I64, zone: Zone | None) -> I64:
+def _apply_yyyymmdd_dates(words: I64, times: I64, zone: Zone | None) -> I64:
     """Replace the times of integers that spell a date, such as 20240103."""
     long = words >= _FIRST_DAY * _SECONDS_OF_DAY
     days = np.where(long, words // _SECONDS_OF_DAY, words)
@@ -241,11 +241,15 @@ def _parse_string_times(column: Column, unit: str, zone: Zone | None) -> I64:
         others = parse_integers(*text_buffers(column), words, other)
         times = np.where(other, np.int64(NO_TIME), _integers_to_us(words, unit, zone))
         if not others:
-            return np.where(nulls(column), np.int64(NO_TIME), times) if column.null_count else times
+            return (
+                np.where(null_mask(column), np.int64(NO_TIME), times)
+                if column.null_count
+                else times
+            )
         rows = np.flatnonzero(other)
-    rest = trimmed(column if len(rows) == len(column) else take_rows(column, rows))
+    rest = trim_and_nullify_blanks(column if len(rows) == len(column) else take_rows(column, rows))
     times[rows] = _parse_formatted_times(rest, unit, zone)
-    return np.where(nulls(column), np.int64(NO_TIME), times) if column.null_count else times
+    return np.where(null_mask(column), np.int64(NO_TIME), times) if column.null_count else times
 
 
 def _parse_formatted_times(column: Column, unit: str, zone: Zone | None) -> I64:
@@ -256,7 +260,7 @@ def _parse_formatted_times(column: Column, unit: str, zone: Zone | None) -> I64:
         except pa.ArrowInvalid:
             pass
     times = _parse_iso_times(column, zone)
-    left = np.flatnonzero((times == NO_TIME) & ~nulls(column))
+    left = np.flatnonzero((times == NO_TIME) & ~null_mask(column))
     if len(left) and unit != ISO:
         numbers, _ = cast_or_null(take_rows(column, left), pa.float64(), _NUMBER)
         times[left] = _parse_float_times(numbers, unit, zone)

@@ -17,11 +17,11 @@ from trilith.model.columns.arrow import (
     ListColumn,
     as_lists,
     is_list,
+    null_mask,
     nullify_where,
-    nulls,
-    simplify,
     take_rows,
     text_buffers,
+    to_simplest_type,
 )
 from trilith.model.columns.canonical import as_string
 
@@ -46,7 +46,7 @@ def as_strings(column: Column) -> tuple[Column, Bool | None]:
     Invalid UTF-8, dates after the year 9999, multi-value lists and objects cannot be converted and become
     null. A one-element list converts like its element, and an empty list is null.
     """
-    column = simplify(column)
+    column = to_simplest_type(column)
     kind = column.type
     if is_list(kind):
         return _singletons_to_strings(column)
@@ -66,7 +66,7 @@ def as_strings(column: Column) -> tuple[Column, Bool | None]:
         return column.cast(pa.int64()).cast(pa.string()), None
     if pt.is_binary(kind):
         return _decode_utf8_column(column)
-    return pa.nulls(len(column), pa.string()), ~nulls(column)
+    return pa.nulls(len(column), pa.string()), ~null_mask(column)
 
 
 def to_identifiers(column: Column) -> tuple[Column, Bool | None]:
@@ -82,7 +82,7 @@ def to_identifiers(column: Column) -> tuple[Column, Bool | None]:
         values, failed = to_identifiers(encoded.dictionary)
         if failed is None and not pt.is_dictionary(values.type):
             return pa.DictionaryArray.from_arrays(encoded.indices, values), None
-        column = simplify(column)
+        column = to_simplest_type(column)
     if pt.is_floating(kind):
         return _floats_to_identifiers(column), None
     return as_strings(column)
@@ -97,7 +97,7 @@ def unify_types(columns: Sequence[Column]) -> list[Column]:
     kinds = {column.type for column in columns}
     if len(kinds) <= 1:
         return list(columns)
-    columns = [simplify(column) for column in columns]
+    columns = [to_simplest_type(column) for column in columns]
     if any(is_list(column.type) for column in columns):
         return _unify_as_lists(columns)
     kinds = {column.type for column in columns if not pt.is_null(column.type)}
@@ -250,7 +250,7 @@ def _decode_utf8_column(column: Column) -> tuple[Column, Bool | None]:
         text: Column = column.cast(pa.string())
     except pa.ArrowInvalid:
         decoded = [_decode_or_none(value) for value in column.to_pylist()]
-        failed = np.array([text is None for text in decoded]) & ~nulls(column)
+        failed = np.array([text is None for text in decoded]) & ~null_mask(column)
         return pa.array(decoded, pa.string()), failed
     return text, None
 

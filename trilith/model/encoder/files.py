@@ -86,7 +86,7 @@ def locate_encoder_files(spec: EncoderSpec, *, download: bool = True) -> Encoder
     for source in sources:
         if path := _find_cached_revision(hub, source, spec.revision):
             # Earlier releases downloaded only the model and the tokenizer.
-            if _fixed_recipe(spec) is None and not (path / "config.json").exists():
+            if _builtin_recipe(spec) is None and not (path / "config.json").exists():
                 if not download:
                     break
                 try:
@@ -132,7 +132,7 @@ def _download(hub: Any, source: str, revision: str | None) -> Path:
     return path
 
 
-def _fixed_recipe(spec: EncoderSpec) -> Recipe | None:
+def _builtin_recipe(spec: EncoderSpec) -> Recipe | None:
     """Return fixed pooling settings for the default or a legacy encoder, or None to read its config files."""
     if spec.is_legacy:
         return Recipe(pooling=("mean",))
@@ -142,7 +142,7 @@ def _fixed_recipe(spec: EncoderSpec) -> Recipe | None:
 
 def _read_encoder_files(spec: EncoderSpec, path: Path, revision: str | None) -> EncoderFiles:
     with spec.translate_errors():
-        recipe = _fixed_recipe(spec) or read_recipe(path)
+        recipe = _builtin_recipe(spec) or read_recipe(path)
         needs_norm = spec.unit_length and recipe.steps[-1:] != (l2_normalize,)
         recipe = replace(
             recipe,

@@ -8,11 +8,16 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.batch import FidColumn
-from trilith.model.columns.arrow import nulls
-from trilith.model.features.attributes import AttributeEnricher, crosses_with
+from trilith.model.columns.arrow import null_mask
+from trilith.model.features.attributes import AttributeEnricher, crosses_containing
 from trilith.model.features.categorical import MultiValued
-from trilith.model.features.enricher import Enriched, served_column
-from trilith.model.features.entries import as_lists, identities, is_missing, latest_sources
+from trilith.model.features.enricher import Enriched, served_column_name
+from trilith.model.features.entries import (
+    as_lists,
+    fids_to_values,
+    is_missing,
+    locate_latest_values,
+)
 from trilith.model.fids import slot_prefix
 from trilith.ps.merge_rules import KeepLatest
 from trilith.ps.state.event_order import ORDER_WORDS
@@ -50,7 +55,7 @@ class AttributeLists(AttributeEnricher):
     @classmethod
     def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
         found = tuple(f for f in spec.features if isinstance(f, MultiValued) and f.attribute_of)
-        return cls(found, crosses_with(found, spec), expires)
+        return cls(found, crosses_containing(found, spec), expires)
 
     @property
     def width(self) -> int:
@@ -62,7 +67,7 @@ class AttributeLists(AttributeEnricher):
         for feature, places in zip(self.features, keys.places, strict=True):
             column = examples.columns[feature.name]
             has_values, column = column.lengths > 0, column.filter_ids(~is_missing(column.fids))
-            source, new, written = latest_sources(examples, places, has_values, rows, updates)
+            source, new, written = locate_latest_values(examples, places, has_values, rows, updates)
             _write_lists(updates, new, column.take(written, feature.max_values))
             # Each example takes its own values, those of an earlier example, or a stored row.
             chosen = np.where(source > 0, source - 1, size + places)
@@ -76,16 +81,16 @@ class AttributeLists(AttributeEnricher):
 
     def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
         return {
-            served_column(feature): as_lists(batch.columns[feature.name])
+            served_column_name(feature): as_lists(batch.columns[feature.name])
             for feature in self.features
         }
 
     def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
         for feature in self.features:
-            if rows.has_typed_column(name := served_column(feature)):
+            if rows.has_typed_column(name := served_column_name(feature)):
                 served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
-                is_logged = ~nulls(rows.column(feature.name, name))
+                is_logged = ~null_mask(rows.column(feature.name, name))
                 columns[feature.name] = columns[feature.name].with_rows_replaced(is_logged, served)
         self._recompute_crosses(columns)
         return replace(batch, columns=columns)
@@ -102,7 +107,7 @@ def read_stored_lists(rows: F32, prefix: np.uint64) -> FidColumn:
 
 def _write_lists(rows: F32, changed: I64, column: FidColumn) -> None:
     """Store the IDs of example i in the row changed[i]."""
-    words, values = rows.view(np.uint32), identities(column.fids)
+    words, values = rows.view(np.uint32), fids_to_values(column.fids)
     at, low = _value_positions(column.lengths)
     words[changed, _COUNT] = column.lengths
     words[changed[at], low + 1], words[changed[at], low] = np.divmod(values, 1 << _HALF_BITS)

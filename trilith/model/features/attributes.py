@@ -12,13 +12,13 @@ from xxhash import xxh3_64_intdigest
 from trilith.model.batch import FidColumn
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.cross import Cross
-from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
+from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column_name
 from trilith.model.features.entries import (
     ENTRY_WIDTH,
     SequenceEntries,
-    identities,
+    fids_to_values,
     is_missing,
-    latest_entries,
+    latest_list_values,
 )
 from trilith.model.features.exact_numbers import Exact, pack_exact_numbers, unpack_exact_numbers
 from trilith.model.features.feature import DenseFeature, FidFeature
@@ -88,12 +88,16 @@ class Attributes(AttributeEnricher):
         own = (feature for feature in spec.features if feature.attribute_of)
         found = tuple(feature for feature in own if not (feature.is_vector or feature.has_many))
         return cls(
-            found, crosses_with(found, spec), spec.layout.numbers, expires, spec.filterable_numerics
+            found,
+            crosses_containing(found, spec),
+            spec.layout.numbers,
+            expires,
+            spec.filterable_numerics,
         )
 
     def keys(self, examples: Examples) -> Keys:
         filtered = () if examples.batch.exact is None else self.filtered
-        exact = [key for feature in filtered for key in _exact_keys(feature)[1:]]
+        exact = [key for feature in filtered for key in _exact_value_keys(feature)[1:]]
         return examples.keys([*map(attribute_owner_and_salt, self.features), *exact])
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
@@ -105,7 +109,7 @@ class Attributes(AttributeEnricher):
             given = examples.mask_to_store(~np.isnan(values))
             for bits in pack_exact_numbers(values, dense[:, self.numbers.index(number.name)]):
                 entries = SequenceEntries(given, bits.view(np.int64))
-                latest_entries(examples, next(parts), entries, rows.copy(), updates, 1)
+                latest_list_values(examples, next(parts), entries, rows.copy(), updates, 1)
         for feature, places in zip(self.features, keys.places, strict=False):
             if isinstance(feature, FidFeature):
                 values = columns[feature.name].fids
@@ -114,8 +118,8 @@ class Attributes(AttributeEnricher):
                 numbers = dense[:, self.numbers.index(feature.name)]
                 lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
             entries = SequenceEntries(examples.mask_to_store(~lacks), bits.view(np.int64))
-            found = latest_entries(examples, places, entries, rows.copy(), updates, 1)
-            assert found.offsets is not None  # noqa: S101  # latest_entries() sets them
+            found = latest_list_values(examples, places, entries, rows.copy(), updates, 1)
+            assert found.offsets is not None  # noqa: S101  # latest_list_values() sets them
             has_one = np.diff(found.offsets) > 0
             filled = np.flatnonzero(lacks & has_one)
             last = found.fids[found.offsets[filled]]
@@ -129,18 +133,18 @@ class Attributes(AttributeEnricher):
         self._recompute_crosses(columns)
         return Enriched(keys.fids, rows, updates)
 
-    def exact_values(self, feature: Numeric, batch: Batch, pull: Pull) -> Exact:
+    def stored_exact_values(self, feature: Numeric, batch: Batch, pull: Pull) -> Exact:
         """Return each example's stored exact value of a numeric feature, or NaN if none is stored.
 
         If an older checkpoint has only the transformed model input, the value is estimated from that input.
         """
         examples = Examples(batch)
-        fids, places = examples.keys(_exact_keys(feature))
+        fids, places = examples.keys(_exact_value_keys(feature))
         rows = pull({self.table: fids})[self.table]
         nothing = SequenceEntries(np.zeros(batch.size, np.bool_), np.zeros(batch.size, np.int64))
         bits, present = np.zeros((3, batch.size), np.uint64), np.zeros((3, batch.size), np.bool_)
         for at, own in enumerate(places):
-            latest = latest_entries(examples, own, nothing, rows, rows, 1)
+            latest = latest_list_values(examples, own, nothing, rows, rows, 1)
             present[at] = latest.lengths > 0
             bits[at, present[at]] = latest.fids
         inputs = np.where(
@@ -154,8 +158,8 @@ class Attributes(AttributeEnricher):
     def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
         """Return the attribute values for the impression log, as integer bit patterns to avoid rounding."""
         return {
-            served_column(feature): pa.array(
-                identities(batch.columns[feature.name].fids)
+            served_column_name(feature): pa.array(
+                fids_to_values(batch.columns[feature.name].fids)
                 if isinstance(feature, FidFeature)
                 else batch.dense[:, self.numbers.index(feature.name)]
                 .view(np.uint32)
@@ -167,7 +171,7 @@ class Attributes(AttributeEnricher):
     def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         columns, dense = dict(batch.columns), batch.dense.copy()
         for feature in self.features:
-            column = rows.optional_column(feature.name, served_column(feature))
+            column = rows.optional_column(feature.name, served_column_name(feature))
             served = np.empty(0) if column is None else parse_numbers(column).values
             valid = np.flatnonzero((served >= 0) & (served <= IDENTITY_MASK))
             bits = served[valid].astype(np.uint64)
@@ -183,13 +187,13 @@ class Attributes(AttributeEnricher):
         return replace(batch, columns=columns, dense=dense)
 
 
-def crosses_with(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:
+def crosses_containing(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:
     """Return the crosses that include any of the features."""
     names = {feature.name for feature in features}
     return tuple(f for f in spec.features if isinstance(f, Cross) and not names.isdisjoint(f.of))
 
 
-def _exact_keys(feature: Numeric) -> list[tuple[str, np.uint64]]:
+def _exact_value_keys(feature: Numeric) -> list[tuple[str, np.uint64]]:
     """Return the three storage keys of a numeric attribute: its model input, and its exact value in two."""
     owner, salt = attribute_owner_and_salt(feature)
     return [(owner, salt ^ np.uint64(part)) for part in (0, *_PARTS)]

@@ -17,8 +17,8 @@ from trilith.model.features.feature import (
     DEFAULT_TABLE,
     Pooling,
     ValueFeature,
-    attribute_key,
-    pooling_key,
+    attribute_of_field,
+    pooling_field,
 )
 from trilith.model.features.rows import NOT_TEXT
 from trilith.model.fids import column_fids, missing_fid, slot_prefix
@@ -42,7 +42,7 @@ class Categorical(ValueFeature):
     column: str
     slot: int
     table: str = DEFAULT_TABLE
-    attribute_of: Name | None = attribute_key()
+    attribute_of: Name | None = attribute_of_field()
 
     def __post_init__(self) -> None:
         slot_prefix(self.name, self.slot)
@@ -77,9 +77,9 @@ class MultiValued(ValueFeature):
         min_length=1,
         default=None,
     )
-    pooling: Pooling = pooling_key()
+    pooling: Pooling = pooling_field()
     table: str = DEFAULT_TABLE
-    attribute_of: Name | None = attribute_key()
+    attribute_of: Name | None = attribute_of_field()
     max_values: int = key(
         "With `attribute_of`, the number of values that can be stored per ID, at 8 bytes each. Records "
         "with more values are quarantined.",
@@ -99,7 +99,7 @@ class MultiValued(ValueFeature):
         del settings["max_values"]
         return settings
 
-    def trained_settings(self) -> dict[str, str]:
+    def checkpointed_settings(self) -> dict[str, str]:
         settings = {"column": self.column, "pooling": self.pooling}
         if self.separator is not None:
             # Omit an unset separator, so that a feature can gain or lose one without a reset.

@@ -63,7 +63,7 @@ class _ClockFeature(FidFeature):
                 self.name, f"utc_offset_hours {self.utc_offset_hours} is not between -24 and 24"
             )
 
-    def trained_settings(self) -> dict[str, str]:
+    def checkpointed_settings(self) -> dict[str, str]:
         if self.zone is not None:
             return {"zone": self.zone}
         return {"utc_offset_hours": format_exact_number(self.utc_offset_hours)}

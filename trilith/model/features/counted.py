@@ -8,8 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.model.columns.arrow import nulls
-from trilith.model.columns.packed import pack_column, packed_members, packed_name, unpack_column
+from trilith.model.columns.arrow import null_mask
+from trilith.model.columns.packed import (
+    pack_column,
+    packed_column_name,
+    packed_statistic_names,
+    unpack_column,
+)
 from trilith.model.features.enricher import Enricher
 
 if TYPE_CHECKING:
@@ -26,7 +31,7 @@ class CountingEnricher(Enricher):
     """An enricher whose features are adjacent dense inputs, after all those that records give."""
 
     @abstractmethod
-    def inputs_view(self, dense: F32) -> F32:
+    def dense_input_slice(self, dense: F32) -> F32:
         """Return a view (float32[n, k]) of this enricher's inputs."""
 
     @cached_property
@@ -36,12 +41,12 @@ class CountingEnricher(Enricher):
     @cached_property
     def column(self) -> str:
         """The name of the packed column in which impressions carry these statistics."""
-        return packed_name(self.names)
+        return packed_column_name(self.names)
 
     def logged_columns(self, batch: Batch) -> Mapping[str, Any]:
-        return {self.column: pack_column(self.inputs_view(batch.dense))}
+        return {self.column: pack_column(self.dense_input_slice(batch.dense))}
 
-    def read_logged(self, rows: InputRows, out: F32) -> None:
+    def read_logged_statistics(self, rows: InputRows, out: F32) -> None:
         """Copy the logged statistics to `out` (float32[n, k]), and reject invalid rows."""
         read_packed_values(rows, self.names, out)
 
@@ -57,13 +62,13 @@ def read_packed_values(rows: InputRows, names: tuple[str, ...], out: F32) -> Non
     Another model may have logged other values, of which those that both models use are copied. The column
     with exactly these names takes precedence.
     """
-    for name in sorted(rows.names, key=lambda name: packed_members(name) == names):
-        members = packed_members(name)
+    for name in sorted(rows.names, key=lambda name: packed_statistic_names(name) == names):
+        members = packed_statistic_names(name)
         if not members or {*members}.isdisjoint(names) or not rows.has_typed_column(name):
             continue
         column = rows.column(SUBJECT, name)
         values, is_valid = unpack_column(column, len(members))
-        is_bad = ~is_valid & ~nulls(column)
+        is_bad = ~is_valid & ~null_mask(column)
         if np.isinf(values).any():
             is_bad[is_valid] = np.isinf(values).any(axis=1)
         if is_bad.any():

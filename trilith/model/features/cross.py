@@ -9,7 +9,7 @@ import numpy as np
 from trilith.base.section import Name, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.errors import FeatureError
-from trilith.model.features.feature import DEFAULT_TABLE, FidFeature, Pooling, pooling_key
+from trilith.model.features.feature import DEFAULT_TABLE, FidFeature, Pooling, pooling_field
 from trilith.model.fids import slot_prefix
 from trilith.model.kernels.fids import cross_fids
 
@@ -34,7 +34,7 @@ class Cross(FidFeature):
         "Names of the features to cross.", ["device", "country"], min_length=2
     )
     slot: int
-    pooling: Pooling = pooling_key()
+    pooling: Pooling = pooling_field()
     table: str = DEFAULT_TABLE
 
     def __post_init__(self) -> None:

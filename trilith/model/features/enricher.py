@@ -64,7 +64,7 @@ class Examples:
     numbers: The values of FeatureSpec.averaged_columns, if there are any.
     needs_inputs: False if the batch only updates state and is not used for training.
     is_scratch: Whether `batch.dense` may be overwritten, and is uninitialized where enrichers write.
-    variables: The model's dense variables, if an enricher `needs_variables`.
+    variables: The model's dense variables, if an enricher `needs_dense_variables`.
     awaits_labels: Whether each numeric label arrives in a row of its own, and is NaN in all other rows.
     """
 
@@ -145,7 +145,7 @@ class Enricher(ABC):
         def expires(self) -> bool: ...
 
     @property
-    def needs_variables(self) -> bool:
+    def needs_dense_variables(self) -> bool:
         """Whether training must pass the model's dense variables in Examples."""
         return False
 
@@ -155,9 +155,9 @@ class Enricher(ABC):
         return tuple(feature.name for feature in self.features if isinstance(feature, FidFeature))
 
     @property
-    def served_columns(self) -> tuple[str, ...]:
+    def served_column_names(self) -> tuple[str, ...]:
         """The names of the impression log columns that hold the feature values used in serving."""
-        return tuple(map(served_column, self.features))
+        return tuple(map(served_column_name, self.features))
 
     @abstractmethod
     def keys(self, examples: Examples) -> Keys:
@@ -213,6 +213,6 @@ class Enrichment:
         return results
 
 
-def served_column(feature: Feature) -> str:
+def served_column_name(feature: Feature) -> str:
     """Return the name of the impression log column that holds a feature's value at serving time."""
     return f"{feature.name} as served"

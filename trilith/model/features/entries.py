@@ -12,7 +12,7 @@ from trilith.model.columns.arrow import ListColumn
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.kernels.sequences import look_up_and_record
 from trilith.ps.merge_rules import as_uint32
-from trilith.ps.state.event_order import ENTRY, ORDER_WORDS, sort_keys
+from trilith.ps.state.event_order import ENTRY, ORDER_WORDS, event_sort_keys
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
@@ -30,7 +30,7 @@ class SequenceEntries(NamedTuple):
     bits: I64
 
 
-def latest_entries(
+def latest_list_values(
     examples: Examples, places: I64, entries: SequenceEntries, rows: F32, updates: F32, most: int
 ) -> FidColumn:
     """Return up to `most` values from each example's per-ID list as of when it was shown, latest first.
@@ -42,7 +42,7 @@ def latest_entries(
         # Serving reads the batch as one slate, so that no candidate's values reach another.
         slates, ticks = np.array([0, batch.size]), np.ones(batch.size, np.int64)
     out, offsets = np.empty(batch.size * most, np.uint64), np.empty(batch.size + 1, np.int64)
-    times = slates, ticks, sort_keys(batch.event_ts_us, batch.ranks)
+    times = slates, ticks, event_sort_keys(batch.event_ts_us, batch.ranks)
     words = as_uint32(rows), as_uint32(updates)
     look_up_and_record(places, *times, *entries, *words, rows.shape[1], most, out, offsets)
     return FidColumn(out[: offsets[-1]], offsets)
@@ -60,7 +60,7 @@ class LatestSources(NamedTuple):
     written: I64
 
 
-def latest_sources(
+def locate_latest_values(
     examples: Examples, places: I64, given: Bool, rows: F32, updates: F32
 ) -> LatestSources:
     """Find each example's latest value, and write the times of the new values to `updates`.
@@ -72,7 +72,7 @@ def latest_sources(
     last, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
     last[:, 0], last[:, ENTRY:] = rows[:, 0], rows[:, -ORDER_WORDS:]
     entries = SequenceEntries(examples.mask_to_store(given), 1 + np.arange(size))
-    found = latest_entries(examples, places, entries, last, added, 1)
+    found = latest_list_values(examples, places, entries, last, added, 1)
     read = np.full(size, -1)
     read[found.lengths > 0] = found.fids
     ticks, low, high = added.view(np.uint32).T[:ENTRY]
@@ -87,7 +87,7 @@ def is_missing(fids: U64) -> Bool:
     return missing
 
 
-def identities(fids: U64) -> I64:
+def fids_to_values(fids: U64) -> I64:
     """Return the low 48 bits of feature IDs. Used as feature values, they give the same IDs again."""
     return (fids & np.uint64(IDENTITY_MASK)).view(np.int64)
 
@@ -95,4 +95,4 @@ def identities(fids: U64) -> I64:
 def as_lists(column: FidColumn) -> Column:
     """Return each example's identities as one list, for the impression log."""
     offsets = np.append(0, np.cumsum(column.lengths))
-    return ListColumn(offsets, pa.array(identities(column.fids))).column
+    return ListColumn(offsets, pa.array(fids_to_values(column.fids))).column

@@ -14,7 +14,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import simplify, take_rows
+from trilith.model.columns.arrow import take_rows, to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings
 
@@ -35,7 +35,7 @@ _MIX = np.uint64(0x9E3779B97F4A7C15)
 
 def read_exact_numbers(column: Column, missing: MissingStrings) -> Exact:
     """Read a column as numbers without rounding 64-bit integers. A float32 is read as its printed decimal."""
-    column = simplify(column)
+    column = to_simplest_type(column)
     if pt.is_float32(column.type) or pt.is_decimal(column.type):
         column = column.cast(pa.string())
     values = parse_numbers(column, missing).values

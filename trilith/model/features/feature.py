@@ -23,14 +23,14 @@ Pooling = Literal["sum", "mean"]
 AnyPooling = Literal["sum", "mean", "attention"]
 
 
-def pooling_key() -> Any:
+def pooling_field() -> Any:
     """Return the job-file key `pooling`, which several feature kinds share."""
     return key(
         "How to pool the embeddings of an example's IDs into one vector.", "mean", default="sum"
     )
 
 
-def attribute_key() -> Any:
+def attribute_of_field() -> Any:
     """Return the job-file key `attribute_of`, which several feature kinds share."""
     return key(
         "Name of the ID feature that this feature describes. The last value is stored per ID and "
@@ -136,7 +136,7 @@ class Feature:
             settings.pop("attribute_of", None)
         return settings
 
-    def trained_settings(self) -> dict[str, str]:
+    def checkpointed_settings(self) -> dict[str, str]:
         """Return the settings that the trained weights depend on. Checkpoints record them to detect changes."""
         return {
             name: format_exact_number(value) if isinstance(value, float) else str(value)

@@ -58,13 +58,16 @@ class Flattener:
         if not isinstance(columns, ColumnSlices):
             return flatten_fids(batch, self._fields)
         if self._last is None or self._last[0] is not columns.whole:
-            self._last = columns.whole, _flatten(columns.whole, columns.whole_size, self._fields)
+            self._last = (
+                columns.whole,
+                _flatten_fid_columns(columns.whole, columns.whole_size, self._fields),
+            )
         return self._last[1].slice(columns.rows, len(self._fields))
 
 
 def flatten_fids(batch: Batch, fields: Sequence[FidField]) -> Flat:
     """Copy a batch's feature IDs into example-major arrays. Attention-pooled fields are left empty."""
-    return _flatten(batch.columns, batch.size, fields)
+    return _flatten_fid_columns(batch.columns, batch.size, fields)
 
 
 def flat_lookup_indices(batch: Batch, fields: Sequence[FidField], lookup: Lookup) -> I64:
@@ -78,10 +81,12 @@ def flat_lookup_indices(batch: Batch, fields: Sequence[FidField], lookup: Lookup
         name: FidColumn(places.view(np.uint64), batch.columns[name].offsets)
         for name, places in lookup.inverse.items()
     }
-    return _flatten(columns, batch.size, fields).fids.view(np.int64)
+    return _flatten_fid_columns(columns, batch.size, fields).fids.view(np.int64)
 
 
-def _flatten(named: Mapping[str, FidColumn], size: int, fields: Sequence[FidField]) -> Flat:
+def _flatten_fid_columns(
+    named: Mapping[str, FidColumn], size: int, fields: Sequence[FidField]
+) -> Flat:
     columns = [
         FidColumn.empty(size) if field.uses_attention else named[field.name] for field in fields
     ]

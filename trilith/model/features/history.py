@@ -9,16 +9,16 @@ import numpy as np
 
 from trilith.base.section import Name, key, section
 from trilith.model.batch import Batch, FidColumn
-from trilith.model.columns.arrow import nulls
+from trilith.model.columns.arrow import null_mask
 from trilith.model.features.categorical import MultiValued
-from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
+from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column_name
 from trilith.model.features.entries import (
     ENTRY_WIDTH,
     SequenceEntries,
     as_lists,
-    identities,
+    fids_to_values,
     is_missing,
-    latest_entries,
+    latest_list_values,
 )
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
@@ -87,7 +87,7 @@ class History(FidFeature):
     def max_ids(self) -> int:
         return self.last
 
-    def trained_settings(self) -> dict[str, str]:
+    def checkpointed_settings(self) -> dict[str, str]:
         """Return the settings that the trained weights depend on. The history length can change freely."""
         return {"pooling": self.pooling}
 
@@ -138,7 +138,7 @@ class Histories(Enricher):
         zero = np.zeros(1, np.int64)
         examples = Examples(Batch(1, {}, np.empty((1, 0), np.float32), zero))
         nothing = SequenceEntries(np.zeros(1, np.bool_), zero)
-        found = latest_entries(examples, zero, nothing, row, np.zeros_like(row), feature.last)
+        found = latest_list_values(examples, zero, nothing, row, np.zeros_like(row), feature.last)
         return replace(found, fids=found.fids | slot_prefix(feature.name, feature.slot))
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
@@ -147,27 +147,29 @@ class Histories(Enricher):
         acted = np.zeros(size, np.bool_) if labels is None else labels.reshape(size, -1)[:, 0] > 0
         for feature, places in zip(self.features, keys.places, strict=True):
             items = examples.columns[feature.of].fids
-            entries = SequenceEntries(acted & ~is_missing(items), identities(items))
+            entries = SequenceEntries(acted & ~is_missing(items), fids_to_values(items))
             # Two features may share rows, so each one reads a copy.
-            found = latest_entries(examples, places, entries, rows.copy(), updates, feature.last)
+            found = latest_list_values(
+                examples, places, entries, rows.copy(), updates, feature.last
+            )
             fids = found.fids | slot_prefix(feature.name, feature.slot)
             examples.columns[feature.name] = replace(found, fids=fids)
         return Enriched(keys.fids, rows, updates)
 
     def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
         return {
-            served_column(feature): as_lists(batch.columns[feature.name])
+            served_column_name(feature): as_lists(batch.columns[feature.name])
             for feature in self.features
         }
 
     def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
         for feature in self.features:
-            name = served_column(feature)
+            name = served_column_name(feature)
             if rows.has_typed_column(name):
                 served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
                 both = FidColumn.concatenate([served, columns[feature.name]])
-                lacks = nulls(rows.column(feature.name, name))
+                lacks = null_mask(rows.column(feature.name, name))
                 # The model that served this may have had a longer history.
                 columns[feature.name] = both.take(
                     np.arange(batch.size) + lacks * batch.size, feature.last

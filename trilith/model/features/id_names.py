@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _PERHAPS_ANOTHER = "^(-?[0-9].*[.eE]|-0|True|TRUE|False|FALSE)"
 
 
-def id_texts(
+def extract_id_strings(
     features: Sequence[ValueFeature], columns: pa.RecordBatch, missing: MissingStrings
 ) -> IdTexts:
     """Return the original strings of all non-missing IDs that the features extract from valid rows.

@@ -57,7 +57,7 @@ class FeatureLayout:
         return tuple(member.name for member in self.fields)
 
     @cached_property
-    def spans(self) -> Mapping[str, slice]:
+    def dense_slices(self) -> Mapping[str, slice]:
         """The slice of the dense input vector that each numeric feature occupies, by feature name."""
         names = enumerate(self.numbers)
         begins = [at for at, name in names if name.partition("\t")[2] not in self.vectors]
@@ -72,7 +72,13 @@ class FeatureLayout:
     @property
     def feature_count(self) -> int:
         """The number of features per example, where all statistics together count as one, and pair counts as none."""
-        return len(self.fields) + len(self.spans) - self.paired - self.counted + bool(self.counted)
+        return (
+            len(self.fields)
+            + len(self.dense_slices)
+            - self.paired
+            - self.counted
+            + bool(self.counted)
+        )
 
     @property
     def dense_width(self) -> int:

@@ -15,7 +15,7 @@ from trilith.model.features.feature import (
     DEFAULT_TABLE,
     DenseFeature,
     FidFeature,
-    attribute_key,
+    attribute_of_field,
     format_exact_number,
 )
 from trilith.model.fids import integer_fids, missing_fid, slot_prefix
@@ -92,7 +92,7 @@ class Numeric(DenseFeature):
     # Whether the scaling is learned. If not, mean defaults to 0 and scale to 1.
     normalised: bool = False
     standardised: bool = False  # whether the learned scaling is linear
-    attribute_of: Name | None = attribute_key()
+    attribute_of: Name | None = attribute_of_field()
 
     def __post_init__(self) -> None:
         if self.attribute_of is not None and self.missing is None and not self.normalised:
@@ -141,7 +141,7 @@ class Numeric(DenseFeature):
                 del settings[flag]
         return settings
 
-    def trained_settings(self) -> dict[str, str]:
+    def checkpointed_settings(self) -> dict[str, str]:
         # The default for missing values does not change what any weight means.
         if self.standardised:
             return {"column": self.column, "transform": self.transform, "scale": STANDARDIZED}
@@ -219,7 +219,7 @@ class Numeric(DenseFeature):
             absent = numbers.missing_mask
             out = np.where(absent, self.to_model_input(np.array(self.missing)), out)
             good |= absent
-        _reject_invalid(
+        _reject_invalid_numbers(
             self.name, self.column, rows, numbers, ~good, _FOR_ALL.get(self.transform, "")
         )
         return np.where(good, out, np.float32(0))
@@ -232,7 +232,7 @@ class Numeric(DenseFeature):
         out = self.to_model_input(np.clip(values, -_LARGEST_NUMBER, _LARGEST_NUMBER))
         bad = np.isinf(values) | (np.isnan(out) & ~numbers.missing_mask)
         if bad.any():
-            _reject_invalid(self.name, self.column, rows, numbers, bad)
+            _reject_invalid_numbers(self.name, self.column, rows, numbers, bad)
         return out
 
     def to_model_input(self, values: F64) -> F32:
@@ -300,7 +300,7 @@ class Bucketised(FidFeature):
     def columns(self) -> tuple[str, ...]:
         return (self.column,)
 
-    def trained_settings(self) -> dict[str, str]:
+    def checkpointed_settings(self) -> dict[str, str]:
         edges = ", ".join(map(format_exact_number, self.boundaries or ()))
         return {"column": self.column, "buckets": self.buckets or f"[{edges}]"}
 
@@ -315,7 +315,9 @@ class Bucketised(FidFeature):
         finite = np.isfinite(numbers.values)
         if finite.all():
             return FidColumn(integer_fids(prefix, self._bucket_indices(numbers.values)))
-        _reject_invalid(self.name, self.column, rows, numbers, ~finite & ~numbers.missing_mask)
+        _reject_invalid_numbers(
+            self.name, self.column, rows, numbers, ~finite & ~numbers.missing_mask
+        )
         fids = integer_fids(prefix, self._bucket_indices(np.where(finite, numbers.values, 0.0)))
         fids[~finite] = missing_fid(prefix)
         return FidColumn(fids)
@@ -336,7 +338,7 @@ class Bucketised(FidFeature):
         return np.where(values > 2.0, large, small).astype(np.int64)
 
 
-def _reject_invalid(
+def _reject_invalid_numbers(
     feature: str, column: str, rows: InputRows, numbers: NumericColumn, bad: Bool, instead: str = ""
 ) -> None:
     """Reject the rows in `bad`, each with a reason for its invalid number. `instead` suggests a transform."""

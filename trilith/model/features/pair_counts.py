@@ -16,7 +16,7 @@ from trilith.model.features.kernels.pair_counts import read_and_count, write_pai
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import PAIR_SLOT
 from trilith.ps.state.label_counts import PAIRS, LabelCounts
-from trilith.ps.state.tables import state_spec
+from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -118,7 +118,7 @@ class PairCounts(CountingEnricher):
     max_rows: int
     shares: Callable[[F32, Mapping[str, F32]], tuple[F32, F32]] | None = None
 
-    table, expires, served_columns = PAIRS, False, ()
+    table, expires, served_column_names = PAIRS, False, ()
 
     @property
     def rule(self) -> LabelCounts:
@@ -146,7 +146,7 @@ class PairCounts(CountingEnricher):
         return _PRIOR if self.shares else 0.0
 
     @property
-    def needs_variables(self) -> bool:
+    def needs_dense_variables(self) -> bool:
         return self.shares is not None
 
     @cached_property
@@ -155,9 +155,13 @@ class PairCounts(CountingEnricher):
 
     def table_spec(self, ttl_s: Mapping[int, int | None], shards: int) -> TableSpec:
         """Return one shard's state table. A row has the slot and the TTL of its key's first ID feature."""
-        own = {slot: ttl_s[slot] for slot in map(_key_slot, self.counted) if slot != PAIR_SLOT}
+        own = {
+            slot: ttl_s[slot]
+            for slot in map(_key_slot_for_features, self.counted)
+            if slot != PAIR_SLOT
+        }
         rule = LabelCounts(-(-self.max_rows // shards))
-        return state_spec(self.table, self.width, rule, own | {PAIR_SLOT: None})
+        return state_table_spec(self.table, self.width, rule, own | {PAIR_SLOT: None})
 
     @cached_property
     def key_rules(self) -> KeyRules:
@@ -175,7 +179,7 @@ class PairCounts(CountingEnricher):
             np.array(rules, np.int64).reshape(-1, 3),
             edges,
             np.array([[*map(codes.index, (*members, None, None)[:2])] for members in keys]),
-            np.array([_key_slot(members) << 48 for members in keys], np.uint64),
+            np.array([_key_slot_for_features(members) << 48 for members in keys], np.uint64),
         )
 
     def key_arguments(self, numbers: F32) -> tuple[U64, tuple[Any, ...]]:
@@ -200,7 +204,7 @@ class PairCounts(CountingEnricher):
             examples.ticks is not None,
         )
         if examples.is_scratch:
-            self.inputs_view(out).fill(np.nan)
+            self.dense_input_slice(out).fill(np.nan)
         slates = np.array([0, batch.size]) if examples.slates is None else examples.slates
         amounts, added = (
             self._increments(examples) if is_training else rows[:0],
@@ -224,9 +228,9 @@ class PairCounts(CountingEnricher):
         amounts[:, :1] = amounts.any(axis=1, keepdims=True) * np.where(views, 1, _NEARLY_ZERO)
         return amounts
 
-    def inputs_view(self, dense: F32) -> F32:
+    def dense_input_slice(self, dense: F32) -> F32:
         return dense[:, self.first : self.first + len(self.features)]
 
 
-def _key_slot(members: tuple[Member, ...]) -> int:
+def _key_slot_for_features(members: tuple[Member, ...]) -> int:
     return next((member.slot for member in members if isinstance(member, Ids)), PAIR_SLOT)

@@ -10,7 +10,7 @@ import pyarrow.types as pt
 from trilith.model.columns.arrow import as_lists, is_list, take_rows
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.numbers import parse_numbers
-from trilith.model.columns.packed import packed_members
+from trilith.model.columns.packed import packed_statistic_names
 from trilith.model.columns.values import python_value, to_identifiers
 from trilith.model.errors import FeatureError
 
@@ -43,7 +43,7 @@ class Rejection(NamedTuple):
     def reason(self) -> str:
         """The reason as a string. It omits the value, so that equal reasons can be counted."""
         subject = _SUBJECTS.get(self.feature, f"feature {self.feature!r}:")
-        column = "the packed column" if packed_members(self.column) else repr(self.column)
+        column = "the packed column" if packed_statistic_names(self.column) else repr(self.column)
         return f"{subject} {column} {self.problem}"
 
     @property

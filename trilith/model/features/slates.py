@@ -66,12 +66,12 @@ def slate_starts(keys: U64, places: I64) -> I64:
     return np.repeat(starts, ends - begins)
 
 
-def run_bounds(numbers: U64 | I64) -> I64:
+def equal_run_bounds(numbers: U64 | I64) -> I64:
     """Return the boundaries (int64[runs + 1]) of the runs of equal values in a non-empty array."""
     begins = np.flatnonzero(numbers[1:] != numbers[:-1]) + 1
     return np.concatenate([[0], begins, [len(numbers)]])
 
 
-def are_adjacent(starts: I64) -> bool:
+def are_slates_contiguous(starts: I64) -> bool:
     """Return whether each slate's rows are adjacent, given the result of slate_starts()."""
     return not (starts[1:] < starts[:-1]).any()

@@ -187,7 +187,7 @@ class FeatureSpec:
         logged = (
             own
             for enricher in self.enrichers
-            if enricher.served_columns
+            if enricher.served_column_names
             for own in enricher.features
         )
         is_safe = all(self.selection is not None and feature.attribute_of for feature in logged)
@@ -197,12 +197,12 @@ class FeatureSpec:
     def logged_column_names(self) -> tuple[str, ...]:
         """The names of the optional columns that hold the stateful feature values logged at serving time."""
         packed = (enricher.column for enricher in self._counting_enrichers)
-        return (*packed, *self.counted_feature_names, *self.served_columns)
+        return (*packed, *self.counted_feature_names, *self.served_value_columns)
 
     @property
-    def served_columns(self) -> tuple[str, ...]:
+    def served_value_columns(self) -> tuple[str, ...]:
         """The names of the columns that hold the histories and attributes logged at serving time."""
-        return tuple(name for enricher in self.enrichers for name in enricher.served_columns)
+        return tuple(name for enricher in self.enrichers for name in enricher.served_column_names)
 
     def slate_keys(self, columns: pa.RecordBatch) -> U64:
         """Return a key for each row that is equal within a slate; see model.features.slates."""
@@ -218,7 +218,7 @@ class FeatureSpec:
         )
         return tuple(feature for feature in numeric if feature.attribute_of == self.recommended)
 
-    def exact_numbers(self, rows: InputRows) -> Exact | None:
+    def unrounded_numerics(self, rows: InputRows) -> Exact | None:
         """Return the unrounded values of the numeric attributes that requests can filter by, or None."""
         found = [
             read_exact_numbers(
@@ -291,7 +291,7 @@ class FeatureSpec:
         text = json.dumps([_RULES_VERSION, described], sort_keys=True, separators=(",", ":"))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
-    def with_computed(
+    def with_computed_columns(
         self, columns: pa.RecordBatch, shared: pa.RecordBatch | None = None
     ) -> tuple[pa.RecordBatch, pa.RecordBatch | None]:
         """Add the computed columns (model.columns.computed) that extract() expects. Raises FeatureError."""
@@ -329,16 +329,16 @@ class FeatureSpec:
             shared_rows = held.get(feature.name, once)
             if shared_rows is not None and _reads_only_columns(shared_rows, feature):
                 found = feature.extract(shared_rows, done)
-                budget.spend(feature.name, len(found.fids) * size)
+                budget.count_ids(feature.name, len(found.fids) * size)
                 done[feature.name] = _repeat_column(found, size)
             elif feature.member_names:
-                budget.spend(
+                budget.count_ids(
                     feature.name, max(len(done[name].fids) for name in feature.member_names)
                 )
                 done[feature.name] = feature.extract(per_row, done)
             else:
                 found = feature.extract(per_row, done)
-                budget.spend(feature.name, len(found.fids))
+                budget.count_ids(feature.name, len(found.fids))
                 done[feature.name] = found
         dense = np.empty((size, self.dense_width), np.float32)
         numbers = self.dense
@@ -348,7 +348,7 @@ class FeatureSpec:
             if names.isdisjoint(self.counted_feature_names):
                 numbers = numbers[: len(numbers) - len(self.counted_feature_names)]
                 dense[:, self.dense_width - len(self.counted_feature_names) :] = np.nan
-        for number, span in zip(numbers, self.layout.spans.values(), strict=False):
+        for number, span in zip(numbers, self.layout.dense_slices.values(), strict=False):
             shared_rows = held.get(number.name, once)
             is_shared = shared_rows is not None and _reads_only_columns(shared_rows, number)
             rows = shared_rows if shared_rows is not None and is_shared else per_row
@@ -356,7 +356,7 @@ class FeatureSpec:
                 number.check_request(rows)
             dense[:, span if number.is_vector else span.start] = number.extract(rows)
         for enricher in self._counting_enrichers:
-            enricher.read_logged(per_row, enricher.inputs_view(dense))
+            enricher.read_logged_statistics(per_row, enricher.dense_input_slice(dense))
         rejections = per_row.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])
@@ -397,7 +397,7 @@ class _IdBudget:
         self._rows = rows
         self._spent = 0
 
-    def spend(self, feature: str, ids: int) -> None:
+    def count_ids(self, feature: str, ids: int) -> None:
         """Count a feature's IDs against the limit. Raises FeatureError if it is exceeded."""
         self._spent += ids
         if self._max_ids is not None and self._spent > self._max_ids:
@@ -414,7 +414,7 @@ def describe_features(spec: FeatureSpec) -> Features:
         FeatureDescription(
             name=feature.name,
             kind=feature.kind,
-            settings=tuple(feature.trained_settings().items()),
+            settings=tuple(feature.checkpointed_settings().items()),
             table=feature.table if isinstance(feature, FidFeature) else None,
             slot=feature.slot if isinstance(feature, FidFeature) else None,
             members=feature.member_names,

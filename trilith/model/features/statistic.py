@@ -87,7 +87,7 @@ class Statistic(DenseFeature):
     def neutral_input(self) -> float:
         return float("nan")
 
-    def trained_settings(self) -> dict[str, str]:
+    def checkpointed_settings(self) -> dict[str, str]:
         after = ("after",) if self.of.after else ()
         return {"scale": "learned", "ids": ", ".join((*self.of.of, *after))}
 

@@ -22,9 +22,9 @@ from trilith.model.kernels import slates as slate_kernels
 from trilith.model.kernels.fids import cross_fids
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 from trilith.ps.merge_rules import as_uint32
-from trilith.ps.state.counters import LARGEST_NUMBER, LAST, WindowedCounters, encode_parts
-from trilith.ps.state.event_order import sort_keys
-from trilith.ps.state.tables import state_spec
+from trilith.ps.state.counters import LARGEST_NUMBER, LAST, WindowedCounters, encode_count_and_sum
+from trilith.ps.state.event_order import event_sort_keys
+from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -129,7 +129,7 @@ class Statistics(CountingEnricher):
     windows_s: tuple[int, ...]
     numbers: tuple[str, ...] = ()
 
-    table, expires, served_columns = "@statistics", False, ()
+    table, expires, served_column_names = "@statistics", False, ()
 
     @cached_property
     def rule(self) -> WindowedCounters:
@@ -152,10 +152,10 @@ class Statistics(CountingEnricher):
         own = {slots[counter.of[0]] for counter in self.counted if len(counter.of) == 1}
         ttl_s = _WINDOWS_KEPT * max(self.windows_s)
         ttls = dict.fromkeys({*own, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
-        return state_spec(self.table, self.width, self.rule, ttls)
+        return state_table_spec(self.table, self.width, self.rule, ttls)
 
     @cached_property
-    def depend_on_slate(self) -> bool:
+    def has_slate_statistics(self) -> bool:
         """Whether any statistic, such as a rank, compares an item with the other items in its slate."""
         return any(statistic.context for statistic in self.inputs)
 
@@ -172,9 +172,9 @@ class Statistics(CountingEnricher):
         return found
 
     def keys(self, examples: Examples) -> Keys:
-        fids = np.empty((1 + len(self._plain_keys), examples.batch.size), np.uint64)
+        fids = np.empty((1 + len(self._unconditioned_keys), examples.batch.size), np.uint64)
         fids[0] = EVERY_ID
-        for at, counter in enumerate(self._plain_keys, 1):
+        for at, counter in enumerate(self._unconditioned_keys, 1):
             out = fids[at]
             # In serving, a column may have a single ID for all candidates.
             out[:] = examples.columns[counter.of[0]].fids
@@ -187,15 +187,15 @@ class Statistics(CountingEnricher):
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:
         seen = None
-        if self._after_action_key is not None:
+        if self._last_action_key is not None:
             seen = self._counter_inputs(examples)
-            keys, more = self._add_pair_keys(examples, self._after_action_key, seen, keys, rows)
+            keys, more = self._add_last_item_keys(examples, self._last_action_key, seen, keys, rows)
             rows = np.concatenate([rows, pull({self.table: more})[self.table]])
         updates = _NOTHING_COUNTED if examples.ticks is None else np.zeros_like(rows)
         inputs = self._compute_statistics(examples, seen, keys.places, as_uint32(rows), updates)
         if examples.needs_inputs and inputs is not examples.dense:
             # Values that a record or request provides take precedence.
-            own = self.inputs_view(examples.writable_dense())
+            own = self.dense_input_slice(examples.writable_dense())
             unknown = np.isnan(own)
             np.copyto(own, inputs, where=examples.is_scratch or bool(unknown.all()) or unknown)
         if examples.ticks is None:
@@ -209,7 +209,7 @@ class Statistics(CountingEnricher):
         """Return an array whose last columns are the statistics. In training, also update the counts."""
         n, measures = (
             examples.batch.size,
-            self._measure_table if examples.needs_inputs else _NO_MEASURES,
+            self._counter_read_array if examples.needs_inputs else _NO_MEASURES,
         )
         # Rows of an odd number of cache lines, or an example's values would all compete for one cache set.
         measured = np.empty((len(measures), 16 * ((n + 15) // 16 | 1)), np.float32)
@@ -222,26 +222,28 @@ class Statistics(CountingEnricher):
         if is_small:
             tick = _time_to_tick(examples.now_us)
             counter_kernels.compute_request_statistics(
-                places, tick, words, *settings, self._context_table, ordered, out
+                places, tick, words, *settings, self._slate_comparison_array, ordered, out
             )
             return out
         seen = seen or self._counter_inputs(examples)
         counter_kernels.measure_and_count(places, *seen, words, as_uint32(updates), *settings)
         if len(measures):
-            slates = seen.slates if self.depend_on_slate else np.array([0, n])
-            slate_kernels.slates_to_inputs(measured, slates, self._context_table, ordered, out)
+            slates = seen.slates if self.has_slate_statistics else np.array([0, n])
+            slate_kernels.slates_to_inputs(
+                measured, slates, self._slate_comparison_array, ordered, out
+            )
         return out
 
     @cached_property
-    def _plain_keys(self) -> list[CounterKey]:
+    def _unconditioned_keys(self) -> list[CounterKey]:
         return [counter for counter in self.counted if not counter.after]
 
     @cached_property
-    def _after_action_key(self) -> CounterKey | None:
+    def _last_action_key(self) -> CounterKey | None:
         return next((counter for counter in self.counted if counter.after), None)
 
     def _counter_inputs(self, examples: Examples) -> _Seen:
-        batch, n, after = examples.batch, examples.batch.size, self._after_action_key
+        batch, n, after = examples.batch, examples.batch.size, self._last_action_key
         slates = np.array([0, n]) if examples.slates is None else examples.slates
         happened = np.zeros((1 + len(self.labels), n), np.uint8)
         orders, items = np.zeros((2, n), np.int64)
@@ -254,20 +256,22 @@ class Statistics(CountingEnricher):
         if batch.labels is not None:
             happened[1:] = (batch.labels.reshape(n, -1) > 0).T
         if after is not None:
-            orders = sort_keys(batch.event_ts_us, batch.ranks)
+            orders = event_sort_keys(batch.event_ts_us, batch.ranks)
         parts = (
-            _NO_PARTS if examples.numbers is None else encode_parts(examples.numbers).reshape(-1)
+            _NO_PARTS
+            if examples.numbers is None
+            else encode_count_and_sum(examples.numbers).reshape(-1)
         )
         return _Seen(slates, examples.ticks, orders, happened, parts, items)
 
-    def _add_pair_keys(
+    def _add_last_item_keys(
         self, examples: Examples, after: CounterKey, seen: _Seen, keys: Keys, rows: F32
     ) -> tuple[Keys, U64]:
         """Add keys for (user's last acted-on item, shown item) pairs. Return all keys and the new keys."""
         (user, item), n = after.of, examples.batch.size
         last, (shown, pairs) = np.empty(n, np.int64), np.empty((2, n), np.uint64)
         shown[:] = examples.columns[item].fids
-        users = keys.places[1 + self._plain_keys.index(CounterKey((user,)))]
+        users = keys.places[1 + self._unconditioned_keys.index(CounterKey((user,)))]
         events = seen.slates, seen.ticks, seen.orders, seen.happened[1], seen.items
         counters = as_uint32(rows), self.rule.layout, self.rule.window_ticks[-1]
         marks, times, orders, lasts = np.empty((4, len(rows)), np.int64)
@@ -280,34 +284,34 @@ class Statistics(CountingEnricher):
         own[last == 0] = -1
         return Keys(np.append(keys.fids, more), np.concatenate([keys.places, own[None]])), more
 
-    def inputs_view(self, dense: F32) -> F32:
+    def dense_input_slice(self, dense: F32) -> F32:
         """Return a view (float32[n, k]) of the statistics, the last columns of `dense`."""
         return dense[:, dense.shape[1] - len(self.inputs) :]
 
     @cached_property
-    def _distinct_measures(self) -> list[tuple[int, int, int, int]]:
+    def _distinct_counter_reads(self) -> list[tuple[int, int, int, int]]:
         """The distinct values to read from the counters, each as (key index, kind, outcome, window)."""
         # The kernel is fastest if the counts and rates of one window are adjacent.
-        measures = set(map(self._measure_spec, self.inputs))
+        measures = set(map(self._counter_read_spec, self.inputs))
         return sorted(
             measures, key=lambda measure: (measure[0], measure[3], measure[1], measure[2])
         )
 
     @cached_property
-    def _measure_table(self) -> I64:
-        return np.array(self._distinct_measures, np.int64).reshape(-1, 4)
+    def _counter_read_array(self) -> I64:
+        return np.array(self._distinct_counter_reads, np.int64).reshape(-1, 4)
 
     @cached_property
-    def _context_table(self) -> I64:
-        number = {measure: at for at, measure in enumerate(self._distinct_measures)}
+    def _slate_comparison_array(self) -> I64:
+        number = {measure: at for at, measure in enumerate(self._distinct_counter_reads)}
         pairs = [
-            (number[self._measure_spec(statistic)], _CONTEXTS[statistic.context])
+            (number[self._counter_read_spec(statistic)], _CONTEXTS[statistic.context])
             for statistic in self.inputs
         ]
         return np.array(pairs, np.int64).reshape(-1, 2)
 
-    def _measure_spec(self, statistic: Statistic) -> tuple[int, int, int, int]:
-        ordered = [*self._plain_keys, *(c for c in self.counted if c.after)]
+    def _counter_read_spec(self, statistic: Statistic) -> tuple[int, int, int, int]:
+        ordered = [*self._unconditioned_keys, *(c for c in self.counted if c.after)]
         outcomes = (VIEW, *self.labels)
         if statistic.measure == "mean":
             outcome = len(outcomes) + self.numbers.index(statistic.outcome)

@@ -17,9 +17,9 @@ from trilith.model.columns.arrow import (
     as_lists,
     dictionary_encode,
     is_list,
-    simplify,
     take_rows,
-    trimmed,
+    to_simplest_type,
+    trim_and_nullify_blanks,
 )
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings
@@ -27,9 +27,9 @@ from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, locate_enc
 from trilith.model.encoder.recipe import FALLBACK_TOKENS
 from trilith.model.errors import FeatureError, ModelError
 from trilith.model.features.attributes import AttributeEnricher
-from trilith.model.features.enricher import Enriched, served_column
-from trilith.model.features.entries import latest_sources
-from trilith.model.features.feature import DenseFeature, attribute_key
+from trilith.model.features.enricher import Enriched, served_column_name
+from trilith.model.features.entries import locate_latest_values
+from trilith.model.features.feature import DenseFeature, attribute_of_field
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.rows import NOT_TEXT
 from trilith.ps.merge_rules import KeepLatest
@@ -102,7 +102,7 @@ class Vector(_VectorFeature):
         False,
         default=True,
     )
-    attribute_of: Name | None = attribute_key()
+    attribute_of: Name | None = attribute_of_field()
 
     def read_vectors(self, rows: InputRows) -> F32:
         """Read lists, Spark vectors and strings such as "[0.1, 0.2]". Reject wrong sizes and invalid values."""
@@ -129,7 +129,7 @@ class Vector(_VectorFeature):
 
 def _parse_vectors(column: Column, size: int, missing: tuple[str, ...]) -> ListColumn:
     """Convert a column in any supported vector format to a list of values per row."""
-    given: Any = simplify(column)
+    given: Any = to_simplest_type(column)
     if pt.is_struct(given.type) and {field.name for field in given.type} == _SPARK_VECTOR:
         given = pa.array(
             [_spark_vector_to_list(value, size) for value in given.to_pylist()],
@@ -150,7 +150,7 @@ def _parse_vectors(column: Column, size: int, missing: tuple[str, ...]) -> ListC
         if pc.any(pc.match_substring(given, "(")).as_py():
             given = pc.replace_substring_regex(given, _SCALAR_REPR, r"\1")
             given = pc.replace_substring_regex(given, _REPR, "")
-        bare = trimmed(pc.utf8_trim(given, "[]{}() \t\r\n"))
+        bare = trim_and_nullify_blanks(pc.utf8_trim(given, "[]{}() \t\r\n"))
         absent = pc.is_in(bare, value_set=pa.array(missing, pa.string()))
         cleaned: Any = pc.if_else(absent, pa.scalar(None, pa.string()), bare)
         given = pc.split_pattern_regex(cleaned, r"\s*[,;|]\s*|\s+")
@@ -186,7 +186,7 @@ class EncodedText(_VectorFeature):
     size: int = key(
         "Number of dimensions of the encoder's output.", 768, ge=1, le=_LARGEST_SIZE, default=384
     )
-    attribute_of: Name | None = attribute_key()
+    attribute_of: Name | None = attribute_of_field()
     # The base directory for a relative encoder path.
     folder: str = ""
     revision: Text | None = key(
@@ -235,10 +235,10 @@ class EncodedText(_VectorFeature):
             if name in kept
         }
 
-    def trained_settings(self) -> dict[str, str]:
+    def checkpointed_settings(self) -> dict[str, str]:
         pin = {"commit": self.commit, "checksum": self.checksum}
         pin["pooling"] = "mean" if self.is_legacy else "declared"
-        return DenseFeature.trained_settings(self) | {
+        return DenseFeature.checkpointed_settings(self) | {
             name: value for name, value in pin.items() if value
         }
 
@@ -325,7 +325,7 @@ class EncodedText(_VectorFeature):
         column, failed = as_strings(rows.scalar_column(self.name, self.column))
         if failed is not None:
             rows.reject(failed, self.name, self.column, NOT_TEXT)
-        distinct, codes = dictionary_encode(trimmed(column))
+        distinct, codes = dictionary_encode(trim_and_nullify_blanks(column))
         return distinct.to_pylist(), codes
 
     def load(self) -> TextEncoder:
@@ -360,7 +360,7 @@ class StoredVectors(AttributeEnricher):
             feature for feature in spec.dense if feature.is_vector and feature.attribute_of
         )
         return cls(
-            found, tuple(spec.layout.spans[feature.name].start for feature in found), expires
+            found, tuple(spec.layout.dense_slices[feature.name].start for feature in found), expires
         )
 
     @property
@@ -374,7 +374,7 @@ class StoredVectors(AttributeEnricher):
             self._vector_views(examples.writable_dense()), keys.places, strict=True
         ):
             lacks, values = np.isnan(vectors[:, 0]), slice(1, 1 + vectors.shape[1])
-            source, new, written = latest_sources(examples, own, ~lacks, rows, updates)
+            source, new, written = locate_latest_values(examples, own, ~lacks, rows, updates)
             vectors[lacks & (source < 0)] = 0
             vectors[lacks & (source == 0)] = rows[own[lacks & (source == 0)], values]
             vectors[lacks & (source > 0)] = vectors[source[lacks & (source > 0)] - 1]
@@ -385,7 +385,7 @@ class StoredVectors(AttributeEnricher):
         pairs = zip(self.features, self._vector_views(batch.dense), strict=True)
         ends = np.arange(batch.size + 1)
         return {
-            served_column(feature): ListColumn(
+            served_column_name(feature): ListColumn(
                 ends * feature.size, pa.array(vectors.flatten())
             ).column
             for feature, vectors in pairs
@@ -394,7 +394,7 @@ class StoredVectors(AttributeEnricher):
     def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         dense = batch.dense.copy()
         for feature, vectors in zip(self.features, self._vector_views(dense), strict=True):
-            name = served_column(feature)
+            name = served_column_name(feature)
             if rows.has_typed_column(name):
                 served = Vector(feature.name, name, feature.size, unit_length=False).read_vectors(
                     rows

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import simplify, trimmed
+from trilith.model.columns.arrow import to_simplest_type, trim_and_nullify_blanks
 from trilith.model.columns.values import as_strings
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import MISSING, InputRows
@@ -116,10 +116,10 @@ class LabelSpec:
 
     def _labels_by_membership(self, rows: InputRows, rule: _Rule) -> F32:
         """Return 1 for the rows whose value satisfies an "in" or "not in" rule, and 0 for the others."""
-        column = simplify(rows.id_column(_FEATURE, self.column))
+        column = to_simplest_type(rows.id_column(_FEATURE, self.column))
         slot = np.uint64(0)
         if pt.is_string(column.type):
-            column = trimmed(column)
+            column = trim_and_nullify_blanks(column)
         found = column_fids(slot, column, rows.missing)
         wanted = column_fids(slot, pa.array(rule.values, pa.string()), rows.missing)
         positive = np.isin(found, wanted, invert=rule.sign == "not in")
@@ -191,7 +191,7 @@ def _class_masks(rows: InputRows, column: str, encoding: str) -> list[Bool]:
             for value in encoding.split("/")
         ]
     words: Any = pc.call_function(
-        "utf8_lower", [trimmed(as_strings(rows.scalar_column(_FEATURE, column))[0])]
+        "utf8_lower", [trim_and_nullify_blanks(as_strings(rows.scalar_column(_FEATURE, column))[0])]
     )
     return [np.asarray(pc.is_in(words, pa.array([value]))) for value in encoding.split("/")]
 

@@ -60,23 +60,23 @@ class LabelExtremes(SampleMerger):
         current[_KEPT : _KEPT + len(extremes)] = extremes
 
 
-def extremes_shapes(loss: Loss) -> dict[str, DenseShape]:
+def extremes_variable_shapes(loss: Loss) -> dict[str, DenseShape]:
     """Return the shape of the variable of each numeric label."""
     shape = DenseShape((2, _KEPT + 2 * _PER_SIDE), optimizer=LabelExtremes())
-    return {extremes_name(label): shape for label in loss.numeric_labels}
+    return {extremes_variable_name(label): shape for label in loss.numeric_labels}
 
 
-def extremes_name(label: str = "") -> str:
+def extremes_variable_name(label: str = "") -> str:
     return f"{EXTREMES}:{label}" if label else EXTREMES
 
 
-def is_ordinary_label(label: float, extremes: F32) -> bool:
+def is_inlier_label(label: float, extremes: F32) -> bool:
     """Return whether a label needs no limit, and changes nothing in its variable except the count SEEN."""
     low, high = (extremes.item(0, _KEPT + _PER_SIDE + side) for side in (-1, 0))
     return 2 * _PER_SIDE <= extremes.item(0, SEEN) < _PERIOD and low <= label <= high
 
 
-def limit_outliers(
+def neutralize_outliers(
     batch: Batch, loss: Loss, dense: Mapping[str, F32]
 ) -> tuple[Batch, dict[str, F32]]:
     """Replace each outlier with the nearest other label, and give a gross one no weight.
@@ -85,7 +85,7 @@ def limit_outliers(
     """
     updates: dict[str, F32] = {}
     for label in loss.numeric_labels:
-        stored = dense.get(extremes_name(label))
+        stored = dense.get(extremes_variable_name(label))
         if stored is None or batch.labels is None or not batch.size:
             continue
         labels = batch.labels.copy()
@@ -104,7 +104,7 @@ def limit_outliers(
         outliers = own[is_gross & is_new]
         _warn_about_outliers(outliers, int(stored[0, _LIMITED]), low, high)
         sample = np.append((is_new.sum(), len(outliers)), new)
-        updates[extremes_name(label)] = sample.astype(np.float32)[None]
+        updates[extremes_variable_name(label)] = sample.astype(np.float32)[None]
         # A model on top of a base model has no label statistics.
         seen, known = stored[:, SEEN].sum(), dense.get(loss.variable)
         if known is not None and len(old) and (old[0] < low or old[-1] > high):

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.model.kernels.attention import PLACES, UNITS, attend, attend_gradient
 from trilith.model.model import DenseShape
-from trilith.model.models.embedding import field_offsets
+from trilith.model.models.embedding import field_id_offsets
 from trilith.model.models.scratch import Scratch
 
 if TYPE_CHECKING:
@@ -80,13 +80,16 @@ class AttentionPooling:
         units: Value = (h @ weight[0] + (h * q) @ weight[1] + q @ weight[2] + by_place).apply(
             "Relu"
         )
-        return ((units @ out[:, None] + padded.mean_weight.expand_dims(1)) * h).sum(1)
+        return ((units @ out[:, None] + padded.mean_pooling_weight.expand_dims(1)) * h).sum(1)
 
     def _kernel_args(self, inputs: Inputs) -> tuple[F32, int, int, I64, I64, I64]:
-        rows = for_kernel(inputs.rows[self._field.table]).reshape(-1)
+        rows = as_kernel_input(inputs.rows[self._field.table]).reshape(-1)
         inverse = inputs.lookups[self._field.table].inverse
-        targets, entries = for_kernel(inverse[self._target]), for_kernel(inverse[self.name])
-        return rows, self._width, self._lead, targets, entries, field_offsets(inputs, self.name)
+        targets, entries = (
+            as_kernel_input(inverse[self._target]),
+            as_kernel_input(inverse[self.name]),
+        )
+        return rows, self._width, self._lead, targets, entries, field_id_offsets(inputs, self.name)
 
     def _activations(self, inputs: Inputs) -> tuple[F32, F32]:
         """Return the buffers in which forward() saves its activations for backward()."""
@@ -95,5 +98,5 @@ class AttentionPooling:
         return units.reshape(-1), self._scratch.matrix("shares", entries, 1).reshape(-1)
 
     def _flat_variables(self, dense: Mapping[str, F32]) -> tuple[F32, F32, F32]:
-        weight, places, out = (for_kernel(dense[name]).reshape(-1) for name in self._variables)
+        weight, places, out = (as_kernel_input(dense[name]).reshape(-1) for name in self._variables)
         return weight, places, out

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.jit.kernel_target import native_target
 from trilith.model.models.kernels.bfloat16 import BLOCK, multiply, sum_outer_products
 from trilith.model.models.kernels.pair_tile import COLUMNS, ROWS
@@ -36,25 +36,30 @@ class Bfloat16Products(LayerProducts):
         self._is_native, self._scratch = is_native, Scratch()
 
     def forward(self, x: F32, weight: F32, out: F32) -> None:
-        if _is_small_product(len(x), *weight.shape):
+        if _is_small_matmul(len(x), *weight.shape):
             super().forward(x, weight, out)
         else:
             self._multiply(x, weight, out, transposes=False)
 
     def input_gradient(self, dout: F32, weight: F32, dx: F32) -> None:
-        if _is_small_product(len(dout), *weight.shape):
+        if _is_small_matmul(len(dout), *weight.shape):
             super().input_gradient(dout, weight, dx)
         else:
             self._multiply(dout, weight, dx, transposes=True)
 
     def weight_gradient(self, x: F32, dout: F32) -> F32:
         (n, k), m = x.shape, dout.shape[1]
-        if _is_small_product(n, k, m) or len(dout) != n:  # NumPy reports a mismatch
+        if _is_small_matmul(n, k, m) or len(dout) != n:  # NumPy reports a mismatch
             return super().weight_gradient(x, dout)
         out, depth = np.empty((k, m), np.float32), BLOCK // 2 + 1
         scratch = self._buffers(depth * (k + COLUMNS), depth * (m + COLUMNS), out.size)
         sum_outer_products(
-            _flatten(x), _flatten(dout), n, out.reshape(-1), self._is_native, *scratch
+            _to_flat_kernel_array(x),
+            _to_flat_kernel_array(dout),
+            n,
+            out.reshape(-1),
+            self._is_native,
+            *scratch,
         )
         return out
 
@@ -65,18 +70,27 @@ class Bfloat16Products(LayerProducts):
         depth = (k + 1) // 2
         left, panels = self._buffers(depth * ROWS, depth * (m + COLUMNS))
         flat = out.reshape(-1)
-        multiply(_flatten(x), _flatten(weight), k, transposes, flat, self._is_native, left, panels)
+        multiply(
+            _to_flat_kernel_array(x),
+            _to_flat_kernel_array(weight),
+            k,
+            transposes,
+            flat,
+            self._is_native,
+            left,
+            panels,
+        )
 
     def _buffers(self, *sizes: int) -> list[F32]:
         return [self._scratch.matrix(str(at), 1, size)[0] for at, size in enumerate(sizes)]
 
 
-def _is_small_product(n: int, k: int, m: int) -> bool:
+def _is_small_matmul(n: int, k: int, m: int) -> bool:
     return min(n, k, m) < COLUMNS or n * k * m < _LEAST_WORK
 
 
-def _flatten(matrix: F32) -> F32:
-    return for_kernel(matrix).reshape(-1)
+def _to_flat_kernel_array(matrix: F32) -> F32:
+    return as_kernel_input(matrix).reshape(-1)
 
 
 @cache
@@ -97,7 +111,7 @@ def is_bfloat16_selected(precision: str) -> bool:
     return has_avx512_bf16() and (precision == "bfloat16" or "sse4a" in _cpu_features())
 
 
-def training_products(precision: str) -> LayerProducts:
+def select_training_matmuls(precision: str) -> LayerProducts:
     """Return the products for one model to train with on this CPU, given `train.precision`."""
     if precision != "float32" and is_bfloat16_selected(precision):
         return Bfloat16Products(is_native=has_avx512_bf16()) if _passes_self_test() else FLOAT32

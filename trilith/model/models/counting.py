@@ -12,7 +12,7 @@ import numpy as np
 
 from trilith.base.section import section
 from trilith.model.batch import Gradients
-from trilith.model.models.options import ModelOptions, kind_field
+from trilith.model.models.options import ModelOptions, kind_option
 from trilith.model.models.scratch import SavedForward
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class CountingModel(ModelOptions):
     needs_ids = False
     predicts = False
 
-    kind: Literal["counting"] = kind_field()
+    kind: Literal["counting"] = kind_option()
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads

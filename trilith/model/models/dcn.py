@@ -17,9 +17,9 @@ from trilith.model.models.options import (
     ModelOptions,
     Width,
     Widths,
-    dim_field,
-    hidden_field,
-    kind_field,
+    dim_option,
+    hidden_option,
+    kind_option,
 )
 from trilith.model.models.scratch import SavedForward, Scratch
 
@@ -132,8 +132,8 @@ class DcnModel(ModelOptions):
     has_layers = True
     pools = True
 
-    dim: int = dim_field()
-    hidden: Widths = hidden_field()
+    dim: int = dim_option()
+    hidden: Widths = hidden_option()
     cross_layers: int = key("Number of cross layers.", 3, ge=1, le=MOST_LAYERS, default=2)
     rank: Width | None = key(
         "Rank of the cross layers' weight matrices. Lower ranks are cheaper. If null, full-rank "
@@ -146,7 +146,7 @@ class DcnModel(ModelOptions):
         "stacked",
         default="parallel",
     )
-    kind: Literal["dcn"] = kind_field()
+    kind: Literal["dcn"] = kind_option()
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads

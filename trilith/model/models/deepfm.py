@@ -12,7 +12,13 @@ from trilith.model.errors import ModelOptionsError
 from trilith.model.model import DenseShape, LayeredOutputs
 from trilith.model.models.fm import fm_onnx_logits
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
-from trilith.model.models.options import ModelOptions, Widths, dim_field, hidden_field, kind_field
+from trilith.model.models.options import (
+    ModelOptions,
+    Widths,
+    dim_option,
+    hidden_option,
+    kind_option,
+)
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.scratch import SavedForward, Scratch
 
@@ -63,9 +69,9 @@ class DeepFm:
         }
 
     def forward(self, inputs: Inputs) -> F32:
-        return self.forward_layered(inputs).logits
+        return self.forward_with_dense_part(inputs).logits
 
-    def forward_layered(self, inputs: Inputs) -> LayeredOutputs:
+    def forward_with_dense_part(self, inputs: Inputs) -> LayeredOutputs:
         logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense)
         columns = self._product.assign_columns(inputs)
         x = self._scratch.matrix("x", inputs.batch.size, self._product.width)
@@ -83,12 +89,14 @@ class DeepFm:
         logits = linear_logits(candidates.dense[LINEAR], candidates.numbers)
         of_all = self._scratch.matrix("shared", 1, shared * dim).reshape(-1)
         x = self._packed.input_buffer(n, vectors + self._layout.dense_width)
-        self._embedding.add_candidates(candidates, logits, of_all, x)
+        self._embedding.add_candidate_logits(candidates, logits, of_all, x)
         x[:n, vectors:] = candidates.numbers
-        self._packed.add(of_all, x, self._weight_rows(candidates.order), candidates.dense, logits)
+        self._packed.add(
+            of_all, x, self._weight_rows_for_order(candidates.order), candidates.dense, logits
+        )
         return logits
 
-    def _weight_rows(self, order: I64) -> I64:
+    def _weight_rows_for_order(self, order: I64) -> I64:
         key = order.tobytes()
         found = self._input_mappings.get(key)
         if found is None:
@@ -116,7 +124,7 @@ class DeepFm:
         rows = self._embedding.backward_pairs(
             inputs, dlogits, sums, x, dx, columns, max(examples, 1)
         )
-        self._product.add_to(rows, examples)
+        self._product.add_embedding_gradients(rows, examples)
         return Gradients(rows, grads)
 
     def backward_layers(self, dlogits: F32) -> Gradients:
@@ -125,7 +133,7 @@ class DeepFm:
         grads, dx = self._backward_mlp(dlogits, inputs, h)
         examples = inputs.batch.size
         rows = self._embedding.backward(inputs, np.zeros_like(dlogits), dx, columns, examples)
-        self._product.add_to(rows, examples)
+        self._product.add_embedding_gradients(rows, examples)
         return Gradients(rows, grads)
 
     def _backward_mlp(self, dlogits: F32, inputs: Inputs, h: F32) -> tuple[dict[str, F32], F32]:
@@ -149,8 +157,8 @@ class DeepFmModel(ModelOptions):
     has_heads = True
     pools = True
 
-    dim: int = dim_field()
-    hidden: Widths = hidden_field()
+    dim: int = dim_option()
+    hidden: Widths = hidden_option()
     experts: int | None = key(
         "Number of expert MLPs that each label mixes with its own gate (MMoE), for jobs with several "
         "`labels`. If null, all labels share one MLP.",
@@ -159,7 +167,7 @@ class DeepFmModel(ModelOptions):
         le=64,
         default=None,
     )
-    kind: Literal["deepfm"] = kind_field()
+    kind: Literal["deepfm"] = kind_option()
 
     def identity_settings(self) -> dict[str, Any]:
         settings = ModelOptions.identity_settings(self)

@@ -90,7 +90,7 @@ class DerivedModel:
         shape = self.row_width, self.leading_zeros
         self._derivations: list[DerivedFieldLayer] = [
             *(AttentionPooling(field, *shape) for field in layout.fields if field.uses_attention),
-            *(Projection(name, layout.spans[name], *shape) for name in layout.vectors),
+            *(Projection(name, layout.dense_slices[name], *shape) for name in layout.vectors),
         ]
         self._pending: SavedForward[None] = SavedForward()
 
@@ -166,14 +166,14 @@ class DerivedLayers(DerivedModel):
         self._all_at_once = np.zeros(len(plain), np.int64)
         self._saved_pairs: SavedForward[tuple[F32, F32]] = SavedForward()
 
-    def forward_layered(self, inputs: Inputs) -> LayeredOutputs:
+    def forward_with_dense_part(self, inputs: Inputs) -> LayeredOutputs:
         inputs, n = self._add_derived_embeddings(inputs), inputs.batch.size
         if self._layered is None:
             found = LayeredOutputs(
                 self.inner.forward(inputs), np.zeros(n, np.float32), inputs.batch.dense
             )
         else:
-            found = self._layered.forward_layered(inputs)
+            found = self._layered.forward_with_dense_part(inputs)
         plain = np.empty((n, self._plain.width), np.float32)
         self._plain.forward(inputs, np.zeros(n, np.float32), plain)
         others = np.einsum("nfd->nd", plain.reshape(n, -1, self._dim))

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.model.kernels.embedding import gather, gather_pooled, scatter, scatter_pooled
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class Embedding:
 
     def forward(self, inputs: Inputs, linear: F32, x: F32) -> None:
         """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width]."""
-        rows = {table: for_kernel(found).reshape(-1) for table, found in inputs.rows.items()}
+        rows = {table: as_kernel_input(found).reshape(-1) for table, found in inputs.rows.items()}
         width, lead, out = self.row_width, self._lead, x.reshape(-1)
         columns = self._columns
         for table, (names, fields) in self._single_fields.items():
@@ -52,7 +52,7 @@ class Embedding:
             gather(rows[table], width, lead, inverse, columns[fields], linear, out)
         for f, field in self._pooled_fields:
             inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets = field_offsets(inputs, field.name)
+            offsets = field_id_offsets(inputs, field.name)
             mean = field.pooling == "mean"
             gather_pooled(
                 rows[field.table], width, lead, inverse, offsets, mean, columns[f], linear, out
@@ -75,7 +75,7 @@ class Embedding:
             table: np.zeros((len(lookup.fids), self.row_width), np.float32)
             for table, lookup in inputs.lookups.items()
         }
-        width, lead, dvectors = self.row_width, self._lead, for_kernel(dx).reshape(-1)
+        width, lead, dvectors = self.row_width, self._lead, as_kernel_input(dx).reshape(-1)
         columns = self._columns if columns is None else columns
         times = np.float32(scale)
         for table, (names, fields) in self._single_fields.items():
@@ -84,7 +84,7 @@ class Embedding:
             scatter(dlinear, dvectors, times, columns[fields], inverse, width, lead, out)
         for f, field in self._pooled_fields:
             inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets = field_offsets(inputs, field.name)
+            offsets = field_id_offsets(inputs, field.name)
             mean = field.pooling == "mean"
             out = grads[field.table].reshape(-1)
             scatter_pooled(
@@ -93,9 +93,9 @@ class Embedding:
         return grads
 
 
-def field_offsets(inputs: Inputs, name: str) -> I64:
+def field_id_offsets(inputs: Inputs, name: str) -> I64:
     """Return the offsets of each example's feature IDs, even if the column has exactly one per example."""
     offsets = inputs.batch.columns[name].offsets
     if offsets is None:
         return np.arange(inputs.batch.size + 1, dtype=np.int64)
-    return for_kernel(offsets)
+    return as_kernel_input(offsets)

@@ -10,7 +10,7 @@ from trilith.base.section import section
 from trilith.model.batch import Gradients
 from trilith.model.graph import pairwise_products
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
-from trilith.model.models.options import ModelOptions, dim_field, kind_field
+from trilith.model.models.options import ModelOptions, dim_option, kind_option
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.scratch import SavedForward, Scratch
 
@@ -59,7 +59,7 @@ class FactorisationMachine:
     def forward_candidates(self, candidates: Candidates) -> F32:
         logits = linear_logits(candidates.dense[LINEAR], candidates.numbers, precise=True)
         nowhere = np.empty((0, 0), np.float32)
-        self._embedding.add_candidates(candidates, logits, nowhere.reshape(-1), nowhere)
+        self._embedding.add_candidate_logits(candidates, logits, nowhere.reshape(-1), nowhere)
         return logits
 
     def to_onnx(self, given: GraphInputs) -> Value:
@@ -86,8 +86,8 @@ class FmModel(ModelOptions):
     by_example = True
     pools = True
 
-    dim: int = dim_field()
-    kind: Literal["fm"] = kind_field()
+    dim: int = dim_option()
+    kind: Literal["fm"] = kind_option()
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.section import section
 from trilith.model.batch import Gradients
 from trilith.model.kernels.candidates import add_weights, add_weights_small
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
-from trilith.model.models.options import ModelOptions, kind_field
+from trilith.model.models.options import ModelOptions, kind_option
 from trilith.model.models.scratch import SavedForward
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class LogisticRegression:
 
     def forward_candidates(self, candidates: Candidates) -> F32:
         logits = linear_logits(candidates.dense[LINEAR], candidates.numbers)
-        rows = for_kernel(candidates.rows).reshape(-1)
+        rows = as_kernel_input(candidates.rows).reshape(-1)
         add = add_weights_small if len(candidates.places) <= BRIEF else add_weights
         add(rows, candidates.places, candidates.shared, logits)
         return logits
@@ -74,7 +74,7 @@ class LogisticModel(ModelOptions):
     is_linear = True
     needs_ids = False
 
-    kind: Literal["logistic"] = kind_field()
+    kind: Literal["logistic"] = kind_option()
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.model.kernels.layers import bias_relu, relu_gradient
 from trilith.model.kernels.shares import sum_field_vectors, sum_field_vectors_gradient
 from trilith.model.kernels.sparse_product import BLOCK, sparse_backward
@@ -117,7 +117,7 @@ class Mlp:
             self._layers[i].forward(
                 self._outputs[-1], dense[self._weight_name(i)], h, inputs.products
             )
-            bias_relu(h, for_kernel(dense[self._bias_name(i)]))
+            bias_relu(h, as_kernel_input(dense[self._bias_name(i)]))
             self._outputs.append(h)
         return self._outputs[-1]
 

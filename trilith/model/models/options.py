@@ -21,12 +21,12 @@ Width = Annotated[int, bounded(ge=1, le=65_536)]
 Widths = tuple[Width, ...]
 
 
-def dim_field() -> Any:
+def dim_option() -> Any:
     """Return the job-file key `dim`, which several model kinds share."""
     return key("Size of each ID's embedding vector.", 8, ge=1, le=4_096, default=16)
 
 
-def hidden_field() -> Any:
+def hidden_option() -> Any:
     """Return the job-file key `hidden`, which several model kinds share."""
     return key(
         "Widths of the MLP's layers, first to last.",
@@ -37,7 +37,7 @@ def hidden_field() -> Any:
     )
 
 
-def kind_field() -> Any:
+def kind_option() -> Any:
     """Return the `kind` field, which the job-file reference describes with the class docstring."""
     return field(kw_only=True, metadata={"title": "Kind"})
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.kernels.candidates import add_pairs, add_pairs_small
 from trilith.model.kernels.embedding import gather_pooled, scatter_pooled
@@ -17,7 +17,7 @@ from trilith.model.kernels.interaction import (
     pooled_gradient,
     scatter_pairs,
 )
-from trilith.model.models.embedding import Embedding, field_offsets
+from trilith.model.models.embedding import Embedding, field_id_offsets
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
@@ -43,28 +43,30 @@ class PairEmbedding(Embedding):
         flat_sums = sums.reshape(-1)
         for table, (names, fields) in self._single_fields.items():
             rows, places = (
-                for_kernel(inputs.rows[table]),
+                as_kernel_input(inputs.rows[table]),
                 inputs.lookups[table].inverse_index(names),
             )
             own = np.empty(len(rows), np.float32)
             chosen = columns[fields]
             gather_pairs(rows.reshape(-1), dim, places, chosen, own, logits, flat_sums, flat)
         for f, field in self._pooled_fields:
-            rows = for_kernel(inputs.rows[field.table]).reshape(-1)
+            rows = as_kernel_input(inputs.rows[field.table]).reshape(-1)
             inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets, mean = field_offsets(inputs, field.name), field.pooling == "mean"
+            offsets, mean = field_id_offsets(inputs, field.name), field.pooling == "mean"
             gather_pooled(rows, 1 + dim, 1, inverse, offsets, mean, columns[f], logits, flat)
             add_pooled(flat, columns[f], dim, logits, flat_sums)
         add_squares(flat_sums, dim, logits)
         return sums
 
-    def add_candidates(self, candidates: Candidates, logits: F32, shared: F32, x: F32) -> None:
+    def add_candidate_logits(
+        self, candidates: Candidates, logits: F32, shared: F32, x: F32
+    ) -> None:
         """Add the candidates' linear and pairwise terms to `logits` (float32[n]).
 
         Embeddings are written in candidates.order: shared fields to `shared` (float32[D]), and the others to
         the start of each row of `x` (float32[>= n, E]). If x has no columns, none are written.
         """
-        rows = for_kernel(candidates.rows)
+        rows = as_kernel_input(candidates.rows)
         add = add_pairs_small if len(candidates.places) <= BRIEF else add_pairs
         add(
             rows.reshape(-1),
@@ -104,7 +106,7 @@ class PairEmbedding(Embedding):
         }
         for table, (names, fields) in self._single_fields.items():
             rows, places = (
-                for_kernel(inputs.rows[table]),
+                as_kernel_input(inputs.rows[table]),
                 inputs.lookups[table].inverse_index(names),
             )
             chosen, out = columns[fields], grads[table].reshape(-1)
@@ -113,7 +115,7 @@ class PairEmbedding(Embedding):
             )
         for f, field in self._pooled_fields:
             inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets, mean = field_offsets(inputs, field.name), field.pooling == "mean"
+            offsets, mean = field_id_offsets(inputs, field.name), field.pooling == "mean"
             pooled_gradient(dlogits, pulls, flat, columns[f], dim, share, flat_dx)
             out = grads[field.table].reshape(-1)
             scatter_pooled(

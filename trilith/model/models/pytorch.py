@@ -11,16 +11,21 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.base.arrays import for_kernel
+from trilith.base.arrays import as_kernel_input
 from trilith.base.machine import available_cpus
 from trilith.base.section import key, section
 from trilith.model.batch import Gradients
 from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.embedding import Embedding
-from trilith.model.models.options import ModelOptions, dim_field, kind_field
+from trilith.model.models.options import ModelOptions, dim_option, kind_option
 from trilith.model.models.scratch import SavedForward, Scratch
-from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_buffers, seeded_rng
+from trilith.model.models.torch_module import (
+    ModuleSpec,
+    import_torch,
+    persistent_buffers,
+    seeded_rng,
+)
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
@@ -62,7 +67,7 @@ class ModuleModel:
             name: _to_numpy(parameter).copy() for name, parameter in self._parameters.items()
         }
         self._buffers = {
-            n: _to_numpy(buffer).copy() for n, buffer in saved_buffers(self._module).items()
+            n: _to_numpy(buffer).copy() for n, buffer in persistent_buffers(self._module).items()
         }
         self._size = sum(array.size for array in self._initial.values())
         self._cpu_count = available_cpus()
@@ -117,10 +122,12 @@ class ModuleModel:
                 self._to_tensor(dlogits).reshape(logits.shape),
                 materialize_grads=True,
             )
-        dids, dlinear, *dhistories = (for_kernel(_to_numpy(grad)) for grad in found[: len(leaves)])
+        dids, dlinear, *dhistories = (
+            as_kernel_input(_to_numpy(grad)) for grad in found[: len(leaves)]
+        )
         rows = self._embedding.backward(inputs, dlinear, dids)
         for field, padded in zip(self._spec.history_fields, dhistories, strict=True):
-            places = for_kernel(inputs.lookups[field.table].inverse[field.name])
+            places = as_kernel_input(inputs.lookups[field.table].inverse[field.name])
             entries, out = (
                 padded[_history_mask(inputs, field)].reshape(-1),
                 rows[field.table].reshape(-1),
@@ -227,10 +234,10 @@ class ModuleModel:
         own = [*self._parameters.values(), *map(self._module.get_buffer, self._buffers)]
         with self._torch.no_grad():
             for tensor, values in zip(own, state, strict=True):
-                tensor.copy_(self._torch.from_numpy(for_kernel(values)))
+                tensor.copy_(self._torch.from_numpy(as_kernel_input(values)))
 
     def _to_tensor(self, array: Any) -> Any:
-        return self._torch.from_numpy(for_kernel(array)).to(self._device or "cpu")
+        return self._torch.from_numpy(as_kernel_input(array)).to(self._device or "cpu")
 
     def _set_thread_count(self, threads: int) -> None:
         """Set the number of PyTorch threads for the calling thread. A forked process always gets one."""
@@ -261,7 +268,7 @@ class PyTorchModel(ModelOptions):
         "my_ranker:Ranker",
         pattern=r"^[\w.]+:[\w.]+$",
     )
-    dim: int = dim_field()
+    dim: int = dim_option()
     arguments: dict[str, Any] | None = key(
         "Keyword arguments passed to the module's class after the shapes argument.",
         {"hidden": [64, 32]},
@@ -287,7 +294,7 @@ class PyTorchModel(ModelOptions):
         "torch",
         default="onnx",
     )
-    kind: Literal["torch"] = kind_field()
+    kind: Literal["torch"] = kind_option()
     folder: str = "."
     seed: int = 0
 

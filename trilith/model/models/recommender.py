@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from trilith.base.section import Name, Text, bounded, key, section
 from trilith.model.models.counting import Counting
-from trilith.model.models.options import ModelOptions, kind_field
+from trilith.model.models.options import ModelOptions, kind_option
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -96,7 +96,7 @@ class RecommenderModel(ModelOptions):
         default=50,
     )
     seed: int = 0
-    kind: Literal["recommender"] = kind_field()
+    kind: Literal["recommender"] = kind_option()
 
     def with_job_settings(self, folder: Path, seed: int) -> Self:
         del folder
@@ -112,7 +112,7 @@ class RecommenderModel(ModelOptions):
 
         slots = {field.name: field.slot for field in layout.fields}
         sizes = self.neighbors, self.history
-        spans = {name: (own.start, own.stop) for name, own in layout.spans.items()}
+        spans = {name: (own.start, own.stop) for name, own in layout.dense_slices.items()}
         attributes, numbers = list[ItemAttribute](), list[ItemAttribute]()
         for attribute in layout.attributes:
             found = ItemAttribute(

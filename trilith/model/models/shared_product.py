@@ -114,7 +114,7 @@ class SharedProduct:
     def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: LayerProducts) -> F32:
         """Return the weight gradient, and write the gradient of the embeddings in the input `x` to `dx`.
 
-        Dense inputs get no gradient. For the low-cardinality fields, which are not in `x`, call add_to().
+        Dense inputs get no gradient. For the low-cardinality fields, which are not in `x`, call add_embedding_gradients().
         """
         vectors = x.shape[1] - self._dense_width
         if not self._shared:
@@ -134,7 +134,7 @@ class SharedProduct:
         ]
         return dweight
 
-    def add_to(self, grads: Mapping[str, F32], scale: float) -> None:
+    def add_embedding_gradients(self, grads: Mapping[str, F32], scale: float) -> None:
         """After backward(), add the low-cardinality fields' scaled embedding gradients to `grads`."""
         times, lead, column = np.float32(scale), self._lead, self._field_offsets[:1]
         for field, taught in zip(

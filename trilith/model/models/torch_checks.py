@@ -11,7 +11,7 @@ import numpy as np
 
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
-from trilith.model.models.torch_module import import_torch, saved_buffers, seeded_rng
+from trilith.model.models.torch_module import import_torch, persistent_buffers, seeded_rng
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -39,9 +39,9 @@ def validate_spec(spec: ModuleSpec) -> ModuleSpec:
                 ):  # a layer that starts at zero would hide the layers below it
                     parameter.uniform_(0, 0.1)
         trial = _ModuleChecker(spec, module)
-        trial.check_zeros()
-        trial.check_histories()
-        trial.check_independence()
+        trial.check_zero_inputs()
+        trial.check_empty_histories()
+        trial.check_row_independence()
         trial.check_buffers()
     return trial.spec
 
@@ -51,9 +51,11 @@ class _ModuleChecker:
 
     def __init__(self, spec: ModuleSpec, module: Any) -> None:
         self.spec, self._module, self._torch = spec, module, import_torch()
-        self._initial = {name: buffer.clone() for name, buffer in saved_buffers(module).items()}
+        self._initial = {
+            name: buffer.clone() for name, buffer in persistent_buffers(module).items()
+        }
 
-    def check_zeros(self) -> None:
+    def check_zero_inputs(self) -> None:
         """Check that the module's output is finite for all-zero inputs, such as padding or unknown IDs."""
         padded = self.spec.synthetic_inputs(_EXAMPLES, empty=())
         if not self._has_finite_outputs(padded):
@@ -69,7 +71,7 @@ class _ModuleChecker:
                 self.spec.path,
             )
 
-    def check_histories(self) -> None:
+    def check_empty_histories(self) -> None:
         """Check that the module handles empty histories. If not, try giving it one all-zero entry instead."""
         names = tuple(self.spec.shapes.histories)
         # Synthetic numbers can lie outside a module's domain. That says nothing about its histories.
@@ -84,7 +86,7 @@ class _ModuleChecker:
                     f"Build masks from x.lengths[{empty[0]!r}], not from the values"
                 )
 
-    def check_independence(self) -> None:
+    def check_row_independence(self) -> None:
         """Check that an example's logit is deterministic and independent of the other examples in its batch."""
         arrays = self.spec.synthetic_inputs(_EXAMPLES)
         together = self._predict_logits(arrays)
@@ -110,7 +112,7 @@ class _ModuleChecker:
             self._reset_module(training=True)
             with seeded_rng(0), streaming_batch_norm(n) as mode:
                 self.spec.logits(self._module, self._to_tensors(self.spec.synthetic_inputs(n)))
-            buffers = saved_buffers(self._module).items()
+            buffers = persistent_buffers(self._module).items()
             handled = {*map(id, mode.updated)}
             states.append(
                 {

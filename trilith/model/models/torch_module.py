@@ -116,7 +116,7 @@ class ModuleSpec:
 
     @cached_property
     def shapes(self) -> ModuleShapes:
-        spans, vectors = self.layout.spans, self.layout.vectors
+        spans, vectors = self.layout.dense_slices, self.layout.vectors
         return ModuleShapes(
             dim=self.dim,
             ids=tuple(field.name for field in self.id_fields),
@@ -150,7 +150,7 @@ class ModuleSpec:
 
     def inputs(self, tensors: Sequence[Any]) -> ModuleInputs:
         ids, linear, dense, *lists = tensors
-        spans, shapes = self.layout.spans, self.shapes
+        spans, shapes = self.layout.dense_slices, self.shapes
         lengths = dict(zip(shapes.histories, lists[1::2], strict=True))
         return ModuleInputs(
             ids=ids,
@@ -223,7 +223,7 @@ class ModuleSpec:
         return ModelOptionsError("torch", [f"{self.path} {problem}"])
 
 
-def saved_buffers(module: Any) -> dict[str, Any]:
+def persistent_buffers(module: Any) -> dict[str, Any]:
     """Return a module's non-empty persistent buffers by name, such as batch norm statistics."""
     saved = module.state_dict()
     return {

@@ -20,7 +20,7 @@ import numpy as np
 from trilith.model.errors import ModelError
 from trilith.model.extras import import_extra, onnx_session
 from trilith.model.graph import OPSET
-from trilith.model.models.torch_module import import_torch, saved_buffers
+from trilith.model.models.torch_module import import_torch, persistent_buffers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -109,7 +109,7 @@ def _export_matches_module(spec: ModuleSpec, runtime: Runtime) -> bool:
     weights = [parameter.detach().numpy() for parameter in module.parameters()]
     for array in weights:  # a layer that starts at zero would hide the layers below it
         array += rng.normal(0, 0.05, array.shape)
-    weights += [buffer.numpy() for buffer in saved_buffers(module).values()]
+    weights += [buffer.numpy() for buffer in persistent_buffers(module).values()]
     for arrays in map(spec.synthetic_inputs, (1, 12)):
         found = runtime(arrays + weights)
         expected = spec.logits(module, [*map(torch.from_numpy, arrays)]).detach().numpy()
@@ -148,7 +148,7 @@ def _export_module(spec: ModuleSpec) -> bytes:
     torch, module = import_torch(), spec.create_module()
     import_extra("onnxscript", "torch", "exporting")
     _patch_for_export(torch)
-    state = {**dict(module.named_parameters()), **saved_buffers(module)}
+    state = {**dict(module.named_parameters()), **persistent_buffers(module)}
     given = [*map(torch.from_numpy, spec.synthetic_inputs(7))]
     base: Any = torch.nn.Module
 

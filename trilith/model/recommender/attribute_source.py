@@ -9,7 +9,7 @@ import numpy as np
 from trilith.model.batch import FidColumn
 from trilith.model.features.attribute_lists import AttributeLists, read_stored_lists
 from trilith.model.features.attributes import Attributes
-from trilith.model.features.entries import identities, is_missing
+from trilith.model.features.entries import fids_to_values, is_missing
 from trilith.model.recommender.candidates import RankerInput
 from trilith.model.recommender.value_lists import (
     ALL,
@@ -71,11 +71,11 @@ class SharedAttributes(ValueSource):
     def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
         for attribute in self._attributes:
-            own = distinct_values(
+            own = distinct_values_per_row(
                 events.batch.columns[attribute.name].take(events.last_example_indices)
             )
-            values.append((attribute, example_indices(own), identities(own.fids)))
-        return self._list_updates(events, values, pull)
+            values.append((attribute, example_index_per_value(own), fids_to_values(own.fids)))
+        return self._item_list_updates(events, values, pull)
 
     def propose(
         self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
@@ -87,9 +87,9 @@ class SharedAttributes(ValueSource):
         for attribute, stored in zip(
             self._attributes, self._read_attributes(items, pull), strict=True
         ):
-            values, numbers = np.unique(identities(stored.fids), return_inverse=True)
+            values, numbers = np.unique(fids_to_values(stored.fids), return_inverse=True)
             own = FidColumn(numbers.view(np.uint64), stored.offsets).take(places)
-            at = example_indices(own)
+            at = example_index_per_value(own)
             pairs = owners[at] * len(values) + own.fids.view(np.int64)
             cells, first, groups = np.unique(pairs, return_index=True, return_inverse=True)
             added = weights[:, owners[at], ages[at]] / np.sqrt(own.lengths[at])
@@ -98,7 +98,7 @@ class SharedAttributes(ValueSource):
             liked.append(
                 LikedValues(attribute, owners[at[first]], values[cells % len(values)], sums[RECENT])
             )
-        self._offer_candidates(liked, k, pool, pull)
+        self._add_top_candidates(liked, k, pool, pull)
         return tastes, pull
 
     def write_features(
@@ -118,10 +118,10 @@ class SharedAttributes(ValueSource):
         ):
             if not len(own.cells):
                 continue
-            numbers = _find_sorted(own.values, identities(stored.fids))
+            numbers = _find_sorted(own.values, fids_to_values(stored.fids))
             known = FidColumn(numbers.view(np.uint64), stored.offsets).filter_ids(numbers >= 0)
             values = known.take(listed.places)
-            at = example_indices(values)
+            at = example_index_per_value(values)
             pairs = listed.requests[at] * len(own.values) + values.fids.view(np.int64)
             groups = _find_sorted(own.cells, pairs)
             at, groups = at[groups >= 0], groups[groups >= 0]
@@ -135,34 +135,37 @@ class SharedAttributes(ValueSource):
 
     def _read_attributes(self, items: I64, pull: Pull) -> list[FidColumn]:
         """Return the distinct stored values of some items, for each attribute."""
-        return [stored_values(self.state, attribute, items, pull) for attribute in self._attributes]
+        return [
+            read_attribute_values(self.state, attribute, items, pull)
+            for attribute in self._attributes
+        ]
 
 
-def stored_values(
+def read_attribute_values(
     state: RecommenderState, attribute: ItemAttribute, items: I64, pull: Pull
 ) -> FidColumn:
     """Return the distinct stored values of one attribute of some items."""
     table = AttributeLists.table if attribute.has_many else Attributes.table
     rows = pull({table: state.item_fids(items ^ attribute.salt)})[table]
     if attribute.has_many:
-        return distinct_values(read_stored_lists(rows, np.uint64(0)))
+        return distinct_values_per_row(read_stored_lists(rows, np.uint64(0)))
     ticks, low, high = rows.view(np.uint32)[:, :3].astype(np.uint64).T
     return FidColumn(high << np.uint64(24) | low, np.arange(len(rows) + 1)).filter_ids(ticks > 0)
 
 
-def distinct_values(column: FidColumn) -> FidColumn:
+def distinct_values_per_row(column: FidColumn) -> FidColumn:
     """Return a column as lists without missing or repeated values."""
     if column.offsets is None:
         column = FidColumn(column.fids, np.arange(len(column.fids) + 1))
         return column.filter_ids(~is_missing(column.fids))
-    owners = example_indices(column)
+    owners = example_index_per_value(column)
     fids = column.fids[np.lexsort((column.fids, owners))]
     is_kept = ~is_missing(fids)
     is_kept[1:] &= (fids[1:] != fids[:-1]) | (owners[1:] != owners[:-1])
     return FidColumn(fids, column.offsets).filter_ids(is_kept)
 
 
-def example_indices(column: FidColumn) -> I64:
+def example_index_per_value(column: FidColumn) -> I64:
     """Return the example of each of a column's values."""
     lengths = column.lengths
     return np.repeat(np.arange(len(lengths)), lengths)

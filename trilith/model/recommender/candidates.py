@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.model.fids import IDENTITY_BITS
 from trilith.model.recommender.kernels.candidates import add_candidates
-from trilith.model.recommender.requests import match_keys
+from trilith.model.recommender.requests import matching_key_indices
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -92,7 +92,7 @@ class Candidates:
 
     def find(self, requests: I64, items: I64) -> tuple[I64, I64]:
         """Return the indices of the items that are candidates of their requests, and those of the candidates."""
-        return match_keys(
+        return matching_key_indices(
             self.requests << IDENTITY_BITS | self.items, requests << IDENTITY_BITS | items
         )
 

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.columns.packed import packed_name
+from trilith.model.columns.packed import packed_column_name
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape
 from trilith.model.recommender.candidates import ClickInput
-from trilith.model.recommender.exposure import view_weights
+from trilith.model.recommender.exposure import position_bias_weights
 from trilith.model.recommender.kernels.feed import NEXT_EVENT, POSITION, SMOOTHING, write_inputs
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, add_terms, pack_examples
+from trilith.ps.optimizers.stacking import StackedRegression, add_terms_to_logits, pack_examples
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,7 +56,7 @@ class ClickModel:
             *(feature for source in sources for feature in source.click_inputs),
         ]
         self.names = tuple(f"feed: {feature.name}" for feature in inputs)
-        self.column = packed_name(self.names)
+        self.column = packed_column_name(self.names)
         self._weights = np.array([feature.weight for feature in inputs], np.float32)
         self._columns = np.arange(len(inputs))
         self._sum_weights = np.array(
@@ -68,7 +68,7 @@ class ClickModel:
         parts = (("", terms.INPUTS), *((name, 1) for name in self.names), ("stumps\t", _STUMPS))
         return DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
 
-    def relatedness(self, raw: F32) -> F32:
+    def heuristic_relevance(self, raw: F32) -> F32:
         """Return a fixed sum of co-occurrence and popularity, given the ranker's unscaled inputs."""
         return self._sum_weights @ raw + np.float32(1e-6)
 
@@ -90,13 +90,13 @@ class ClickModel:
     def with_positions(inputs: F32, positions: F32 | I64) -> F32:
         """Return a copy of some inputs for other positions."""
         found = np.array(inputs, np.float32, order="C")
-        found[:, POSITION] = np.log(view_weights(positions))
+        found[:, POSITION] = np.log(position_bias_weights(positions))
         return found
 
     def logits(self, parameters: F32, inputs: F32) -> F32:
         """Return the log odds of a click. A missing input adds nothing."""
         found = self._prior_logits(inputs)
-        add_terms(inputs, self._columns, parameters, found)
+        add_terms_to_logits(inputs, self._columns, parameters, found)
         return found
 
     def probabilities(self, parameters: F32, inputs: F32) -> F32:
@@ -110,7 +110,7 @@ class ClickModel:
     def logit_std_devs(listed: Candidates) -> F64:
         """Return the standard deviations of the candidates' log odds, which fall with events and views."""
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        unseen = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / listed.outcomes.mean_rate), 0)
+        unseen = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / listed.outcomes.overall_ctr), 0)
         found: F64 = _DEVIATION / np.sqrt(SMOOTHING + listed.counts[:, -1])
         found += unseen / np.sqrt(1 + listed.outcomes.views[:-1] / _FIRST_VIEWS)
         return found[listed.places]

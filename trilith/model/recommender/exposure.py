@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
 from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, FIRST, HISTORY_HEAD
-from trilith.model.recommender.requests import Requests, match_keys
+from trilith.model.recommender.requests import Requests, matching_key_indices
 from trilith.model.recommender.tables import (
     HALF_LIVES_S,
     AddDecayed,
@@ -26,13 +26,13 @@ from trilith.model.recommender.tables import (
     KeepBest,
     MoveHistories,
     as_float64,
+    hash_id_pairs,
     history_entries,
     pack_entries,
-    pair_identities,
 )
 from trilith.ps.merge_rules import EntryRule, Overwrite
 from trilith.ps.messages import StateUpdate
-from trilith.ps.state.tables import state_spec
+from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -85,7 +85,7 @@ class Shown(NamedTuple):
     views: F32
     clicks: F32
 
-    def entries(self) -> F32:
+    def to_update_entries(self) -> F32:
         """Return the entries for AddOutcomes."""
         return np.column_stack([self.event_ts_us / _US, self.views, self.clicks]).view(np.float32)
 
@@ -111,7 +111,7 @@ class Outcomes(NamedTuple):
         return self.rows[:, 1, -1]
 
     @property
-    def mean_rate(self) -> float:
+    def overall_ctr(self) -> float:
         """The smoothed clicks per view of the last row, which must be that of all items."""
         views, clicks = self.rows[-1, :, -1].tolist()
         return float((clicks + 1) / (views + 100))
@@ -135,7 +135,7 @@ class ExposureUpdates(NamedTuple):
     arrivals: int
 
 
-def view_weights(positions: F32 | I64) -> F32:
+def position_bias_weights(positions: F32 | I64) -> F32:
     """Return how much a view counts at each position, which is roughly the chance that the user noticed it."""
     return np.asarray((1 + positions) ** -0.5, np.float32)
 
@@ -162,7 +162,7 @@ class Exposure:
         return cls(rules, slots[str(spec.recommended)], users, keeps_clicks=True)
 
     @classmethod
-    def for_feed(cls, state: RecommenderState) -> Exposure | None:
+    def from_feed_state(cls, state: RecommenderState) -> Exposure | None:
         """Return the exposure of a recommender, or None if it has no label."""
         if state.selection is None:
             return None
@@ -178,30 +178,34 @@ class Exposure:
         width = HISTORY_HEAD + ENTRY * _VIEWED_ITEMS
         rule = MoveHistories() if len(users) > 1 else AddToHistory()
         return [
-            state_spec(OUTCOMES, 4 * _PART, AddOutcomes(), items),
-            state_spec(ARRIVALS, 8 * PAGE_ITEMS, KeepBest(), items),
-            *([state_spec(VIEWS, width, rule, users)] if users else []),
-            *([state_spec(CLICKED, 1, Overwrite(), users)] if users and self.keeps_clicks else []),
+            state_table_spec(OUTCOMES, 4 * _PART, AddOutcomes(), items),
+            state_table_spec(ARRIVALS, 8 * PAGE_ITEMS, KeepBest(), items),
+            *([state_table_spec(VIEWS, width, rule, users)] if users else []),
+            *(
+                [state_table_spec(CLICKED, 1, Overwrite(), users)]
+                if users and self.keeps_clicks
+                else []
+            ),
         ]
 
     @cached_property
-    def total_keys(self) -> U64:
+    def global_counter_keys(self) -> U64:
         """The keys of two rows of @outcomes: that of all items, and one whose views are the arrivals so far."""
         return self.keys(_TOTALS_SALT, np.arange(2))
 
     def keys(self, salts: U64, values: I64) -> U64:
         """Return the keys of rows that belong to no single item."""
-        return pair_identities(salts, values) | np.uint64(self.item_slot << IDENTITY_BITS)
+        return hash_id_pairs(salts, values) | np.uint64(self.item_slot << IDENTITY_BITS)
 
     def clicked_keys(self, users: U64, items: U64) -> U64:
         prefix = np.uint64(self.user_slots[0] << IDENTITY_BITS)
-        return pair_identities(users, identities(items)) | prefix
+        return hash_id_pairs(users, fids_to_values(items)) | prefix
 
     def count_impressions(self, shown: Shown, pull: Pull, earlier: int = 0) -> ExposureUpdates:
         """Count a batch that is not empty. At least `earlier` items have arrived before it."""
         items, first, places = np.unique(shown.items, return_index=True, return_inverse=True)
-        rows = pull({OUTCOMES: np.append(items, self.total_keys)})[OUTCOMES]
-        outcomes, entries = Outcomes.from_rows(rows), shown.entries()
+        rows = pull({OUTCOMES: np.append(items, self.global_counter_keys)})[OUTCOMES]
+        outcomes, entries = Outcomes.from_rows(rows), shown.to_update_entries()
         times_s = shown.event_ts_us[first] / _US
         # If only the item's shard has applied this batch, the item's row already has this batch's time.
         is_new = (outcomes.first_seen_s[:-2] < 0) | (outcomes.rows[:-2, 0, FIRST] == times_s + 1)
@@ -209,14 +213,14 @@ class Exposure:
         new = new[np.argsort(first[new])]
         earlier = max(earlier, int(outcomes.views[-1]))
         pages = (earlier + np.arange(len(new))) // PAGE_ITEMS
-        listed = pack_entries(identities(items[new]) + 1, times_s[new])
+        listed = pack_entries(fids_to_values(items[new]) + 1, times_s[new])
         arrivals = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
-        keys = np.concatenate([shown.items, self.total_keys.repeat([len(entries), 1])])
+        keys = np.concatenate([shown.items, self.global_counter_keys.repeat([len(entries), 1])])
         added = np.concatenate([entries, entries, arrivals])
         AddOutcomes().add(rows, np.append(places, np.full(len(places), len(items))), added[:-1])
         updates = {
             OUTCOMES: StateUpdate(keys, added),
-            ARRIVALS: StateUpdate(self._page_keys(pages), listed),
+            ARRIVALS: StateUpdate(self._new_item_block_keys(pages), listed),
         }
         updates |= self._user_state_updates(shown)
         return ExposureUpdates(updates, items, Outcomes.from_rows(rows[:-1]), earlier + len(new))
@@ -226,7 +230,7 @@ class Exposure:
             return {}
         is_known = ~is_anonymous(shown.users)
         at = np.flatnonzero(is_known & (shown.views > 0))
-        viewed = identities(shown.items[at]), shown.event_ts_us[at] // _US, shown.views[at]
+        viewed = fids_to_values(shown.items[at]), shown.event_ts_us[at] // _US, shown.views[at]
         updates = {VIEWS: StateUpdate(shown.users[at], history_entries(*viewed))}
         if self.keeps_clicks:
             at = np.flatnonzero(is_known & (shown.clicks > 0))
@@ -246,33 +250,33 @@ class Exposure:
                     for draw, power in zip(draws, _POWERS, strict=True)
                 ),
             ]
-        rows = as_float64(pull({ARRIVALS: self._page_keys(np.array(keys))})[ARRIVALS])
+        rows = as_float64(pull({ARRIVALS: self._new_item_block_keys(np.array(keys))})[ARRIVALS])
         return rows[:, ::2].astype(np.int64).reshape(len(seeds), -1) - 1
 
-    def _page_keys(self, pages: I64) -> U64:
+    def _new_item_block_keys(self, pages: I64) -> U64:
         return (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64)
 
-    def user_exposure(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
+    def user_views_and_clicks(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
         """Return the weight of one user's views of each item without a click, and a mask of the clicked items."""
         pulled = pull({VIEWS: user, CLICKED: self.clicked_keys(user, items)})
         viewed, is_clicked = (
             Requests.from_rows(user, np.zeros(1), pulled[VIEWS]),
             pulled[CLICKED][:, 0] > 0,
         )
-        at, cells = match_keys(viewed.items[0], identities(items))
+        at, cells = matching_key_indices(viewed.items[0], fids_to_values(items))
         ignored = np.zeros(len(items), np.float32)
         ignored[at] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[at]
         return ignored, is_clicked
 
-    def trial_mask(self, outcomes: Outcomes) -> Bool:
+    def exploration_mask(self, outcomes: Outcomes) -> Bool:
         """Return a mask of the items on trial. The last row must be that of all items, and is left out."""
         views = self.rules.trial_views or min(
-            max(_TRIAL_CLICKS / outcomes.mean_rate, 1), _MOST_TRIAL_VIEWS
+            max(_TRIAL_CLICKS / outcomes.overall_ctr, 1), _MOST_TRIAL_VIEWS
         )
         found: Bool = (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
         return found
 
 
-def arrival_count(row: F32) -> int:
-    """Return the number of all arrivals, given the second row of Exposure.total_keys."""
+def item_arrival_count(row: F32) -> int:
+    """Return the number of all arrivals, given the second row of Exposure.global_counter_keys."""
     return int(as_float64(row)[0, _PART - 1])

@@ -11,12 +11,12 @@ import numpy as np
 
 from trilith.model.batch import FidColumn
 from trilith.model.features.attributes import Attributes
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import is_anonymous
 from trilith.model.recommender.attribute_source import (
-    distinct_values,
-    example_indices,
-    stored_values,
+    distinct_values_per_row,
+    example_index_per_value,
+    read_attribute_values,
 )
 from trilith.model.recommender.candidates import CandidateSource, ClickInput, SourceSupport
 from trilith.model.recommender.exposure import (
@@ -71,7 +71,7 @@ class FeedSource(CandidateSource):
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
-        if (exposure := Exposure.for_feed(state)) is not None:
+        if (exposure := Exposure.from_feed_state(state)) is not None:
             self.exposure: Exposure = exposure
             self.click_inputs = tuple(self._click_inputs())
 
@@ -127,10 +127,10 @@ class HighCtrItems(FeedSource):
         # The score must not depend on the mean rate, because a list keeps the scores of earlier times.
         scores = np.log2(outcomes.clicks[at] / (outcomes.views[at] + self._VIEWS))
         scores += outcomes.clicks[-1] / self._FADING_CLICKS
-        items = identities(feedback.items[at])
+        items = fids_to_values(feedback.items[at])
         return {
             PROMISING: StateUpdate(
-                self.state.promising_keys[items % 2], pack_entries(items + 1, scores)
+                self.state.high_ctr_list_keys[items % 2], pack_entries(items + 1, scores)
             )
         }
 
@@ -151,7 +151,7 @@ class HighCtrItems(FeedSource):
     ) -> SourceSupport:
         del requests, proposed
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        rows, mean = listed.outcomes.rows.reshape(-1), listed.outcomes.mean_rate
+        rows, mean = listed.outcomes.rows.reshape(-1), listed.outcomes.overall_ctr
         out[0] = math.log(mean)
         write_click_rates(rows, HALF_LIVES_S, np.array([mean]), listed.places, out[2:].reshape(-1))
         # The fewer outside events an item has, the more its click rate tells.
@@ -243,9 +243,9 @@ class Affinities(FeedSource):
         found = []
         for context in (np.zeros(len(contexts), np.uint64), *contexts.T):
             for column, salt in zip(values, salts, strict=True):
-                owners = example_indices(column)
+                owners = example_index_per_value(column)
                 keys = self.exposure.keys(
-                    context[owners] ^ np.uint64(salt), identities(column.fids)
+                    context[owners] ^ np.uint64(salt), fids_to_values(column.fids)
                 )
                 found.append((owners, keys))
         return found[1:]  # the item alone has its own row
@@ -254,7 +254,7 @@ class Affinities(FeedSource):
         batch, shown = feedback.batch, feedback.shown
         at = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
         values = [
-            distinct_values(batch.columns[attribute.name].take(at))
+            distinct_values_per_row(batch.columns[attribute.name].take(at))
             for attribute in self._attributes
         ]
         rows = self._input_row_keys(
@@ -263,7 +263,7 @@ class Affinities(FeedSource):
         if not rows:
             return {}
         owners, keys = map(np.concatenate, zip(*rows, strict=True))
-        return {OUTCOMES: StateUpdate(keys, shown.entries()[at[owners]])}
+        return {OUTCOMES: StateUpdate(keys, shown.to_update_entries()[at[owners]])}
 
     def write_features(
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
@@ -275,7 +275,7 @@ class Affinities(FeedSource):
             row[:] = np.where(ticks, (high << 24 | low).view(np.float32), np.nan)[listed.places]
         if rates:
             stored_ = (
-                stored_values(state, attribute, listed.distinct, pull)
+                read_attribute_values(state, attribute, listed.distinct, pull)
                 for attribute in self._attributes
             )
             values = [FidColumn(listed.items.view(np.uint64))]
@@ -289,7 +289,7 @@ class Affinities(FeedSource):
     ) -> list[F64]:
         """Return the logarithm of clicks over expected clicks for each input. Each context has `per_context` of them."""
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        own, mean, size = listed.outcomes, listed.outcomes.mean_rate, len(listed.items)
+        own, mean, size = listed.outcomes, listed.outcomes.overall_ctr, len(listed.items)
         pulled = Outcomes.from_rows(
             pull({OUTCOMES: np.concatenate([keys for _, keys in rows])})[OUTCOMES]
         )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import is_anonymous
 from trilith.model.recommender.kernels.merges import (
     BYTE,
@@ -53,7 +53,7 @@ class LoginChanges:
     def wrap_pull(self, pull: Pull) -> Pull:
         """Wrap `pull` so that it returns the histories as they are after the logins."""
 
-        def pull_with_moves(wanted: Mapping[str, U64]) -> Mapping[str, F32]:
+        def pull_merged_histories(wanted: Mapping[str, U64]) -> Mapping[str, F32]:
             rows, moves = pull(wanted), self.updates[USERS]
             if len(fids := wanted.get(USERS, moves.fids[:0])) and len(moves.fids):
                 order = np.argsort(fids)
@@ -62,7 +62,7 @@ class LoginChanges:
                 MoveHistories().add(rows[USERS], places[own], moves.rows[own])
             return rows
 
-        return pull_with_moves
+        return pull_merged_histories
 
     def prepend_to(self, updates: dict[str, StateUpdate]) -> dict[str, StateUpdate]:
         """Return these updates followed by those of the batch's events."""
@@ -105,18 +105,18 @@ def login_changes(
     histories = histories[has_any]
     written = np.hstack([np.tile(tags, (len(histories), 1)), histories]).view(np.float32)
     updates = {
-        USERS: history_moves(histories, sources, targets),
+        USERS: guest_history_transfers(histories, sources, targets),
         LOGINS: StateUpdate(sources, written),
     }
     if not state.repeats:
         at, seen = guest_items(state, sources, histories.view(np.float32), pull)
-        keys = state.seen_keys(targets[at], seen)
+        keys = state.seen_item_keys(targets[at], seen)
         updates[SEEN] = StateUpdate(keys, np.ones((len(keys), 1), np.float32))
         logged = own[~is_users & (batch.labels[own] > 0)]
         earlier = (stored[:, HISTORY_EVENTS] * ~moves)[np.searchsorted(known, guests[logged])]
         numbers = earlier + np.arange(len(logged)) - np.searchsorted(guests[logged], guests[logged])
-        rows = (identities(items[logged]) + 1).view(np.float32).reshape(-1, 2)
-        updates[TRAILS] = StateUpdate(state.seen_keys(guests[logged], numbers), rows)
+        rows = (fids_to_values(items[logged]) + 1).view(np.float32).reshape(-1, 2)
+        updates[TRAILS] = StateUpdate(state.seen_item_keys(guests[logged], numbers), rows)
     return LoginChanges(owners, updates)
 
 
@@ -129,7 +129,7 @@ def guest_items(
     counts = np.minimum(events, _MOST_EVENTS)
     at = np.repeat(np.arange(len(guests)), counts)
     numbers = np.arange(len(at)) + (events - np.cumsum(counts))[at]
-    rows = pull({TRAILS: state.seen_keys(guests[at], numbers)})[TRAILS]
+    rows = pull({TRAILS: state.seen_item_keys(guests[at], numbers)})[TRAILS]
     logged = rows.view(np.int64)[:, 0] - 1
     # Concurrent workers can give two events one number, so the history's own items are added.
     owners, entries = _flatten_histories(words)
@@ -145,7 +145,7 @@ def _flatten_histories(histories: np.ndarray) -> tuple[I64, np.ndarray]:
     return np.nonzero(is_used)[0], entries[is_used]
 
 
-def history_moves(histories: np.ndarray, guests: U64, users: U64) -> StateUpdate:
+def guest_history_transfers(histories: np.ndarray, guests: U64, users: U64) -> StateUpdate:
     """Return the entries for MoveHistories that move the guests' histories (uint32) to the users."""
     at, entries = _flatten_histories(histories)
     removals = entries.copy()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.columns.packed import packed_name
+from trilith.model.columns.packed import packed_column_name
 from trilith.model.features.counted import read_packed_values
 
 if TYPE_CHECKING:
@@ -30,7 +30,11 @@ class ImpressionReader:
     @property
     def columns(self) -> tuple[str, ...]:
         """The columns that are read if the records have them."""
-        return (POSITION_COLUMN, packed_name(self.inputs)) if self.inputs else (POSITION_COLUMN,)
+        return (
+            (POSITION_COLUMN, packed_column_name(self.inputs))
+            if self.inputs
+            else (POSITION_COLUMN,)
+        )
 
     def blank_values(self, size: int) -> F32:
         """Return the values of records that are no impressions."""

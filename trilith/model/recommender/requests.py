@@ -85,7 +85,7 @@ class Requests:
         return np.where(is_present, self.items, -1)
 
 
-def match_keys(keys: I64, wanted: I64) -> tuple[I64, I64]:
+def matching_key_indices(keys: I64, wanted: I64) -> tuple[I64, I64]:
     """Return the indices of the wanted numbers that are among the keys, and the indices of those keys."""
     if not len(keys):
         return keys, keys

@@ -10,7 +10,13 @@ from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import IDENTITY_MASK
 from trilith.model.recommender.candidates import CandidatePool, Candidates
 from trilith.model.recommender.clicks import ClickModel
-from trilith.model.recommender.exposure import OUTCOMES, VIEWS, Exposure, Outcomes, arrival_count
+from trilith.model.recommender.exposure import (
+    OUTCOMES,
+    VIEWS,
+    Exposure,
+    Outcomes,
+    item_arrival_count,
+)
 from trilith.model.recommender.kernels.merges import FIRST
 from trilith.model.recommender.ranker import Ranker
 from trilith.model.recommender.requests import FeedRequests
@@ -21,9 +27,9 @@ from trilith.model.recommender.tables import (
     PROMISING,
     SEEN,
     as_float64,
+    hash_id_pairs,
     hidden_item_fids,
     merge_histories,
-    pair_identities,
 )
 
 if TYPE_CHECKING:
@@ -37,7 +43,7 @@ if TYPE_CHECKING:
 class RetrievedCandidates(NamedTuple):
     """The candidates of some requests, with the ranker's scaled inputs `x` and each source's support.
 
-    feed_x, related: In a feed, the inputs of all sources, of which `x` is a view, and ClickModel.relatedness().
+    feed_x, related: In a feed, the inputs of all sources, of which `x` is a view, and ClickModel.heuristic_relevance().
     """
 
     listed: Candidates
@@ -62,7 +68,7 @@ class Retrieval:
         ]
         inputs = [feature for source in self.sources for feature in source.inputs]
         self.ranker = Ranker(inputs)
-        self.exposure = Exposure.for_feed(state)
+        self.exposure = Exposure.from_feed_state(state)
         self.clicks = None if self.exposure is None else ClickModel(self.sources)
         # The rows of the ranker's inputs come first.
         self._ranker_row_count = 1 + len(inputs)
@@ -76,7 +82,7 @@ class Retrieval:
             for at, source in enumerate(self.sources)
         ]
         self._lookups = LookupBuilder({})
-        self._totals_key = state.named_key("all")
+        self._totals_key = state.global_row_key("all")
 
     def total_event_weight(self, pull: Pull) -> float:
         """Return the total weight of all events so far."""
@@ -98,12 +104,16 @@ class Retrieval:
             return requests
         users = requests.users if guests is None else np.concatenate([requests.users, guests])
         rows = pull(
-            {VIEWS: users, PROMISING: self.state.promising_keys, OUTCOMES: exposure.total_keys[1:]}
+            {
+                VIEWS: users,
+                PROMISING: self.state.high_ctr_list_keys,
+                OUTCOMES: exposure.global_counter_keys[1:],
+            }
         )
         views = rows[VIEWS] if guests is None else merge_histories(rows[VIEWS])
         if seeds is None:
-            seeds = pair_identities(users, requests.now_s.astype(np.int64))
-        arrivals = arrival_count(rows[OUTCOMES])
+            seeds = hash_id_pairs(users, requests.now_s.astype(np.int64))
+        arrivals = item_arrival_count(rows[OUTCOMES])
         requests.feed = FeedRequests(views, contexts, seeds, rows[PROMISING], arrivals)
         return requests
 
@@ -131,14 +141,14 @@ class Retrieval:
         if extra.size:
             pool.add(extra, extra.shape[1])
         proposed = [source.propose(requests, k, pool, pull) for source in self.sources]
-        listed = self._list_eligible(requests, pool, pull, include_had=include_had)
+        listed = self._eligible_candidates(requests, pool, pull, include_had=include_had)
         x = np.empty((self._width, len(listed.items)), np.float32)
         supports = [
             source.write_features(requests, listed, own, x[rows])
             for source, own, rows in zip(self.sources, proposed, self._rows, strict=True)
         ]
         ranked = x[: self._ranker_row_count]
-        related = ranked[0] if self.clicks is None else self.clicks.relatedness(ranked[1:])
+        related = ranked[0] if self.clicks is None else self.clicks.heuristic_relevance(ranked[1:])
         self.ranker.scale(ranked)
         return RetrievedCandidates(listed, ranked, supports, x, related)
 
@@ -149,9 +159,11 @@ class Retrieval:
 
     def hidden_mask(self, users: U64, items: I64, pull: Pull) -> Bool:
         """Return whether each item was hidden by its user, or by the only given user. Needs `state.hides`."""
-        return pull({SEEN: self.state.seen_keys(hidden_item_fids(users), items)})[SEEN][:, 0] > 0
+        return (
+            pull({SEEN: self.state.seen_item_keys(hidden_item_fids(users), items)})[SEEN][:, 0] > 0
+        )
 
-    def _list_eligible(
+    def _eligible_candidates(
         self, requests: Requests, pool: CandidatePool, pull: Pull, *, include_had: bool
     ) -> Candidates:
         """Flatten the pool, without the items that are expired, hidden, or seen before the users' histories."""
@@ -161,11 +173,13 @@ class Retrieval:
         fids, places = self._lookups.unique(self.state.item_fids(items))
         wanted = {ITEMS: np.concatenate([fids, self._totals_key])}
         if (exposure := self.exposure) is not None:
-            wanted[OUTCOMES] = np.concatenate([fids, exposure.total_keys[:1]])
+            wanted[OUTCOMES] = np.concatenate([fids, exposure.global_counter_keys[:1]])
         doubtful = cells[:0]
         if not (include_had or self.state.repeats) and (has_more := requests.forgotten > 0).any():
             doubtful = np.flatnonzero(has_more[owners])
-            wanted[SEEN] = self.state.seen_keys(requests.users[owners[doubtful]], items[doubtful])
+            wanted[SEEN] = self.state.seen_item_keys(
+                requests.users[owners[doubtful]], items[doubtful]
+            )
         pulled = pull(wanted)
         counts = as_float64(pulled[ITEMS])
         is_kept = (counts[:, FIRST] > 0)[places]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.features.entries import identities
+from trilith.model.features.entries import fids_to_values
 from trilith.model.features.history import History
 from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
 from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, HISTORY_HEAD, LATEST
@@ -99,7 +99,7 @@ class UserItemLog(RetrievalLog):
         is_known = ~is_anonymous(users)
         rows = np.tile(rows, len(self.key_features))[is_known]
         items, times_s = (
-            identities(batch.columns[self.item.name].fids[rows]),
+            fids_to_values(batch.columns[self.item.name].fids[rows]),
             batch.event_ts_us[rows],
         )
         entries = history_entries(items, times_s // _US, np.ones(len(rows), np.float32))
@@ -147,20 +147,20 @@ class SamplingShares(RetrievalLog):
         return (self.item.name,)
 
     @property
-    def _total_key(self) -> np.uint64:
+    def _all_items_key(self) -> np.uint64:
         """The key of the counts of all items."""
         return missing_fid(slot_prefix(self.item.name, self.item.slot))
 
     def update(self, batch: Batch, rows: I64) -> StateUpdate:
         entries = pack_entries(batch.event_ts_us[rows] / _US, np.ones(len(rows)))
         keys = np.append(
-            batch.columns[self.item.name].fids[rows], np.full(len(rows), self._total_key)
+            batch.columns[self.item.name].fids[rows], np.full(len(rows), self._all_items_key)
         )
         return StateUpdate(keys, np.concatenate([entries, entries]))
 
     def logit_offsets(self, items: U64, pull: Pull) -> F32:
         """Return what turns each item's logit into the logarithm of its probability to be the next item."""
-        stored = pull({self.table: np.append(items, self._total_key)})[self.table]
+        stored = pull({self.table: np.append(items, self._all_items_key)})[self.table]
         rows = as_float64(np.ascontiguousarray(stored))
         totals = rows[-1, COUNTS:]
         if not totals[0]:

@@ -63,7 +63,7 @@ def _distinct_top_items(lists: bytes) -> I64:
 
 
 @lru_cache(maxsize=4)
-def _order_by_share(counts: bytes) -> I64:
+def _order_by_popularity(counts: bytes) -> I64:
     """Order rows of the @items table by their summed shares. The last row has the totals."""
     rows = np.frombuffer(counts).copy().reshape(-1, COUNTS + len(HALF_LIVES_S))
     shares = np.where(rows[:-1, FIRST] > 0, event_shares(rows[:-1], rows[-1]).sum(axis=0), 0)
@@ -83,8 +83,10 @@ class Popular(CandidateSource):
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
-        self._keys: U64 = np.concatenate([state.named_key(f"popular {n}") for n in _HALF_LIVES])
-        self._totals_key = state.named_key("all")
+        self._keys: U64 = np.concatenate(
+            [state.global_row_key(f"popular {n}") for n in _HALF_LIVES]
+        )
+        self._totals_key = state.global_row_key("all")
         # The ranked items, and the model version that they were read from.
         self._ranked_items: I64 = np.empty(0, np.int64)
         self._version: object = None
@@ -108,7 +110,7 @@ class Popular(CandidateSource):
             items = _distinct_top_items(pull({BEST: self._keys})[BEST].tobytes())
             rows = pull({ITEMS: np.append(self.state.item_fids(items), self._totals_key)})[ITEMS]
             self._ranked_items, self._version = (
-                items[_order_by_share(rows.tobytes())],
+                items[_order_by_popularity(rows.tobytes())],
                 requests.version,
             )
         pool.add(
@@ -217,7 +219,7 @@ class Neighbors(CandidateSource):
         else:
             items, numbers = np.unique(latest, return_inverse=True)
         lists = np.add.outer(2 * np.maximum(items, 0), (0, 1)).reshape(-1)
-        rows = pull({NEIGHBORS: self.state.list_keys(lists)})[NEIGHBORS]
+        rows = pull({NEIGHBORS: self.state.neighbor_list_keys(lists)})[NEIGHBORS]
         places = 2 * numbers.reshape(*latest.shape, 1) + (0, 1)
         places[latest < 0] = -1
         sums = np.zeros((pool.items.size, SUMS), np.float32)

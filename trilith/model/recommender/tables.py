@@ -32,7 +32,7 @@ from xxhash import xxh3_64_intdigest
 from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK, is_anonymous
 from trilith.model.recommender.kernels import merges
 from trilith.ps.merge_rules import EntryRule, Overwrite, as_uint32
-from trilith.ps.state.tables import state_spec
+from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -178,7 +178,7 @@ class RecommenderState:
         return merges.HISTORY_HEAD + merges.ENTRY * self.history
 
     @property
-    def promising_keys(self) -> U64:
+    def high_ctr_list_keys(self) -> U64:
         """The keys of the two lists of promising items, which hold the even and the odd identities."""
         return np.array([self.item_slot << IDENTITY_BITS | at for at in (1, 2)], np.uint64)
 
@@ -187,18 +187,20 @@ class RecommenderState:
         users, items = ({slot: ttl_s[slot]} for slot in (self.user_slot, self.item_slot))
         guests = {} if self.guest_slot is None else {self.guest_slot: ttl_s[self.guest_slot]}
         users |= guests
-        of_guests = [state_spec(LOGINS, 2 + self.history_width, Overwrite(), guests)]
+        of_guests = [state_table_spec(LOGINS, 2 + self.history_width, Overwrite(), guests)]
         has_seen = self.hides or not self.repeats
-        of_guests += [state_spec(TRAILS, 2, Overwrite(), guests)] if has_seen else []
-        promising = state_spec(PROMISING, 4 * BEST_ITEMS, KeepBestLatest(), items)
+        of_guests += [state_table_spec(TRAILS, 2, Overwrite(), guests)] if has_seen else []
+        promising = state_table_spec(PROMISING, 4 * BEST_ITEMS, KeepBestLatest(), items)
         history_rule = MoveHistories() if guests else AddToHistory()
         return [
-            state_spec(USERS, self.history_width, history_rule, users),
+            state_table_spec(USERS, self.history_width, history_rule, users),
             *(of_guests if guests else []),
-            *([state_spec(SEEN, 1, Overwrite(), users)] if has_seen else []),
-            state_spec(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
-            state_spec(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
-            state_spec(BEST, 4 * BEST_ITEMS, KeepBest(), items),
+            *([state_table_spec(SEEN, 1, Overwrite(), users)] if has_seen else []),
+            state_table_spec(
+                NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items
+            ),
+            state_table_spec(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
+            state_table_spec(BEST, 4 * BEST_ITEMS, KeepBest(), items),
             *([promising] if self.selection else []),
         ]
 
@@ -210,22 +212,22 @@ class RecommenderState:
     def item_fids(self, identities: I64) -> U64:
         return identities.astype(np.uint64) | np.uint64(self.item_slot << IDENTITY_BITS)
 
-    def list_keys(self, lists: I64) -> U64:
+    def neighbor_list_keys(self, lists: I64) -> U64:
         """Return the keys of lists, each given as twice its item's identity, plus 1 for the "before" list."""
         return self.item_fids(lists >> 1 ^ (lists & 1) * _BEFORE_SALT)
 
-    def named_key(self, name: str) -> U64:
+    def global_row_key(self, name: str) -> U64:
         """Return the key of a row that belongs to no item, such as the counts of all items, as uint64[1]."""
         return self.item_fids(np.array([xxh3_64_intdigest(f"\0{name}".encode()) & IDENTITY_MASK]))
 
-    def seen_keys(self, users: U64, items: I64) -> U64:
+    def seen_item_keys(self, users: U64, items: I64) -> U64:
         """Return the keys of pairs of a user's feature ID and an item's identity."""
         prefix = np.uint64(self.user_slot << IDENTITY_BITS)
         if self.guest_slot is None:
-            return pair_identities(users, items) | prefix
+            return hash_id_pairs(users, items) | prefix
         own = users & ~np.uint64(IDENTITY_MASK)
         is_guest = own == self.guest_slot << IDENTITY_BITS
-        return pair_identities(users, items) | np.where(is_guest, own, prefix)
+        return hash_id_pairs(users, items) | np.where(is_guest, own, prefix)
 
 
 _BEFORE_SALT, _HIDING_SALT = 0x9E37_79B9_7F4B, np.uint64(0xC2B2_AE3D_27D4)
@@ -237,7 +239,7 @@ def hidden_item_fids(users: U64) -> U64:
     return np.where(is_anonymous(users), users, users ^ _HIDING_SALT)
 
 
-def pair_identities(first: U64, second: I64) -> U64:
+def hash_id_pairs(first: U64, second: I64) -> U64:
     """Return 48-bit hashes of pairs of numbers."""
     mixed = first * _ODD[0]
     mixed = (mixed ^ mixed >> np.uint64(29)) * _ODD[1] + second.astype(np.uint64) * _ODD[2]

@@ -20,10 +20,10 @@ from trilith.model.recommender.tables import (
     USERS,
     AddDecayed,
     as_float64,
+    hash_id_pairs,
     hidden_item_fids,
     history_entries,
     pack_entries,
-    pair_identities,
 )
 from trilith.ps.merge_rules import as_uint32
 from trilith.ps.messages import StateUpdate
@@ -69,13 +69,13 @@ def compute_batch_changes(
     times_s = batch.event_ts_us / _US
     distinct, places = np.unique(identities, return_inverse=True)
     rows = np.flatnonzero((weights > 0) & ~is_anonymous(users))
-    rows = rows[_tie_shuffling_order(batch.event_ts_us[rows], users[rows], identities[rows])]
+    rows = rows[_shuffle_time_ties(batch.event_ts_us[rows], users[rows], identities[rows])]
     known, numbers = np.unique(users[rows], return_inverse=True)
     pulled = pull({USERS: known, ITEMS: state.item_fids(distinct)})
 
     counted = pack_entries(times_s, np.maximum(weights, 0))
     AddDecayed().add(pulled[ITEMS], places, counted)
-    keys = np.append(items, state.named_key("all").repeat(len(items)))
+    keys = np.append(items, state.global_row_key("all").repeat(len(items)))
     updates = {ITEMS: StateUpdate(keys, np.concatenate([counted, counted]))}
     events = Events(batch, distinct, places, as_float64(pulled[ITEMS]))
     updates = concat_updates(
@@ -89,7 +89,7 @@ def compute_batch_changes(
     # A basket that began in an earlier batch was not shuffled as a whole, so its order could give the item away.
     is_cut = (stored[:, HISTORY_USED] > 0) & (stored[:, HISTORY_HEAD] == seconds[:sampled])
     earlier = np.empty((len(first), state.history_width), np.float32)
-    updates[NEIGHBORS] = _pair_updates(
+    updates[NEIGHBORS] = _cooccurrence_updates(
         state, pulled[USERS], numbers, entries, weights[rows], earlier
     )
     # A late event would teach the ranker to predict the past from a later history.
@@ -115,7 +115,7 @@ def concat_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate
     return found
 
 
-def hiding_changes(
+def hidden_item_changes(
     state: RecommenderState, batch: Batch, users: U64, guests: U64 | None, items: U64, pull: Pull
 ) -> LoginChanges:
     """Return the changes for a batch's events of negative weight, and for the hidden items that logins move."""
@@ -138,18 +138,18 @@ def _history_updates(
     """Return the updates that add events to their users' histories and seen items."""
     updates = {USERS: StateUpdate(users, history_entries(items, times_s, weights))}
     if not state.repeats:
-        seen = np.unique(state.seen_keys(users, items))
+        seen = np.unique(state.seen_item_keys(users, items))
         updates[SEEN] = StateUpdate(seen, np.ones((len(seen), 1), np.float32))
     return updates
 
 
-def _tie_shuffling_order(times_us: I64, users: U64, items: I64) -> I64:
+def _shuffle_time_ties(times_us: I64, users: U64, items: I64) -> I64:
     """Return an order that shuffles each run of equal times, which an export may have sorted by item."""
     runs = np.cumsum(np.diff(times_us, prepend=0) != 0)
-    return np.lexsort((pair_identities(pair_identities(users, times_us), items), runs))
+    return np.lexsort((hash_id_pairs(hash_id_pairs(users, times_us), items), runs))
 
 
-def _pair_updates(
+def _cooccurrence_updates(
     state: RecommenderState, histories: F32, users: I64, entries: F32, weights: F32, earlier: F32
 ) -> StateUpdate:
     """Return the entries for the lists of neighbors, and fill `earlier`. See find_pairs()."""
@@ -163,4 +163,4 @@ def _pair_updates(
     found = np.empty((count, 3), np.float32)
     found.view(np.uint32)[:, :2] = others[:count].view(np.uint32).reshape(-1, 2)
     found[:, 2] = added[:count]
-    return StateUpdate(state.list_keys(lists[:count]), found)
+    return StateUpdate(state.neighbor_list_keys(lists[:count]), found)

@@ -16,8 +16,8 @@ from trilith.model.recommender.tables import (
     BEST_ITEMS,
     HALF_LIVES_S,
     as_float64,
+    hash_id_pairs,
     pack_entries,
-    pair_identities,
 )
 from trilith.ps.messages import StateUpdate
 
@@ -70,7 +70,7 @@ class ValueSource(CandidateSource):
         del requests
         return 2 * max(_LIMIT, k)
 
-    def _list_updates(
+    def _item_list_updates(
         self, events: Events, values: list[tuple[ItemAttribute, I64, I64]], pull: Pull
     ) -> Mapping[str, StateUpdate]:
         """Return the entries that change the lists.
@@ -79,7 +79,7 @@ class ValueSource(CandidateSource):
         """
         own = np.concatenate([items for _, items, _ in values])
         keys = np.concatenate(
-            [self._list_ids(attribute, found) for attribute, _, found in values]
+            [self._item_list_ids(attribute, found) for attribute, _, found in values]
         ).reshape(-1)
         counts = events.counts[own]
         # See Popular.state_updates().
@@ -97,7 +97,7 @@ class ValueSource(CandidateSource):
         is_new[at[again]] = scores[at[again]] > rows[places[at[again]], 2 * cells + 1]
         return {BEST: StateUpdate(lists[places[is_new]], pack_entries(items, scores)[is_new])}
 
-    def _offer_candidates(
+    def _add_top_candidates(
         self, liked: list[LikedValues], k: int, pool: CandidatePool, pull: Pull
     ) -> None:
         """Add the items that rank highest in the lists of the values that each request likes most."""
@@ -110,7 +110,7 @@ class ValueSource(CandidateSource):
                 likes.requests[order], likes.requests[order]
             )
             top, ranks = order[ranks < _VALUES], ranks[ranks < _VALUES]
-            keys[likes.requests[top], at, ranks] = self._list_ids(
+            keys[likes.requests[top], at, ranks] = self._item_list_ids(
                 likes.attribute, likes.values[top]
             )
             weights[likes.requests[top], at, ranks] = likes.weights[top]
@@ -134,10 +134,10 @@ class ValueSource(CandidateSource):
         strength = recent * (2 * shares.astype(np.float32)[listed.places] + np.float32(0.005))
         return SourceSupport(strength, causes, likeness)
 
-    def _list_ids(self, attribute: ItemAttribute, values: I64) -> I64:
+    def _item_list_ids(self, attribute: ItemAttribute, values: I64) -> I64:
         """Return the identities of each value's two lists, as int64[n, 2]."""
         salts = np.array([attribute.salt, attribute.salt + 1], np.uint64)
-        return pair_identities(salts, values[:, None]).astype(np.int64)
+        return hash_id_pairs(salts, values[:, None]).astype(np.int64)
 
 
 def _rank_by_votes(offered: I64, votes: np.ndarray) -> I64:

@@ -12,7 +12,7 @@ import numpy as np
 
 from trilith.model.features.vector import StoredVectors
 from trilith.model.recommender.candidates import RankerInput
-from trilith.model.recommender.tables import pair_identities
+from trilith.model.recommender.tables import hash_id_pairs
 from trilith.model.recommender.value_lists import (
     ALL,
     RECENT,
@@ -78,7 +78,7 @@ class NearVectors(ValueSource):
             values.append(
                 (attribute, own.repeat(_HASHES), _hash_to_buckets(vectors[own], directions).ravel())
             )
-        return self._list_updates(events, values, pull)
+        return self._item_list_updates(events, values, pull)
 
     def propose(
         self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
@@ -106,7 +106,7 @@ class NearVectors(ValueSource):
             sums = np.bincount(cells.ravel(), weights).astype(np.float32)
             used = np.flatnonzero(sums)
             liked.append(LikedValues(attribute, used // count, used % count, sums[used]))
-        self._offer_candidates(liked, k, pool, pull)
+        self._add_top_candidates(liked, k, pool, pull)
         return stored, places, pull
 
     def write_features(
@@ -146,7 +146,7 @@ class NearVectors(ValueSource):
 def _random_directions(size: int) -> F32:
     """Return random directions that are the same in every process and version, as float32[size, any]."""
     rows = np.arange(1, 1 + size, dtype=np.uint64)[:, None]
-    found = pair_identities(rows, np.arange(_HASHES * _DIRECTIONS)) / (1 << 48) - 0.5
+    found = hash_id_pairs(rows, np.arange(_HASHES * _DIRECTIONS)) / (1 << 48) - 0.5
     return np.asarray(found / np.linalg.norm(found, axis=0), np.float32)
 
 

@@ -29,7 +29,7 @@ class FloorMerger(SampleMerger):
         floor.train_floor(weights, samples.copy())
 
 
-def floor_samples(predictions: F32, batch: Batch, *, joined: bool) -> F32:
+def floor_training_samples(predictions: F32, batch: Batch, *, joined: bool) -> F32:
     """Return a training batch as the samples of train_floor(). `joined` means that it is predicted at once."""
     samples = np.empty((4, batch.size), np.float32)
     samples[floor.PREDICTION], samples[floor.LABEL] = predictions, batch.labels
@@ -58,7 +58,7 @@ class FloorStage(OutputStage):
         return logits * np.float32(slope) + np.float32(offset)
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:  # noqa: ARG002
-        return {self.variable: floor_samples(sigmoid(logits), batch, joined=True)}
+        return {self.variable: floor_training_samples(sigmoid(logits), batch, joined=True)}
 
     def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         return logits.scaled(*self._slope_and_intercept(given.dense, float(self._shift)))

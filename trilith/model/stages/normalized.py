@@ -154,7 +154,7 @@ class BaseRate:
         if inputs.batch.weights is not None and type(self._loss) is Loss:
             is_weighted |= inputs.batch.weights.max(initial=0) > 2
         if is_weighted and self._uses_observed_mean and inputs.dense[self._loss.variable][0] <= 0:
-            logits += earlier_log_odds(inputs.batch)
+            logits += running_label_log_odds(inputs.batch)
         return logits
 
     def to_onnx(self, scores: Value, dense: Mapping[str, F32]) -> Value:
@@ -182,7 +182,7 @@ class BaseRate:
         }
 
 
-def earlier_log_odds(batch: Batch) -> F32:
+def running_label_log_odds(batch: Batch) -> F32:
     """Return for each example the log odds of the labels before it in the batch, with a prior of one label of 0.5.
 
     Per-example training starts from the same rates. A first batch that is predicted as one half would teach the

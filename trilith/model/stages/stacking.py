@@ -20,7 +20,7 @@ from trilith.model.model import DenseShape
 from trilith.model.stages.normalized import Normaliser
 from trilith.model.stages.stage import InputStage, OutputStage, PipelineSpec
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, add_terms, pack_examples
+from trilith.ps.optimizers.stacking import StackedRegression, add_terms_to_logits, pack_examples
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -78,7 +78,7 @@ class Stacking:
             return statistic.name in self.required
         if statistic.measure == "mean" or self.keeps_all_model_inputs:
             return True
-        if self.has_layers and self.is_legacy and self.statistics.depend_on_slate:
+        if self.has_layers and self.is_legacy and self.statistics.has_slate_statistics:
             return True
         longest = self.statistics.windows_s[-1]
         chosen = (statistic.measure, statistic.window_s) == ("rate", longest)
@@ -87,7 +87,7 @@ class Stacking:
         )
 
     @cached_property
-    def inner_layout(self) -> FeatureLayout:
+    def inner_model_layout(self) -> FeatureLayout:
         """The layout of the model beneath the regression."""
         hidden = {
             statistic.name
@@ -127,7 +127,7 @@ class StatisticsFilter(InputStage):
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
         stacking: Stacking = spec.options[STACKING]
-        self.layout = stacking.inner_layout
+        self.layout = stacking.inner_model_layout
         self.unweighted = [] if stacking.keeps_all_model_inputs else stacking.linear_inputs
         self._kept_columns = np.flatnonzero(np.isin(spec.layout.numbers, self.layout.numbers))
 
@@ -153,7 +153,7 @@ class StackingStage(OutputStage):
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
         self._stacking: Stacking = spec.options[STACKING]
-        spans, vectors = self.layout.spans.items(), self.layout.vectors
+        spans, vectors = self.layout.dense_slices.items(), self.layout.vectors
         self._columns = np.array([span.start for name, span in spans if name not in vectors])
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
@@ -175,7 +175,7 @@ class StackingStage(OutputStage):
         is_shifted = self._shift and not given.has_labels
         numbers = self._prepare_inputs(given.numbers, given.dense)
         found: F32 = logits - self._shift if is_shifted else logits.copy()
-        add = terms.add_terms_holding_gil if numbers.size <= BRIEF else add_terms
+        add = terms.add_terms_holding_gil if numbers.size <= BRIEF else add_terms_to_logits
         add(np.ascontiguousarray(numbers), self._columns, given.dense[self.variable], found)
         return found + self._shift if is_shifted else found
 
@@ -224,10 +224,10 @@ class NumericStackingStage(StackingStage):
         # learning them, and overshoot once the core has.
         given = spec.layout.numbers[: spec.layout.dense_width - spec.layout.counted]
         self._slopes = tuple(
-            name for name in self._stacking.inner_layout.normalised if name in given
+            name for name in self._stacking.inner_model_layout.normalised if name in given
         )
         # The rows of the quantiles are those of the core's inputs.
-        scaled = self._stacking.inner_layout.normalised
+        scaled = self._stacking.inner_model_layout.normalised
         self._normaliser = Normaliser(replace(spec, layout=replace(spec.layout, normalised=scaled)))
 
     @classmethod
@@ -239,12 +239,12 @@ class NumericStackingStage(StackingStage):
 
     def _logits_to_scores(self, logits: F32, known: F32) -> F32:
         base = np.float32(self._loss.base_logit(known.item(1)))
-        return (logits - base) / np.float32(self._loss.score_unit(known) or np.inf)
+        return (logits - base) / np.float32(self._loss.logit_per_unit_score(known) or np.inf)
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         known = given.dense[self._loss.variable]
         scores = self._logits_to_scores(logits, known)
-        return logits + np.float32(self._loss.score_unit(known)) * (
+        return logits + np.float32(self._loss.logit_per_unit_score(known)) * (
             super().apply(scores, given) - scores
         )
 
@@ -267,7 +267,7 @@ class NumericStackingStage(StackingStage):
 
     def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         known = given.dense[self._loss.variable]
-        base, unit = self._loss.base_logit(known.item(1)), self._loss.score_unit(known)
+        base, unit = self._loss.base_logit(known.item(1)), self._loss.logit_per_unit_score(known)
         scores = (logits - np.float32(base)).scaled(1 / (unit or np.inf), 0.0)
         given = given._replace(numbers=self._normaliser.to_onnx(given.numbers, given.dense))
         return super().to_onnx(scores, given).scaled(unit, base)

@@ -52,7 +52,7 @@ class FrozenBases(Protocol):
         """Return base model `number` (0: the newest), loading it if needed. Raises PsError if it is gone."""
         ...
 
-    def newest_number(self) -> int:
+    def newest_model_number(self) -> int:
         """Return the number of the newest loaded base model, or 0 if there is none. Does not block."""
         ...
 
@@ -89,15 +89,15 @@ class BaseModelStage(OffsetStage):
 
     def update(self, dense: Mapping[str, F32]) -> dict[str, F32]:
         """Return the gradient that switches to a newer base model version, or {} if there is none."""
-        newest = self._bases.newest_number()
-        return {BASE: base_update(newest)} if newest > base_model_number(dense[BASE]) else {}
+        newest = self._bases.newest_model_number()
+        return {BASE: base_number_update(newest)} if newest > base_model_number(dense[BASE]) else {}
 
     def to_onnx(self, given: GraphInputs) -> Value:  # noqa: ARG002
         raise ModelError("this model does not support ONNX export; export it with --format parquet")
 
     def preload(self, dense: Mapping[str, F32]) -> None:
         """Load the base model version recorded in the dense variables. Raises PsError if it no longer exists."""
-        self._bases.newest_number()  # start loading it before it is selected
+        self._bases.newest_model_number()  # start loading it before it is selected
         if BASE not in dense:
             return
         number = base_model_number(dense[BASE])
@@ -105,7 +105,7 @@ class BaseModelStage(OffsetStage):
             self._current_base = self._bases.get_base_model(number)
 
 
-def base_update(number: int) -> F32:
+def base_number_update(number: int) -> F32:
     """Return the update that sets the dense variable `base` to a base model number."""
     words = [number >> shift & _WORD for shift in (2 * _WORD_BITS, _WORD_BITS, 0)]
     return np.array([_REPLACES, *words], np.float32)

@@ -13,7 +13,7 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.features.lookup import LookupBuilder
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
-from trilith.tools.backtest.replay import first_label
+from trilith.tools.backtest.replay import first_label_column
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stages import StageTimer
 from trilith.worker.step import predict_batch
@@ -99,7 +99,7 @@ class WarmStart:
         batch = select_rows(
             replace(self._log.examples, labels=None, weights=None, sampling=None), rows
         )
-        return first_label(predict_batch(self._model, self._client, self._lookups, batch))
+        return first_label_column(predict_batch(self._model, self._client, self._lookups, batch))
 
     def _reset_model(self) -> None:
         """Start with new weights. The examples already have their statistics, so the learner adds none."""
@@ -117,7 +117,8 @@ class WarmStart:
 
     def _train(self, rows: I64, *, is_repeat: bool) -> None:
         batches = (
-            batch.mark_repeated(0) if is_repeat else batch for batch in self._iter_batches(rows)
+            batch.mark_already_trained(0) if is_repeat else batch
+            for batch in self._iter_batches(rows)
         )
         for ready in self._learners.prepare_batches(batches, self._learner):
             self._learner.enqueue(ready)

@@ -49,7 +49,7 @@ class ReplayedLog:
     cpu_s: float
 
 
-def first_label(values: F32) -> F32:
+def first_label_column(values: F32) -> F32:
     """Return the labels or predictions (float32[n] or [n, labels]) of the job's first label."""
     return values if values.ndim == 1 else values[:, 0]
 
@@ -123,14 +123,14 @@ class _ExampleSpill:
             weights=self._map_array("weights"),
             sampling=self._last.sampling,
         )
-        labels = first_label(self._map_array("labels"))
+        labels = first_label_column(self._map_array("labels"))
         return ReplayedLog(
             examples=examples,
             known_us=self._map_array("known"),
             behind_us=_compute_behind_us(examples.event_ts_us, self._map_array("positions")),
             labels=labels,
             weights=examples.example_counts(labels),
-            online=first_label(self._map_array("served")),
+            online=first_label_column(self._map_array("served")),
             rejected=rejected,
             cpu_s=self._cpu_s,
         )

@@ -108,7 +108,7 @@ def run_backtest(
     """
     step, of_numbers = "", plan.train.metrics.of_numbers
 
-    def between_batches() -> None:
+    def check_stop_and_report() -> None:
         if stop.is_set():
             raise _StoppedError
         show(step)
@@ -130,10 +130,10 @@ def run_backtest(
         unused.retrain(few)
         unused.predict(few)
         methods: list[RetrainingMethod] = [
-            kind(plan, log, clock, between_batches) for kind in (WarmStart, FromScratch)
+            kind(plan, log, clock, check_stop_and_report) for kind in (WarmStart, FromScratch)
         ]
         if lightgbm is not None:
-            methods.append(BoostedTrees(lightgbm, plan, log, between_batches))
+            methods.append(BoostedTrees(lightgbm, plan, log, check_stop_and_report))
         methods.append(BaseRate(log, of_numbers=of_numbers))
         results: list[list[_PeriodResult]] = []
         with suppress(_StoppedError):
@@ -141,14 +141,16 @@ def run_backtest(
                 found = []
                 for method in methods:
                     step = f"period {number} of {len(planned.periods)}: {method.name}"
-                    found.append(_run_period(method, period, between_batches))
+                    found.append(_run_period(method, period, check_stop_and_report))
                 results.append(found)
         if not results:
             return None
         done = replace(planned, periods=planned.periods[: len(results)])
         online = [log.online[period.scored] for period in done.periods]
         scores = [
-            _method_scores(ONLINE, online, log.cpu_s / done.total, log, done, of_numbers=of_numbers)
+            _sum_method_losses(
+                ONLINE, online, log.cpu_s / done.total, log, done, of_numbers=of_numbers
+            )
         ]
         for method, own in zip(methods, zip(*results, strict=True), strict=True):
             # An incremental method also trains on the periods that are not scored.
@@ -158,7 +160,9 @@ def run_backtest(
             )
             predictions = [result.predictions for result in own]
             scores.append(
-                _method_scores(method.name, predictions, cpu_s, log, done, of_numbers=of_numbers)
+                _sum_method_losses(
+                    method.name, predictions, cpu_s, log, done, of_numbers=of_numbers
+                )
             )
         examples = sum(int(np.isfinite(log.labels[period.scored]).sum()) for period in done.periods)
         if not len(scores[0].blocks):
@@ -194,7 +198,7 @@ def _run_period(
     return _PeriodResult(found, trained_s - began_s, thread_cpu_s() - trained_s)
 
 
-def _method_scores(
+def _sum_method_losses(
     name: str,
     predictions: Sequence[F32],
     cpu_s: float,

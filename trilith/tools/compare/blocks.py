@@ -13,7 +13,7 @@ from trilith.worker.metrics.sums import (
     WEIGHT_ONE,
     ScoreSums,
     clipped_logits,
-    weight_units,
+    to_fixed_point_weights,
 )
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class LossBlocks:
             until_us=self.until_us[begin:end],
         )
 
-    def merge_pairs(self) -> LossBlocks:
+    def merge_adjacent_blocks(self) -> LossBlocks:
         """Return the sums with each pair of adjacent record blocks merged into one."""
 
         def sum_adjacent_pairs(values: Any) -> Any:
@@ -82,7 +82,7 @@ def align_blocks(models: Sequence[LossBlocks]) -> list[LossBlocks]:
     found = []
     for blocks in models:
         while blocks.records < longest:
-            blocks = blocks.merge_pairs()
+            blocks = blocks.merge_adjacent_blocks()
         found.append(blocks)
     n = min(map(len, found))
     if n and len({float(blocks.weights[n - 1]) for blocks in found}) > 1:
@@ -159,7 +159,7 @@ class BlockSums:
         else:
             scores, truth = clipped_logits(predictions), labels == 1.0
             good = ~np.isnan(scores) & (truth | (labels == 0.0))
-        units = None if weights is None else weight_units(weights)
+        units = None if weights is None else to_fixed_point_weights(weights)
         if units is not None:
             good &= units > 0
         rows = places // self._records
@@ -172,7 +172,7 @@ class BlockSums:
 
     def _double_block_size(self) -> None:
         self._sums.add_rows(self._sums, _EVEN + 1, _EVEN)
-        self._sums.move_rows(_EVEN)
+        self._sums.compact_rows(_EVEN)
         self._until_us = np.append(
             self._until_us.reshape(-1, 2).max(axis=1), np.zeros(BLOCKS // 2, np.int64)
         )

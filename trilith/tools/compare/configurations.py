@@ -16,7 +16,7 @@ from trilith.job import load_job
 from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.errors import JobFileError, JobFileProblem
 from trilith.job.plan import Plan, with_cli_overrides
-from trilith.job.planner import configure, resolve_plan
+from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import parse_document, url_or_path
 from trilith.tools.compare.comparison import TrialConfig
@@ -71,7 +71,7 @@ def parse_variation(text: str) -> Variation:
     key, equals, values = text.partition("=")
     path = parse_key_path(key)
     if not equals or not values.strip():
-        raise _vary_error(key, "has no values; list them as in model.dim=4,8")
+        raise _vary_option_error(key, "has no values; list them as in model.dim=4,8")
     listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
     found = tuple(dict.fromkeys(map(json.dumps, listed.root["values"])))
     return Variation(key, path, tuple(json.loads(value) for value in found))
@@ -84,15 +84,17 @@ def parse_key_path(key: str) -> KeyPath:
     """
     path = tuple(word or item for word, item in _PART.findall(key))
     if not path or _PART.sub("", key).strip("."):
-        raise _vary_error(key, "is not a valid key; write it as in model.dim or features[user].ttl")
+        raise _vary_option_error(
+            key, "is not a valid key; write it as in model.dim or features[user].ttl"
+        )
     if path[0] in _OF_THE_STREAM or path[:2] in _OF_THE_STREAM:
-        raise _vary_error(
+        raise _vary_option_error(
             key,
             "changes the stream, which all compared models share; omit it, or compare separate runs of "
             "`trilith train`",
         )
     if path[0] not in _VARIED or path[:2] == ("train", "metrics"):
-        raise _vary_error(
+        raise _vary_option_error(
             key, f"does not affect the model; vary a key under {', '.join(_VARIED[:-1])} or train"
         )
     return path
@@ -143,7 +145,7 @@ def trial_configs(
 def _plan_reusing_source(job: LoadedJob, known: Sequence[Plan]) -> Plan:
     """Build a job's plan, reusing the open source of a `known` plan that has the same examples."""
     if known:
-        config = configure(job)
+        config = resolve_job_config(job)
         for other in known:
             if other.examples == config.examples:
                 notes = partial(
@@ -187,7 +189,7 @@ def make_comparable(job: LoadedJob, use: str) -> tuple[LoadedJob, list[str]]:
 def _check_same_stream(first: LoadedJob, other: LoadedJob) -> None:
     for key in _OF_THE_STREAM:
         path: KeyPath = (key,) if isinstance(key, str) else (*key,)
-        if _stream_part(first, path) != _stream_part(other, path):
+        if _stream_setting_at(first, path) != _stream_setting_at(other, path):
             message = (
                 f"differs from {first.document.file}; compared models must train on the same examples, "
                 "so use one value in all files"
@@ -195,7 +197,7 @@ def _check_same_stream(first: LoadedJob, other: LoadedJob) -> None:
             raise JobFileError([other.document.make_problem(path, message)])
 
 
-def _stream_part(job: LoadedJob, path: KeyPath) -> object:
+def _stream_setting_at(job: LoadedJob, path: KeyPath) -> object:
     found: Any = job.settings
     for key in path:
         found = getattr(found, str(key))
@@ -226,5 +228,5 @@ def _format_value(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value).replace(" ", "")
 
 
-def _vary_error(key: str, message: str) -> JobFileError:
+def _vary_option_error(key: str, message: str) -> JobFileError:
     return JobFileError([JobFileProblem("--vary", line=None, key=key, message=message)])

@@ -49,7 +49,7 @@ class PackedBatch(NamedTuple):
 _NO_RECORDS: pa.RecordBatch = pa.RecordBatch.from_pylist([], schema=pa.schema([]))
 
 
-def pack(
+def pack_batch(
     prepared: PreparedBatch, columns: Sequence[str], optional: Sequence[str] = ()
 ) -> PackedBatch:
     """Pack a batch for pickling.
@@ -89,7 +89,7 @@ def pack(
 def unpack_batch(packed: PackedBatch) -> PreparedBatch:
     """Rebuild a training batch from its packed form, without copying the arrays.
 
-    The batch's records have only the columns that pack() kept, or their stream positions if it kept none.
+    The batch's records have only the columns that pack_batch() kept, or their stream positions if it kept none.
     """
     prepared = packed.prepared
     batch, records, lookups = prepared.batch, prepared.records, packed.lookups

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.clock import thread_cpu_s
 from trilith.base.process_channel import SharedPayload
-from trilith.ingest.stream.events import as_live, as_retaining_source
+from trilith.ingest.stream.events import as_live_source, as_retaining_source
 from trilith.tools.compare.learner_messages import Batches
-from trilith.tools.compare.packed_batches import pack
+from trilith.tools.compare.packed_batches import pack_batch
 from trilith.tools.compare.shared_batches import MOST_AHEAD
-from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.batching import batches_per_read
 from trilith.worker.stream.reader import StreamRequest
 from trilith.worker.stream.shared_stream import SharedStream
 
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def can_be_sent(source: Source) -> bool:
+def is_shareable_source(source: Source) -> bool:
     """Return whether one process can read the source for others: it must be finite and have no retention."""
-    return as_live(source) is None and as_retaining_source(source) is None
+    return as_live_source(source) is None and as_retaining_source(source) is None
 
 
 class SentStream:
@@ -41,9 +41,9 @@ class SentStream:
         self._open_lock = threading.Lock()
         self._opened: Opened | None = None
         batch_size = stream.plan.train.batch_size
-        self._batches_at_once = batches_at_once(batch_size)
+        self._batches_at_once = batches_per_read(batch_size)
         self._shared: SharedStream[SharedPayload] = SharedStream(
-            self._iter_parcels(),
+            self._iter_shared_payloads(),
             followers=followers,
             most_ahead=MOST_AHEAD // (batch_size * self._batches_at_once),
             processor_s=thread_cpu_s,
@@ -69,16 +69,18 @@ class SentStream:
         """Unregister a process, so that the others do not wait for it."""
         self._shared.remove_follower(follower)
 
-    def _iter_parcels(self) -> Iterator[SharedPayload]:
+    def _iter_shared_payloads(self) -> Iterator[SharedPayload]:
         opened = self._opened
         assert opened is not None  # noqa: S101  # iter_for_follower() has set it
         plan = self._stream.plan
-        columns, served = plan.train.metrics.columns, plan.examples.features.served_columns
+        columns, served = plan.train.metrics.columns, plan.examples.features.served_value_columns
         request = StreamRequest(
             opened.partitions, opened.states, is_over=lambda: self._shared.is_finished
         )
         for group in iter_groups(self._stream.read(self._clock, request), self._batches_at_once):
-            packed = [None if batch is None else pack(batch, columns, served) for batch in group]
+            packed = [
+                None if batch is None else pack_batch(batch, columns, served) for batch in group
+            ]
             yield SharedPayload(Batches(self._number, packed))
 
 

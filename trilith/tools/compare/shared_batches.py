@@ -11,7 +11,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
 from trilith.job.opening.stream import open_stream
 from trilith.model.features.lookup import LookupBuilder
-from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.batching import batches_per_read
 from trilith.worker.stream.reader import StreamRequest
 from trilith.worker.stream.shared_stream import SharedStream
 
@@ -85,7 +85,7 @@ class SharedBatches:
         self._open_lock = threading.Lock()
         self._partitions: Sequence[str] | None = None
         self._states: Sequence[Positions] = ()
-        at_once = batches_at_once(plan.train.batch_size)
+        at_once = batches_per_read(plan.train.batch_size)
         # None marks the end of a pass.
         self._shared: SharedStream[PreparedBatch | None] = SharedStream(
             self._read_batches(),

@@ -100,7 +100,7 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
     numbers: dict[str, list[F64]] = {name: [] for name in wanted}
     requests: list[Any] = []
     known: set[str] = set()
-    for records in map(_without_counters, _read_records(path)):
+    for records in map(_drop_count_only_records, _read_records(path)):
         known.update(records.schema.names)
         keys.append(compute_join_keys(records)[0][:, 0])
         for name in wanted:
@@ -138,7 +138,7 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
     return log, coverage._replace(warnings=(*notes, *coverage.warnings))
 
 
-def _without_counters(records: pa.RecordBatch) -> pa.RecordBatch:
+def _drop_count_only_records(records: pa.RecordBatch) -> pa.RecordBatch:
     """Drop the joiner's count-only records."""
     if COUNTER not in records.schema.names:
         return records
@@ -196,7 +196,7 @@ def _build_choices(
             "these depend on the chosen items. To avoid this, filter the candidates before the request."
         )
 
-    def kept_column(name: str | None) -> F64 | None:
+    def column_for_kept_rows(name: str | None) -> F64 | None:
         return None if name is None else values[name][kept]
 
     target = columns.target
@@ -207,8 +207,8 @@ def _build_choices(
         targets=np.full(int(kept.sum()), target)
         if isinstance(target, float)
         else values[target][kept],
-        predicted=kept_column(columns.predicted),
-        expected=kept_column(columns.expected),
+        predicted=column_for_kept_rows(columns.predicted),
+        expected=column_for_kept_rows(columns.expected),
     )
     return log, Coverage(int((~kept).sum()), reported, changed, tuple(warnings))
 

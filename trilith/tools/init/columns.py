@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.columns.arrow import as_lists, is_list, simplify
+from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 from trilith.model.columns.list_parsing import split_values
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
@@ -58,7 +58,7 @@ class ColumnProfile:
     def __init__(self, name: str, column: Column) -> None:
         self.name = name
         self.words = tuple(word.lower() for word in _WORD.findall(name))
-        self.column = simplify(column)
+        self.column = to_simplest_type(column)
         self.is_typed_list = is_list(self.column.type)
         self.is_nested = pt.is_nested(self.column.type) and not self.is_typed_list
         strings: Any = as_strings(self.column)[0]
@@ -73,7 +73,7 @@ class ColumnProfile:
         self.present: Bool = self.codes >= 0
         self.counts: I64 = np.bincount(self.codes[self.present], minlength=len(self.values))
 
-    def has_word(self, words: frozenset[str]) -> bool:
+    def name_has_any_word(self, words: frozenset[str]) -> bool:
         return not words.isdisjoint(self.words)
 
     def has_name_in(self, words: frozenset[str]) -> bool:
@@ -181,7 +181,7 @@ def find_column(columns: Mapping[str, ColumnProfile], name: str, option: str) ->
     )
 
 
-def rank_fractions(values: F64) -> F64:
+def normalized_ranks(values: F64) -> F64:
     """Return each value's rank from 0 to 1. Ties share their mean rank, and NaN ranks lowest."""
     _, codes, counts = np.unique(
         np.nan_to_num(values, nan=-np.inf), return_inverse=True, return_counts=True

@@ -22,8 +22,8 @@ from trilith.tools.init.features import (
     uselessness_reason,
 )
 from trilith.tools.init.label import find_label_column, infer_label
-from trilith.tools.init.leaks import detect_leak, ranking_strength
-from trilith.tools.init.pairs import select_pairs
+from trilith.tools.init.leaks import detect_leak, single_column_auc
+from trilith.tools.init.pairs import select_feature_crosses
 from trilith.tools.init.recommender import RecommenderDrafter
 from trilith.tools.init.sample import sample_data
 
@@ -86,7 +86,7 @@ def add_pair_counts(draft: Draft) -> Draft:
         return draft
     records = draft.sample.records
     columns = dict(zip(records.schema.names, records.columns, strict=True))
-    pairs = select_pairs(
+    pairs = select_feature_crosses(
         [feature.entry for feature in draft.features], columns.get, draft.label.target
     )
     if pairs == "off":
@@ -107,7 +107,7 @@ class _LabelDrafter(Drafter):
         time = self._select_event_time()
         self._add_label(is_timed=time is not None)
         features = self._infer_features(time)
-        self._add_model(features, is_timed=time is not None and time.is_calendar)
+        self._add_model(features, is_timed=time is not None and time.has_calendar_dates)
         return self._build_draft(time, features, self._label, self._find_item_column(features))
 
     def _add_label(self, *, is_timed: bool) -> None:
@@ -120,7 +120,7 @@ class _LabelDrafter(Drafter):
         if label.target is None:
             return
         target = label.target[~np.isnan(label.target)]
-        self._allow_unusable_share(1 - len(target) / len(label.target), "label")
+        self._set_max_unusable(1 - len(target) / len(label.target), "label")
         changes = np.count_nonzero(np.diff(target))
         if not changes and self._sample.is_complete:
             raise InitError(
@@ -141,7 +141,7 @@ class _LabelDrafter(Drafter):
 
     def _infer_features(self, time: TimeColumn | None) -> list[Feature]:
         options, label = self._options, self._label
-        kinds = self._given_kinds()
+        kinds = self._feature_kind_overrides()
         kept = {*kinds, *(self._find_column(name, "--keep") for name in options.keep)}
         if options.item is not None and not label.explode:
             kept.add(self._find_column(options.item, "--item"))
@@ -150,7 +150,9 @@ class _LabelDrafter(Drafter):
         dropped = {self._find_column(name, "--drop") for name in options.drop}
         exploded = {source: name for name, source in label.explode.get("columns", {}).items()}
         features, blanks = [], set[str]()
-        for name, column in sorted(self._columns.items(), key=lambda pair: _sort_key(pair[1])):
+        for name, column in sorted(
+            self._columns.items(), key=lambda pair: _user_first_sort_key(pair[1])
+        ):
             if name == next(iter(exploded), None):
                 features.append(list_item_feature(exploded[name], column, is_item=True))
             elif column is label.column or (time and column is time.column and name not in kept):
@@ -165,7 +167,7 @@ class _LabelDrafter(Drafter):
                 features.append(infer_feature(column, label.target, kinds.get(name)))
                 if features[-1].entry["kind"] == "numeric":
                     blanks.update(column.missing_markers)
-                if name not in kept and (auc := ranking_strength(column, label)) > 0.9:
+                if name not in kept and (auc := single_column_auc(column, label)) > 0.9:
                     self._notes.append(
                         f"{name} alone predicts the label very well ({auc:.2f}); if it is unknown at "
                         f"request time, give --drop {name}"
@@ -236,6 +238,6 @@ class _LabelDrafter(Drafter):
         return next((column.name for column in found if column.has_name_in(ITEM_WORDS)), None)
 
 
-def _sort_key(column: ColumnProfile) -> bool:
+def _user_first_sort_key(column: ColumnProfile) -> bool:
     """Sort the user first, because statistics take the first context feature for the user."""
     return not column.has_name_in(USER_WORDS)

@@ -11,7 +11,7 @@ from trilith.tools.init.columns import find_column
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.event_time import (
     DAY_US,
-    check_unambiguous,
+    check_day_month_order,
     choose_event_time,
     needs_sorting,
     parse_times,
@@ -126,7 +126,7 @@ class Drafter:
         label: Label | None,
         item: str | None,
     ) -> Draft:
-        dates = time.valid_us if time is not None and time.is_calendar else None
+        dates = time.valid_times_us if time is not None and time.has_calendar_dates else None
         sections = self._sections | ({"train": self._train} if self._train else {})
         return Draft(
             self._sample,
@@ -161,14 +161,14 @@ class Drafter:
         if time is None:
             self._reasons["event_time"] = "none; records are read in file order"
             return None
-        check_unambiguous(time)
+        check_day_month_order(time)
         self._sections["event_time"] = time.section
         first, last = (
             np.datetime64(int(time_us), "us")
-            for time_us in (time.valid_us.min(), time.valid_us.max())
+            for time_us in (time.valid_times_us.min(), time.valid_times_us.max())
         )
         reason = f"from {first.astype('M8[D]')} to {last.astype('M8[D]')}"
-        if not time.is_calendar:
+        if not time.has_calendar_dates:
             reason = "not dates, so read as time since the start"
         if needs_sorting(time, self._sample.file_of, is_complete=self._sample.is_complete):
             self._sections["source"]["order_by"] = time.column.name
@@ -177,10 +177,10 @@ class Drafter:
         if time.span_us > 14 * DAY_US:
             days = next((days for days in (1, 7) if time.span_us < 200 * days * DAY_US), 30)
             self._train["metrics"] = {"window": f"{days}d"}
-        self._allow_unusable_share(1 - len(time.valid_us) / len(time.us), "event time")
+        self._set_max_unusable(1 - len(time.valid_times_us) / len(time.us), "event time")
         return time
 
-    def _allow_unusable_share(self, share: float, what: str) -> None:
+    def _set_max_unusable(self, share: float, what: str) -> None:
         if share > 0.01:
             self._notes.append(f"{share:.0%} of records have no valid {what}, and will be skipped")
             self._train["max_unusable"] = None
@@ -188,7 +188,7 @@ class Drafter:
     def _find_column(self, name: str, option: str) -> str:
         return find_column(self._columns, name, option).name
 
-    def _given_kinds(self) -> dict[str, str]:
+    def _feature_kind_overrides(self) -> dict[str, str]:
         kinds = {
             self._find_column(name, "--kind"): kind for name, kind in self._options.kinds.items()
         }

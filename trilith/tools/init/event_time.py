@@ -64,23 +64,27 @@ class TimeColumn:
     rival: str | None = None
 
     @property
-    def valid_us(self) -> I64:
+    def valid_times_us(self) -> I64:
         return self.us[self.us >= 0]
 
     @property
-    def is_calendar(self) -> bool:
+    def has_calendar_dates(self) -> bool:
         """Whether the values are dates, as opposed to seconds since the log began."""
-        return bool(np.median(self.valid_us) >= _EARLIEST_US)
+        return bool(np.median(self.valid_times_us) >= _EARLIEST_US)
 
     @property
     def span_us(self) -> int:
-        first, last = np.quantile(self.valid_us, [0.001, 0.999])
+        first, last = np.quantile(self.valid_times_us, [0.001, 0.999])
         return int(last - first)
 
     @property
     def ordered_fraction(self) -> float:
         """The share of records that are not older than the previous record."""
-        return float((np.diff(self.valid_us) >= 0).mean()) if len(self.valid_us) > 1 else 1.0
+        return (
+            float((np.diff(self.valid_times_us) >= 0).mean())
+            if len(self.valid_times_us) > 1
+            else 1.0
+        )
 
     @property
     def section(self) -> dict[str, str]:
@@ -104,9 +108,9 @@ def parse_times(
         if not pt.is_temporal(column.column.type) and (_parse_times(head, form) >= 0).mean() < 0.5:
             continue
         times = TimeColumn(column, form, _parse_times(column.column, form))
-        if len(times.valid_us) < 0.9 * column.present.sum():
+        if len(times.valid_times_us) < 0.9 * column.present.sum():
             continue
-        is_plausible = _EARLIEST_US <= np.median(times.valid_us) < _LATEST_US
+        is_plausible = _EARLIEST_US <= np.median(times.valid_times_us) < _LATEST_US
         if given or form == "s" or column.numbers is None or is_plausible:
             found.append(times)
             if column.numbers is not None or form == "auto":
@@ -114,11 +118,13 @@ def parse_times(
     if not found:
         return None
     # 01/02/2024 is ambiguous, unless only one reading fits all values or puts the records in order.
-    found.sort(key=lambda candidate: (-len(candidate.valid_us), candidate.ordered_fraction < 1))
+    found.sort(
+        key=lambda candidate: (-len(candidate.valid_times_us), candidate.ordered_fraction < 1)
+    )
     best = found[0]
     for other in found[1:]:
-        is_as_good = (len(other.valid_us), other.ordered_fraction < 1) == (
-            len(best.valid_us),
+        is_as_good = (len(other.valid_times_us), other.ordered_fraction < 1) == (
+            len(best.valid_times_us),
             best.ordered_fraction < 1,
         )
         if is_as_good and (other.us != best.us).any():
@@ -131,27 +137,30 @@ def choose_event_time(candidates: Sequence[TimeColumn]) -> TimeColumn | None:
     usable = [
         candidate
         for candidate in candidates
-        if len(candidate.valid_us) >= 0.9 * len(candidate.us)
-        and (candidate.ordered_fraction > 0.99 or not candidate.column.has_word(_OTHER_TIMES))
+        if len(candidate.valid_times_us) >= 0.9 * len(candidate.us)
+        and (
+            candidate.ordered_fraction > 0.99
+            or not candidate.column.name_has_any_word(_OTHER_TIMES)
+        )
     ]
     most = max((len(candidate.column.values) for candidate in usable), default=0)
     return max(
         usable,
         key=lambda candidate: (
-            not candidate.column.has_word(_OTHER_TIMES),
-            candidate.is_calendar,
+            not candidate.column.name_has_any_word(_OTHER_TIMES),
+            candidate.has_calendar_dates,
             len(candidate.column.values) > 0.01 * most,
-            candidate.column.has_word(_EVENTS),
+            candidate.column.name_has_any_word(_EVENTS),
             candidate.ordered_fraction > 0.99,
             len(candidate.column.values) > 0.8 * most,
             # A label becomes known after its event.
-            -np.median(candidate.valid_us),
+            -np.median(candidate.valid_times_us),
         ),
         default=None,
     )
 
 
-def check_unambiguous(times: TimeColumn) -> None:
+def check_day_month_order(times: TimeColumn) -> None:
     """Raise InitError if the day and the month could be swapped."""
     if times.rival is not None:
         raise InitError(
@@ -174,8 +183,8 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     if numbers is None:
         has_dates = any(map(_DATE_START.match, column.values[:20]))
         return ["auto", *_PATTERNS] if has_dates else ["auto"]
-    is_named = is_certain or (column.has_word(_TIMES) and not column.is_id)
-    is_stamp = is_certain or (column.has_word(_STAMPS) and not column.is_id)
+    is_named = is_certain or (column.name_has_any_word(_TIMES) and not column.is_id)
+    is_stamp = is_certain or (column.name_has_any_word(_STAMPS) and not column.is_id)
     steps = np.diff(numbers[~np.isnan(numbers)])
     is_rising = len(steps) > 0 and (steps >= 0).mean() > 0.99
     low, high = np.nanquantile(numbers, [0.01, 0.99])
@@ -186,7 +195,7 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     formats = [pattern, "auto"] if pattern and len(column.values[0]) > 8 else ["auto"]
     formats += [pattern] if pattern else []
     # Other names, such as response_time, may be those of durations.
-    is_date = is_stamp or column.has_word(word_set("date at")) or is_rising
+    is_date = is_stamp or column.name_has_any_word(word_set("date at")) or is_rising
     is_date |= {*column.words} <= _TIMES | _EVENTS
     if is_date and 32_000 < low <= high < min(55_000, low + 7_000):
         formats.append("excel")

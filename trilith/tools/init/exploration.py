@@ -41,7 +41,7 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
             if feature is not item and "in_requests" not in feature.entry
         )
         attributes = [
-            feature.entry["name"] for feature in others if _describes_item(feature, draft)
+            feature.entry["name"] for feature in others if _is_item_feature(feature, draft)
         ]
         sections["bandit"] = {"item": item.entry["name"]}
         sections["bandit"] |= {"attributes": attributes} if attributes else {}
@@ -108,7 +108,7 @@ def _as_numeric(feature: Feature, draft: Draft, options: Options) -> Feature:
     return Feature({"name": name, "kind": "numeric"}, "floats")
 
 
-def _describes_item(feature: Feature, draft: Draft) -> bool:
+def _is_item_feature(feature: Feature, draft: Draft) -> bool:
     name, records = _column_name(feature), draft.sample.records
     if draft.label is not None and draft.label.explode:
         return name in draft.label.explode["columns"]

@@ -9,9 +9,15 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import as_lists, is_list, simplify
+from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
-from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, rank_fractions, word_set
+from trilith.tools.init.columns import (
+    ITEM_WORDS,
+    USER_WORDS,
+    effect_size,
+    normalized_ranks,
+    word_set,
+)
 from trilith.tools.init.event_time import DAY_US, HOUR_US
 
 if TYPE_CHECKING:
@@ -47,7 +53,7 @@ def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
     """Return the kind that an Arrow column's type suggests, as an entry, and whether the type decides it."""
     kind = column.type
     if is_list(kind):
-        sizes = np.diff(as_lists(simplify(column)).offsets)
+        sizes = np.diff(as_lists(to_simplest_type(column)).offsets)
         size = int(sizes.max(initial=1))
         if pt.is_floating(kind.value_type) and (sizes == size).sum() >= 0.9 * (sizes > 0).sum():
             return {"kind": "vector", "size": size}, True
@@ -125,7 +131,7 @@ def list_item_feature(name: str, column: ColumnProfile, *, is_item: bool) -> Fea
     if is_item:
         return Feature({"name": name, "kind": "categorical"}, f"each item of {column.name}")
     is_number = _has_fractions(column) or (
-        column.has_word(_QUANTITIES)
+        column.name_has_any_word(_QUANTITIES)
         and all(value.isdecimal() for row in column.lists for value in row)
     )
     entry = {"name": name, "kind": "numeric" if is_number else "categorical"}
@@ -134,7 +140,7 @@ def list_item_feature(name: str, column: ColumnProfile, *, is_item: bool) -> Fea
 
 def time_of_week_features(times: TimeColumn, target: F64 | None) -> list[Feature]:
     """Return features for the hour and the weekday, if the label depends on them in the sample."""
-    if target is None or not times.is_calendar:
+    if target is None or not times.has_calendar_dates:
         return []
     known = (times.us >= 0) & ~np.isnan(target)
     found = []
@@ -166,12 +172,16 @@ def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
     spread = f"from {given.min():g} to {given.max():g}"
     if (given % 1 != 0).any() or pt.is_duration(column.column.type):
         return "numeric", f"numbers {spread}"
-    is_quantity = column.has_word(_QUANTITIES) and column.words[-1] not in _LAST_OF_IDS
+    is_quantity = column.name_has_any_word(_QUANTITIES) and column.words[-1] not in _LAST_OF_IDS
     if is_quantity and len(column.values) > 2:
         return "numeric", f"quantities {spread}"
-    if target is not None and _values_beat_ranges(numbers, target):
+    if target is not None and _is_better_as_category(numbers, target):
         return "categorical", f"integers that behave like IDs, {distinct}"
-    if len(column.values) <= _FEW or column.has_word(_CATEGORIES) or _are_irregular_integers(given):
+    if (
+        len(column.values) <= _FEW
+        or column.name_has_any_word(_CATEGORIES)
+        or _are_irregular_integers(given)
+    ):
         return "categorical", distinct + (UNSURE if typed["kind"] == "numeric" else "")
     return "numeric", f"integers {spread}{UNSURE}"
 
@@ -185,13 +195,13 @@ def _are_irregular_integers(numbers: F64) -> bool:
     return bool(is_sparse or np.median(terms) > 2)
 
 
-def _values_beat_ranges(numbers: F64, target: F64) -> bool:
+def _is_better_as_category(numbers: F64, target: F64) -> bool:
     """Return whether single integers explain the label far better than ranges of them do."""
     known = np.isfinite(numbers + target)
     values, codes = np.unique(numbers[known], return_inverse=True)
     if len(values) < 8:
         return False
-    bins = (rank_fractions(numbers[known]) * np.clip(len(values) // 4, 3, 16)).astype(np.int64)
+    bins = (normalized_ranks(numbers[known]) * np.clip(len(values) // 4, 3, 16)).astype(np.int64)
     explained, z = effect_size(codes, target[known])
     return z > 5 and explained > max(0.01, 2 * effect_size(bins, target[known])[0])
 

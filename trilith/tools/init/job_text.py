@@ -101,7 +101,7 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
             features.append(feature)
     if not features:
         raise InitError("the impression log reserves the names of all features; rename the columns")
-    label, joined, explanation = _joined_label(draft.label, window)
+    label, joined, explanation = _label_and_join_config(draft.label, window)
     # Feedback without an action is a click.
     is_click = "value" not in joined and has_outcome_name(draft.label.column, LABELS | _CLICKS)
     joined = {"action": "click" if is_click else label["column"], **joined}
@@ -112,7 +112,7 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
         train["max_unusable"] = None
         reasons["train"] = "impressions without feedback have no label, and are skipped"
     if draft.newest_us is not None and not draft.label.explode:
-        _add_history(draft, now_us, sections, reasons, notes)
+        _add_history_section(draft, now_us, sections, reasons, notes)
     else:
         why = "lists slates" if draft.label.explode else "has no dates"
         notes.append(
@@ -157,7 +157,7 @@ def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) 
         sections["event_time"] = {"column": TIME, "unit": "us"}
         reasons |= {"stages": "start with these items", "event_time": "when each event arrives"}
     elif draft.newest_us is not None:
-        _add_history(draft, now_us, sections, reasons, notes)
+        _add_history_section(draft, now_us, sections, reasons, notes)
     else:
         del sections["event_time"], reasons["event_time"]
         notes.append(
@@ -229,7 +229,7 @@ def _format_date(time_us: int) -> str:
     return datetime.fromtimestamp(time_us // _SECOND_US, UTC).isoformat()
 
 
-def _add_history(
+def _add_history_section(
     draft: Draft, now_us: int, sections: dict[str, Any], reasons: dict[str, str], notes: list[str]
 ) -> None:
     assert draft.newest_us is not None  # noqa: S101  # callers check it
@@ -241,7 +241,7 @@ def _add_history(
     reasons["stages"] = "train on the data first"
 
 
-def _joined_label(given: Label, window: str) -> tuple[dict[str, Any], dict[str, Any], str]:
+def _label_and_join_config(given: Label, window: str) -> tuple[dict[str, Any], dict[str, Any], str]:
     """Return a label that fits both the data and the joined examples, its `join` entry, and a comment."""
     label = dict(given.section or {"column": "click"})
     if label["column"] in (*RESERVED, ITEM):
@@ -328,12 +328,12 @@ def render_job_file(draft: Draft, name: str, file: str) -> str:
 def group_numbered_features(features: Sequence[Feature]) -> Iterator[tuple[dict[str, Any], str]]:
     """Yield each feature's entry and reason. Alike features such as C1 to C26 become one entry."""
 
-    def run_key(numbered: tuple[int, Feature]) -> object:
+    def numbered_group_key(numbered: tuple[int, Feature]) -> object:
         at, feature = numbered
         found = _NUMBERED.fullmatch(feature.entry["name"])
         return at if found is None else (found[1], int(found[2]) - at, feature.entry | {"name": ""})
 
-    for _, group in groupby(enumerate(features), run_key):
+    for _, group in groupby(enumerate(features), numbered_group_key):
         run = [feature for _, feature in group]
         if len(run) < 3:
             yield from ((feature.entry, feature.reason) for feature in run)
@@ -343,7 +343,7 @@ def group_numbered_features(features: Sequence[Feature]) -> Iterator[tuple[dict[
         yield run[0].entry | {"name": f"{stem}{{{first}..{last}}}"}, f"{len(run)} columns"
 
 
-def left_out_lines(draft: Draft) -> list[str]:
+def excluded_column_lines(draft: Draft) -> list[str]:
     """Return one line for each reason to leave out columns, with the leaks first."""
     names: dict[tuple[bool, str], list[str]] = {}
     for entry in sorted(draft.left_out, key=lambda entry: not entry.is_leak):
@@ -359,7 +359,7 @@ def _feature_lines(draft: Draft) -> list[str]:
     return [
         "features:",
         *(_append_comment(f"  - {_to_yaml(entry)}", reason) for entry, reason in runs),
-        *(f"  # Left out {_one_line(line)}" for line in left_out_lines(draft)),
+        *(f"  # Left out {_one_line(line)}" for line in excluded_column_lines(draft)),
     ]
 
 

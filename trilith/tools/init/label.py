@@ -168,7 +168,7 @@ def _infer_rule(column: ColumnProfile) -> tuple[str | None, str | None, str]:
         counts[np.isin(values, (low, 1))].sum() >= 0.98 * counts.sum() for low in (0, -1)
     )
     is_rating = len(values) <= _MOST_CLASSES and values[0] >= 0 and values[-1] <= 10
-    is_rating &= column.has_word(RATINGS) or (values[0] > 0 and values[-1] in (5, 10))
+    is_rating &= column.name_has_any_word(RATINGS) or (values[0] > 0 and values[-1] in (5, 10))
     if empty > 0.05 and values[0] > 0 and (len(values) == 1 or (empty > 0.5 and not is_rating)):
         return '!= ""', None, "filled only for positives"
     if is_binary and counts[values > 1].sum() <= 0.05 * counts[values == 1].sum():
@@ -194,7 +194,7 @@ def _string_rule(column: ColumnProfile) -> str:
     if (
         negative
         and 1 < len(plain) <= _MOST_CLASSES
-        and not (positive and _is_mostly(column, positive + negative))
+        and not (positive and _values_mostly_in(column, positive + negative))
     ):
         positive = [value for value in plain if value not in negative]
     if not positive and len(plain) == 2:
@@ -211,7 +211,7 @@ def _string_rule(column: ColumnProfile) -> str:
     return f"== {quoted[0]}" if len(quoted) == 1 else f"in [{', '.join(quoted)}]"
 
 
-def _is_mostly(column: ColumnProfile, values: Sequence[str]) -> bool:
+def _values_mostly_in(column: ColumnProfile, values: Sequence[str]) -> bool:
     is_among = [value.strip() in values for value in column.values]
     return bool(column.counts[is_among].sum() >= 0.98 * column.counts.sum())
 
@@ -233,7 +233,7 @@ def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -
         lists, key=lambda column: -len({item for row in column.lists for item in row})
     ):
         pairs = list(zip(own, shown.lists, strict=True))
-        if is_flags and column.is_list and _are_aligned(column, shown):
+        if is_flags and column.is_list and _list_lengths_match(column, shown):
             explode = _explode_section(shown, lists)
             explode["columns"][column.name] = column.name
             reason = f"a label for each item of {shown.name}"
@@ -256,7 +256,7 @@ def _has_labeled_items(column: ColumnProfile) -> bool:
     return bool(flat) and all(map(_LABELED_ITEM.fullmatch, flat))
 
 
-def _are_aligned(first: ColumnProfile, other: ColumnProfile) -> bool:
+def _list_lengths_match(first: ColumnProfile, other: ColumnProfile) -> bool:
     same = [len(a) == len(b) for a, b in zip(first.lists, other.lists, strict=True)]
     return sum(same) >= 0.98 * len(same)
 
@@ -272,7 +272,7 @@ def _explode_section(shown: ColumnProfile, lists: Sequence[ColumnProfile]) -> di
             for column in lists
             if column is not shown
             and column.list_separator == shown.list_separator
-            and _are_aligned(column, shown)
+            and _list_lengths_match(column, shown)
         }
     separator = shown.list_separator or ("," if shown.is_stringified_list else None)
     return {"columns": columns} | ({} if separator is None else {"separator": separator})

@@ -6,7 +6,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, rank_fractions, word_set
+from trilith.tools.init.columns import (
+    ITEM_WORDS,
+    USER_WORDS,
+    effect_size,
+    normalized_ranks,
+    word_set,
+)
 from trilith.tools.init.label import ACTIONS, NEGATIVE, RATINGS, has_outcome_name
 
 if TYPE_CHECKING:
@@ -33,8 +39,9 @@ _PAST = word_set(
 
 def detect_leak(column: ColumnProfile, label: Label) -> str | None:
     """Return how a column leaks the label, or None if it seems to be known at request time."""
-    is_engagement = not column.has_word(_PAST) and (
-        column.has_word(_ENGAGEMENT) or (column.has_word(_ACTIVITIES) and column.has_word(_EXTENTS))
+    is_engagement = not column.name_has_any_word(_PAST) and (
+        column.name_has_any_word(_ENGAGEMENT)
+        or (column.name_has_any_word(_ACTIVITIES) and column.name_has_any_word(_EXTENTS))
     )
     after = "it measures engagement after the item was shown"
     if is_engagement and (label.target is None or "next" in column.words):
@@ -47,7 +54,7 @@ def detect_leak(column: ColumnProfile, label: Label) -> str | None:
     target = label.target[known]
     if len(np.unique(target)) < 2:
         return None
-    if label.is_binary and (reason := _detect_one_sided(column, target == 1, known)):
+    if label.is_binary and (reason := _detect_one_class_leak(column, target == 1, known)):
         return reason
     if column.is_typed_list:
         return None
@@ -55,27 +62,27 @@ def detect_leak(column: ColumnProfile, label: Label) -> str | None:
         return "it determines the label"
     if _is_derived_from_label(column, label.column):
         return f"it is a function of {label.column.name}"
-    if is_engagement and ranking_strength(column, label) > 0.6:
+    if is_engagement and single_column_auc(column, label) > 0.6:
         return after
-    if has_outcome_name(column, _AMOUNTS) and ranking_strength(column, label) > 0.8:
+    if has_outcome_name(column, _AMOUNTS) and single_column_auc(column, label) > 0.8:
         return "it is another outcome of the same event"
     return None
 
 
-def ranking_strength(column: ColumnProfile, label: Label) -> float:
+def single_column_auc(column: ColumnProfile, label: Label) -> float:
     """Return how well a numeric column alone ranks the labels, from 0.5 to 1. This is AUC if they are binary."""
     if label.target is None or column.numbers is None:
         return 0.5
     known = ~np.isnan(label.target)
-    numbers, target = rank_fractions(column.numbers[known]), label.target[known]
+    numbers, target = normalized_ranks(column.numbers[known]), label.target[known]
     if not (len(target) and numbers.std() and target.std()):
         return 0.5
     if label.is_binary:
         return 0.5 + abs(float(numbers[target == 1].mean() - numbers[target == 0].mean()))
-    return 0.5 + abs(float(np.corrcoef(numbers, rank_fractions(target))[0, 1])) / 2
+    return 0.5 + abs(float(np.corrcoef(numbers, normalized_ranks(target))[0, 1])) / 2
 
 
-def _detect_one_sided(column: ColumnProfile, is_positive: Bool, known: Bool) -> str | None:
+def _detect_one_class_leak(column: ColumnProfile, is_positive: Bool, known: Bool) -> str | None:
     """Detect a column that has a value, other than a default such as 0, for only one class."""
     if column.is_typed_list:
         lengths = column.column.value_lengths()  # type: ignore[attr-defined]
@@ -86,17 +93,17 @@ def _detect_one_sided(column: ColumnProfile, is_positive: Bool, known: Bool) -> 
     is_set = present & ~np.append(is_default, False).astype(np.bool_)[column.codes]
     if column.numbers is not None:
         is_set &= column.numbers > 0 if np.nanmin(column.numbers) == -1 else column.numbers != 0
-    if _is_only_for(is_set[known], is_positive, 0.02) or _is_only_for(
+    if _is_set_only_for_class(is_set[known], is_positive, 0.02) or _is_set_only_for_class(
         present[known], is_positive, 0.02
     ):
         return "it is set only for positives"
     # A condition such as "out of stock" may rule out positives honestly, so this needs nearly all negatives.
-    if _is_only_for(present[known], ~is_positive, 0.9):
+    if _is_set_only_for_class(present[known], ~is_positive, 0.9):
         return "it is set only for negatives"
     return None
 
 
-def _is_only_for(is_set: Bool, is_class: Bool, coverage: float) -> bool:
+def _is_set_only_for_class(is_set: Bool, is_class: Bool, coverage: float) -> bool:
     count, rate = int(is_set.sum()), float(is_class.mean())
     outside = int((is_set & ~is_class).sum())
     return bool(
@@ -112,7 +119,7 @@ def _determines_label(column: ColumnProfile, label: Label, known: Bool) -> bool:
     if column.has_name_in(USER_WORDS | ITEM_WORDS) and len(column.values) > 2:
         return False
     if not label.is_binary:
-        return ranking_strength(column, label) > 0.9975 or (
+        return single_column_auc(column, label) > 0.9975 or (
             len(column.values) <= _MOST_VALUES and _explains_target(codes, target, 0.995)
         )
     if len(column.values) <= _MOST_VALUES and _explains_target(codes, target, _DETERMINED):
@@ -155,4 +162,4 @@ def _detect_slate_leak(column: ColumnProfile, label: Label) -> str | None:
     if sum(own[:1] == items[:1] for own, items in clicked) > 0.95 * len(clicked):
         return "it repeats the clicked items"
     known = np.arange(len(column.codes)) < len(pairs)
-    return _detect_one_sided(column, np.array([bool(items) for _, items in pairs]), known)
+    return _detect_one_class_leak(column, np.array([bool(items) for _, items in pairs]), known)

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow.types as pt
 
 from trilith.job.recipe.intercept import INTERCEPT
-from trilith.model.columns.arrow import simplify
+from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.pair_counts import MOST_PAIRS
@@ -33,7 +33,7 @@ _PRIOR_ROWS = 10
 _DEVIATIONS, _LARGEST_TERMS = 4, 14
 
 
-def select_pairs(
+def select_feature_crosses(
     entries: Sequence[Mapping[str, Any]], column_of: Callable[[str], Any], labels: F64 | None
 ) -> str | dict[str, Any]:
     """Return the value of the job key `pairs` for these entries of `features`.
@@ -52,7 +52,7 @@ def select_pairs(
         name, column = entry["name"], column_of(entry.get("column") or entry["name"])
         if column is None or pt.is_nested(column.type):
             continue
-        column = simplify(column.take(rows))
+        column = to_simplest_type(column.take(rows))
         if entry["kind"] == "categorical":
             groups[name] = column.dictionary_encode("encode").indices.to_numpy().astype(np.int64)
             continue
@@ -63,7 +63,9 @@ def select_pairs(
             boundaries[name] = edges
     if all_fit:
         return {"boundaries": boundaries} if boundaries else "auto"
-    pairs = _best_pairs([entry["name"] for entry in entries], groups, _rank_labels(labels[rows]))
+    pairs = _best_feature_crosses(
+        [entry["name"] for entry in entries], groups, _rank_labels(labels[rows])
+    )
     boundaries = {name: boundaries[name] for pair in pairs for name in pair if name in boundaries}
     return {"of": [*map(list, pairs)], **({"boundaries": boundaries} if boundaries else {})}
 
@@ -93,7 +95,9 @@ def _bucket_boundaries(numbers: F64) -> list[float]:
     return [int(edge) if edge.is_integer() else edge for edge in found]
 
 
-def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[tuple[str, str]]:
+def _best_feature_crosses(
+    names: list[str], groups: dict[str, I64], labels: F64
+) -> list[tuple[str, str]]:
     """Return the pairs with the highest gains, followed by pairs of the most promising features."""
     residuals = np.nan_to_num(labels - np.nansum(labels) / max(np.isfinite(labels).sum(), 1))
     promise = {
@@ -121,7 +125,7 @@ def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[t
             chosen.append(best)
             residuals, gains[best] = _subtract_group_means(cross_groups(best), residuals), 0
 
-    def are_copies(first: str, second: str) -> bool:
+    def are_redundant_features(first: str, second: str) -> bool:
         joint = _entropy(cross_groups((first, second)))
         return all(abs(promise[name][1] - joint) < 0.1 * joint for name in (first, second))
 
@@ -129,7 +133,9 @@ def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[t
     paired: list[str] = []
     for name in (*(name for name in names if name not in groups), *ranked):
         others = (other for other in paired if other in groups)
-        if len(chosen) < MOST_PAIRS and not any(are_copies(other, name) for other in others):
+        if len(chosen) < MOST_PAIRS and not any(
+            are_redundant_features(other, name) for other in others
+        ):
             chosen += [(other, name) for other in paired if (other, name) not in chosen]
             paired.append(name)
     return chosen[:MOST_PAIRS]

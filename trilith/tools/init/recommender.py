@@ -18,7 +18,7 @@ from trilith.tools.init.columns import (
     ColumnProfile,
     effect_size,
     find_column,
-    rank_fractions,
+    normalized_ranks,
     word_set,
 )
 from trilith.tools.init.drafter import RECOMMENDER, Drafter, ExcludedColumn
@@ -92,7 +92,7 @@ class RecommenderDrafter(Drafter):
         features = [_id_feature(user, "user"), _id_feature(item, "item")]
         model: dict[str, Any] = {"kind": RECOMMENDER}
         model |= {"user": features[0].entry["name"], "item": features[1].entry["name"]}
-        model["repeats"] = self._infer_repeats(user, item, time)
+        model["repeats"] = self._infer_allow_repeats(user, item, time)
         used = [user, item, *([] if time is None else [time.column])]
         has_id = user.present
         if (guest := self._find_guest_column(user, used)) is not None:
@@ -104,7 +104,7 @@ class RecommenderDrafter(Drafter):
             used.append(event)
         features += self._infer_attributes(has_id, item, model["item"], used)
         self._add_caveats(time, used)
-        self._allow_unusable_share(1 - item.present.mean(), "item")
+        self._set_max_unusable(1 - item.present.mean(), "item")
         if (anonymous := 1 - has_id.mean()) > 0.01:
             self._notes.append(
                 f"{anonymous:.0%} of records have no {user.name}, and only update the item's "
@@ -124,14 +124,14 @@ class RecommenderDrafter(Drafter):
             [item] = self._columns.values()
         else:
             certain, likely = _ROLES["item"]
-            item = _best_match(free, [certain]) or next(
+            item = _best_column_by_name(free, [certain]) or next(
                 (column for column in free if [*column.words] == ["id"]),
-                _best_match(free, [likely]),
+                _best_column_by_name(free, [likely]),
             )
         if item is None or item.is_typed_list or item.is_nested or not item.values:
             return None
         if options.user is None:
-            has_user = _best_match(
+            has_user = _best_column_by_name(
                 [column for column in free if column is not item], _ROLES["user"]
             )
         else:
@@ -157,7 +157,7 @@ class RecommenderDrafter(Drafter):
         features = [user, _id_feature(item, "item")]
         names = {"user": user.entry["name"], "item": features[1].entry["name"]}
         features += self._infer_attributes(np.zeros_like(item.present), item, names["item"], [item])
-        self._allow_unusable_share(1 - item.present.mean(), "item")
+        self._set_max_unusable(1 - item.present.mean(), "item")
         self._sections["model"] = {"kind": RECOMMENDER, **names, "repeats": bool(options.repeats)}
         self._reasons["model"] = "the file is a list of items"
         self._reasons["model.repeats"] = "whether clicked items may return"
@@ -180,7 +180,7 @@ class RecommenderDrafter(Drafter):
                 raise InitError(f"--{role}: {column.name} must hold one ID in each record")
         free = [column for column in self._unused_columns(found.values()) if _may_be_id(column)]
         for role, groups in _ROLES.items():
-            if role not in found and (best := _best_match(free, groups)):
+            if role not in found and (best := _best_column_by_name(free, groups)):
                 found[role] = best
                 free.remove(best)
         missing = [role for role in _ROLES if role not in found]
@@ -198,7 +198,7 @@ class RecommenderDrafter(Drafter):
             and (self._options.wants_recommender or not are_named)
         ):
             found |= dict(zip(missing, free, strict=True))
-            self._check_not_baskets(found["user"], found["item"])
+            self._reject_basket_format(found["user"], found["item"])
             guesses = " and ".join(f"{found[role].name} is the {role}" for role in missing)
             self._notes.append(
                 f"the names give no hint, so {guesses}; if not, give --user and --item"
@@ -210,7 +210,7 @@ class RecommenderDrafter(Drafter):
             )
         return found["user"], found["item"]
 
-    def _check_not_baskets(self, user: ColumnProfile, item: ColumnProfile) -> None:
+    def _reject_basket_format(self, user: ColumnProfile, item: ColumnProfile) -> None:
         """Raise InitError if two guessed columns may be the first items of baskets."""
         shared = len({*user.values} & {*item.values}) if user.numbers is None else 0
         if self._sample.notes or shared > len(item.values) / 2:
@@ -221,7 +221,7 @@ class RecommenderDrafter(Drafter):
             )
 
     def _add_caveats(self, time: TimeColumn | None, used: Sequence[ColumnProfile]) -> None:
-        if time is not None and not (time.valid_us % DAY_US).any():
+        if time is not None and not (time.valid_times_us % DAY_US).any():
             self._notes.append(
                 f"{time.column.name} has no time of day, so the events of one day have no order; to use "
                 "the order of the file, give --time none"
@@ -250,7 +250,7 @@ class RecommenderDrafter(Drafter):
             for column in self._unused_columns(used)
             if (column.present & ~user.present).mean() > 0.01
         ]
-        return _best_match(list(filter(_may_be_id, free)), [_GUEST_WORDS])
+        return _best_column_by_name(list(filter(_may_be_id, free)), [_GUEST_WORDS])
 
     def _unused_columns(self, used: Collection[ColumnProfile]) -> list[ColumnProfile]:
         """Return the columns that are neither used nor dropped."""
@@ -261,7 +261,7 @@ class RecommenderDrafter(Drafter):
             if column not in used and column.name not in dropped
         ]
 
-    def _infer_repeats(
+    def _infer_allow_repeats(
         self, user: ColumnProfile, item: ColumnProfile, time: TimeColumn | None
     ) -> bool:
         if self._options.repeats is not None:
@@ -295,12 +295,12 @@ class RecommenderDrafter(Drafter):
         ]
         if not found and self._options.weights:
             raise InitError("--weight needs the column with the type of each event; give --event")
-        return max(found, key=lambda column: column.has_word(_EVENT_WORDS), default=None)
+        return max(found, key=lambda column: column.name_has_any_word(_EVENT_WORDS), default=None)
 
     def _has_event_types(self, column: ColumnProfile) -> bool:
         if not 1 < len(column.values) <= _MOST_TYPES:
             return False
-        is_named = column.has_word(_EVENT_WORDS)
+        is_named = column.name_has_any_word(_EVENT_WORDS)
         known = [
             _default_event_weight(value) != (1, False)
             or (is_named and value in self._options.weights)
@@ -325,14 +325,14 @@ class RecommenderDrafter(Drafter):
                 )
         if absent := [kind for kind in given if kind not in types]:
             self._notes.append(f"no sampled record has {event.name} {' or '.join(absent)}")
-        self._allow_unusable_share(float((user.present & ~event.present).mean()), "event type")
+        self._set_max_unusable(float((user.present & ~event.present).mean()), "event type")
         self._reasons["model.weights"] = f"by {event.name}; other types are skipped"
         return weights
 
     def _infer_attributes(
         self, has_id: Bool, item: ColumnProfile, of: str, used: Sequence[ColumnProfile]
     ) -> list[Feature]:
-        kinds = self._given_kinds()
+        kinds = self._feature_kind_overrides()
         kept = {*kinds, *(self._find_column(name, "--keep") for name in self._options.keep)}
         dropped = {self._find_column(name, "--drop") for name in self._options.drop}
         features, blanks = [], set[str]()
@@ -365,8 +365,10 @@ class RecommenderDrafter(Drafter):
             return "it is a time, but not the event time"
         whole = _as_strings(column) if column.is_typed_list else column
         is_in_catalog = not has_id[whole.present].any()
-        if not (is_in_catalog or _is_price(column, item) or _item_agreement(whole, item) > 0.7):
-            if column.has_word(_EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
+        if not (
+            is_in_catalog or _is_price(column, item) or _per_item_consistency(whole, item) > 0.7
+        ):
+            if column.name_has_any_word(_EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
                 return "its values have no usual weights; give --event and --weight to use it"
             return "it does not describe the item"
         is_unique = len(column.values) > 0.9 * len(np.unique(item.codes[column.present]))
@@ -389,7 +391,7 @@ def _may_be_id(column: ColumnProfile) -> bool:
     return not (np.nan_to_num(column.numbers) % 1).any()
 
 
-def _best_match(
+def _best_column_by_name(
     columns: Sequence[ColumnProfile], groups: Sequence[frozenset[str]]
 ) -> ColumnProfile | None:
     """Return the column with a name such as product, product_id or product_name, preferring IDs to names."""
@@ -438,12 +440,12 @@ def _is_price(column: ColumnProfile, item: ColumnProfile) -> bool:
     if "price" not in column.words or column.numbers is None:
         return False
     return (
-        effect_size(item.codes[column.present], rank_fractions(column.numbers[column.present]))[0]
+        effect_size(item.codes[column.present], normalized_ranks(column.numbers[column.present]))[0]
         > 0.5
     )
 
 
-def _item_agreement(column: ColumnProfile, item: ColumnProfile) -> float:
+def _per_item_consistency(column: ColumnProfile, item: ColumnProfile) -> float:
     """Return how often two records of one item have the same value, from 0 for chance to 1 for always."""
     rows = np.random.default_rng(0).permutation(np.flatnonzero(column.present & item.present))
     rows = rows[np.argsort(item.codes[rows], kind="stable")]

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_values
+from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_partition_values
 from trilith.ingest.sources.file_source import natural_key
 from trilith.ingest.sources.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
@@ -100,7 +100,7 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     names = [name for name in names if name not in unusable]
     if not names:
         raise InitError("the file has no named columns; give --no-header or --columns")
-    wanted = list(dict.fromkeys([*names, *hive_values(first.path)]))
+    wanted = list(dict.fromkeys([*names, *hive_partition_values(first.path)]))
     section: Any = TypeAdapter(SourceSection).validate_python({**settings, "path": path})
     reader = ConstantColumnsReader(make_reader(section, wanted, are_final=True), wanted)
     alike = [file for file in chosen if file is first or _has_most_columns(reader, file, names)]
@@ -167,7 +167,9 @@ def _read_sample(
         own: list[EventChunk] = []
         try:
             is_complete &= (
-                _seek_sample(read, kept, own) if can_seek else _scan_sample(read, kept, parsed, own)
+                _sample_by_seeking(read, kept, own)
+                if can_seek
+                else _sample_by_scanning(read, kept, parsed, own)
             )
         except SourceError as error:
             failures.append(error)
@@ -187,11 +189,11 @@ def _read_sample(
     return Sample(source, records, file_of, is_complete, notes)
 
 
-def _seek_sample(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
+def _sample_by_seeking(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
     """Add evenly spaced chunks of a file that stores its length. Return whether they are all of it."""
     length = count_records(read, default=0)
     if length <= 8 * kept:
-        return _scan_sample(read, kept, BEYOND, chunks)
+        return _sample_by_scanning(read, kept, BEYOND, chunks)
     count = max(2, kept // DEFAULT_CHUNK_ROWS)
     for begin in np.linspace(0, max(0, length - DEFAULT_CHUNK_ROWS), count).astype(int).tolist():
         stream = read(begin)
@@ -201,7 +203,7 @@ def _seek_sample(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
     return False
 
 
-def _scan_sample(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
+def _sample_by_scanning(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
     """Add evenly spaced chunks of a file's first `parsed` records. Return whether they are all of it."""
     stream, stride = read(0), 1
     try:

@@ -104,14 +104,14 @@ def run_load_test(
     def send_request(number: int, timeout_s: float) -> pb.PredictResponse:
         return client.send(requests[number % len(requests)], timeout_s=timeout_s)
 
-    due_s = due_times(settings, np.random.default_rng(settings.seed))
+    due_s = request_send_times(settings, np.random.default_rng(settings.seed))
     loop = OpenLoop(
         send_request, due_s, callers=settings.callers, deadline_s=settings.deadline_s, clock=clock
     )
     return loop.run(stop or threading.Event(), on_progress)
 
 
-def due_times(settings: LoadSettings, rng: np.random.Generator) -> F64:
+def request_send_times(settings: LoadSettings, rng: np.random.Generator) -> F64:
     """Return the requests' due times: at least one, ascending, from 0 to duration_s."""
     expected = settings.rate_per_s * settings.duration_s
     if settings.arrivals == "even":

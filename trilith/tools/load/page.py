@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _MOST_POINTS = 120
 
 
-def load_page(recording: Recording, load: LoadSummary, title: str) -> Page:
+def build_load_test_report(recording: Recording, load: LoadSummary, title: str) -> Page:
     """Build the report of one load test. `title` describes the requests."""
     timeline = _Timeline(recording)
     failed = sum(load.failed.values())

@@ -107,7 +107,7 @@ def build_axis(low: float, high: float, begin: float, end: float) -> Axis:
     if not high > low:
         margin = abs(low) * 0.05 or 0.5
         low, high = low - margin, high + margin
-    step = _round_step((high - low) / 5)
+    step = _round_tick_step((high - low) / 5)
     first, last = math.floor(low / step + 1e-9), math.ceil(high / step - 1e-9)
     ticks = tuple(number * step for number in range(first, last + 1))
     return Axis(first * step, last * step, begin, end, ticks, _decimal_places(step))
@@ -116,7 +116,7 @@ def build_axis(low: float, high: float, begin: float, end: float) -> Axis:
 def svg_element(name: str, content: str = "", **attributes: object) -> str:
     """Return an SVG element. Underscores in attribute names become dashes, and a trailing one is dropped."""
     written = "".join(
-        f' {key.rstrip("_").replace("_", "-")}="{escape(_number(value))}"'
+        f' {key.rstrip("_").replace("_", "-")}="{escape(_format_coordinate(value))}"'
         for key, value in attributes.items()
         if value is not None
     )
@@ -133,7 +133,7 @@ def svg_frame(label: str, parts: Iterable[str]) -> str:
     return svg_element("svg", "".join(parts), viewBox=box, role="img", aria_label=label)
 
 
-def _round_step(step: float) -> float:
+def _round_tick_step(step: float) -> float:
     size = 10.0 ** math.floor(math.log10(step))
     return next(size * factor for factor in _ROUND_STEPS if size * factor >= step * (1 - 1e-9))
 
@@ -145,6 +145,6 @@ def _decimal_places(step: float) -> int:
     return 10
 
 
-def _number(value: object) -> str:
+def _format_coordinate(value: object) -> str:
     """Round coordinates to two decimals, which looks the same in half the bytes."""
     return f"{value:.2f}".rstrip("0").rstrip(".") if isinstance(value, float) else str(value)

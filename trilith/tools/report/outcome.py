@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.worker.metrics.loop_diagnosis import diagnose_loop
+from trilith.worker.metrics.loop_diagnosis import diagnose_closed_loop
 from trilith.worker.metrics.verdict import (
+    assess_job_quality,
     describe_freshness,
-    describe_served,
-    judge_job,
-    label_metrics,
+    per_label_quality,
     recent_metrics,
+    served_predictions_note,
 )
 
 if TYPE_CHECKING:
@@ -29,8 +29,12 @@ def run_results(
     """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
     totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
     latest, retrieval = recent_metrics(windows), metrics.retrieval
-    verdict, freshness, plain = judge_job(metrics), metrics.freshness(), metrics.plain_order()
-    loop, problem = metrics.earnings, diagnose_loop(metrics.earnings)
+    verdict, freshness, plain = (
+        assess_job_quality(metrics),
+        metrics.freshness(),
+        metrics.plain_order(),
+    )
+    loop, problem = metrics.earnings, diagnose_closed_loop(metrics.earnings)
     found: dict[str, Any] = {
         "job": name,
         **({} if loop is None else {**loop.metrics(), "loop_problem": problem and str(problem)}),
@@ -57,7 +61,7 @@ def run_results(
         "event_ts_us": progress.event_ts_us,
         "quarantined_by_reason": dict(progress.quarantined),
         "recipe": progress.recipe,
-        "windows": _window_results(windows, metrics),
+        "windows": _per_window_metrics(windows, metrics),
         "freshness": None if freshness is None else freshness.to_dict(),
         "freshness_verdict": describe_freshness(freshness),
         "latest_half": None if latest is None else latest.to_dict(),
@@ -68,11 +72,14 @@ def run_results(
     }
     if not metrics.spec.has_labels:
         del found["freshness"], found["freshness_verdict"]
-    if retrieval is not None and (half := retrieval.latest_half()) is not None:
+    if retrieval is not None and (half := retrieval.second_half_summary()) is not None:
         found["latest_half"] = (found["latest_half"] or {}) | half.to_dict(coverage=False)
     if metrics.served:
-        found |= {"examples_served": metrics.served, "served_notice": describe_served(metrics)}
-    labels = label_metrics(metrics)
+        found |= {
+            "examples_served": metrics.served,
+            "served_notice": served_predictions_note(metrics),
+        }
+    labels = per_label_quality(metrics)
     if labels:
         found["labels"] = labels
     if digest is not None:
@@ -80,7 +87,7 @@ def run_results(
     return found
 
 
-def _window_results(
+def _per_window_metrics(
     windows: list[WindowSummary], metrics: ProgressiveMetrics
 ) -> list[dict[str, Any]]:
     """Return each window's metrics. A window without sampled requests has no top-k metrics."""

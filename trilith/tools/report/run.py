@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.worker.metrics.summary import combine_summaries
-from trilith.worker.metrics.verdict import Verdict, judge_job
+from trilith.worker.metrics.verdict import Verdict, assess_job_quality
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress
@@ -38,7 +38,7 @@ class Run:
     @property
     def verdict(self) -> Verdict:
         """Whether the model beats the baselines, with the likely cause if it does not."""
-        verdict, found = judge_job(self.metrics), self.final.underperformance
+        verdict, found = assess_job_quality(self.metrics), self.final.underperformance
         if found is None:
             return verdict
         return Verdict(verdict.good, f"{verdict.text} Likely cause: {found.cause}.")

@@ -10,14 +10,18 @@ from trilith.base.units import format_duration
 from trilith.job.model_recipe import format_recipe
 from trilith.tools.report.page import DataTable, Page, Tile
 from trilith.tools.report.run_plots import run_plots
-from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, loop_metrics, source_rows
+from trilith.worker.metrics.loop_figures import (
+    SOURCE_HEADINGS,
+    candidate_source_rows,
+    format_loop_metrics,
+)
 from trilith.worker.metrics.verdict import (
     CAPTION,
     HEADINGS,
     describe_freshness,
-    describe_served,
-    label_metrics,
-    label_row,
+    format_label_row,
+    per_label_quality,
+    served_predictions_note,
 )
 
 if TYPE_CHECKING:
@@ -38,7 +42,7 @@ _NUMBER_HEADINGS = (
 )
 
 
-def run_page(
+def build_run_report(
     run: Run,
     found: Mapping[str, object],
     *,
@@ -85,7 +89,10 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
         else _regression_tiles(total, total.errors)
     )
     return (
-        *(Tile(name.capitalize(), value, note) for name, value, note in loop_metrics(final.loop)),
+        *(
+            Tile(name.capitalize(), value, note)
+            for name, value, note in format_loop_metrics(final.loop)
+        ),
         *_retrieval_tiles(run),
         *(own if run.metrics.spec.has_labels else ()),
         Tile(
@@ -234,7 +241,10 @@ def _subtitle(run: Run) -> str:
         text += f"; events from {_format_day(windows[0].begin_us)} to {_format_day(run.final.event_ts_us)}"
     if not run.metrics.spec.has_labels:
         return f"{text}. A sample of the events was predicted before it was trained on."
-    how = describe_served(run.metrics) or "Each example was predicted before it was trained on."
+    how = (
+        served_predictions_note(run.metrics)
+        or "Each example was predicted before it was trained on."
+    )
     return f"{text}. {how}"
 
 
@@ -243,10 +253,10 @@ def _format_day(ts_us: int) -> str:
 
 
 def _label_table(run: Run) -> list[DataTable]:
-    labels = label_metrics(run.metrics)
+    labels = per_label_quality(run.metrics)
     if not labels:
         return []
-    rows = tuple((name, *label_row(found)) for name, found in labels.items())
+    rows = tuple((name, *format_label_row(found)) for name, found in labels.items())
     bad = frozenset(
         at for at, found in enumerate(labels.values()) if found["verdict_good"] is False
     )
@@ -302,7 +312,7 @@ def _group_row(metrics: MetricSummary) -> tuple[str, ...]:
 
 
 def _source_table(run: Run) -> list[DataTable]:
-    rows = tuple(source_rows(run.final.loop))
+    rows = tuple(candidate_source_rows(run.final.loop))
     caption = "Each shown item is credited to one candidate source."
     return [DataTable("Clicks by source", caption, SOURCE_HEADINGS, rows)] if rows else []
 

@@ -35,9 +35,9 @@ _MOST_STEPS = 60
 def run_plots(run: Run) -> tuple[Plot, ...]:
     """Return a run's plots, most important first, omitting plots with too little data."""
     points = windows_to_points(run.metrics.windows())
-    plots = loop_plots(run) + _retrieval_plots(run)
+    plots = closed_loop_plots(run) + _retrieval_plots(run)
     if len(points) >= _LEAST_POINTS and points[0].metrics.errors is not None:
-        plots += [_error_plot(run, points), _mean_plot(run, points)]
+        plots += [_error_plot(run, points), _mean_prediction_plot(run, points)]
     elif len(points) >= _LEAST_POINTS:
         plots += [
             _log_loss_plot(run, points),
@@ -46,12 +46,12 @@ def run_plots(run: Run) -> tuple[Plot, ...]:
             _calibration_plot(run, points),
         ]
     if len(run.history) >= _LEAST_LOOKS:
-        plots += [rows_plot(run.history)] if run.metrics.spec.has_labels else []
-        plots.append(speed_plot(run.history))
+        plots += [embedding_count_plot(run.history)] if run.metrics.spec.has_labels else []
+        plots.append(throughput_plot(run.history))
     return tuple(plots)
 
 
-def loop_plots(run: Run) -> list[Plot]:
+def closed_loop_plots(run: Run) -> list[Plot]:
     """Plot a closed loop's clicks per request and the concentration of its first position."""
     if (earnings := run.metrics.earnings) is None:
         return []
@@ -132,7 +132,7 @@ def _error_plot(run: Run, points: Sequence[Point]) -> Plot:
     )
 
 
-def _mean_plot(run: Run, points: Sequence[Point]) -> Plot:
+def _mean_prediction_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _metric_series(
         "mean prediction", run, points, lambda metrics: metrics.mean_prediction, 0
     )
@@ -207,7 +207,7 @@ def _calibration_plot(run: Run, points: Sequence[Point]) -> Plot:
     )
 
 
-def rows_plot(history: Sequence[RunProgress]) -> Plot:
+def embedding_count_plot(history: Sequence[RunProgress]) -> Plot:
     times = [progress.elapsed_s for progress in history]
     lines = [Series("live", times, [progress.rows for progress in history], 0)]
     if any(progress.rows_expired for progress in history):
@@ -228,7 +228,7 @@ def rows_plot(history: Sequence[RunProgress]) -> Plot:
     )
 
 
-def speed_plot(history: Sequence[RunProgress]) -> Plot:
+def throughput_plot(history: Sequence[RunProgress]) -> Plot:
     # Skip the final sample, which adds all unreported examples at once.
     steps = list(
         pairwise(_downsample_history([sample for sample in history if not sample.finished]))

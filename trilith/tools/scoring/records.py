@@ -11,9 +11,9 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.assembly.explode import LABEL
 from trilith.model.batch import Batch
-from trilith.model.columns.arrow import nulls
+from trilith.model.columns.arrow import null_mask
 from trilith.model.features.rows import InputRows
-from trilith.model.features.slates import run_bounds
+from trilith.model.features.slates import equal_run_bounds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -76,7 +76,7 @@ class ExampleReader:
         self._has_real_dates = trained_until_us >= _YEAR_1990_US
         self._explode = _unlabeled_explode_spec(examples, available)
         statistics = self._features.statistics
-        self._needs_slates = statistics is not None and statistics.depend_on_slate
+        self._needs_slates = statistics is not None and statistics.has_slate_statistics
         wanted = self._features.slate_columns if self._needs_slates else ()
         self.slate_columns = tuple(filter(has, wanted))
         self.lacks_slates = self._needs_slates and not (self.slate_columns or self.has_items)
@@ -116,13 +116,13 @@ class ExampleReader:
             without = {row: found.reason for row, found in exploded.rejections.items()}
             if self._explode.label_after is not None:
                 mark = self._explode.label_after
-                unmarked = np.flatnonzero(nulls(columns.column(LABEL))).tolist()
+                unmarked = np.flatnonzero(null_mask(columns.column(LABEL))).tolist()
                 unusable = dict.fromkeys(unmarked, f"explode: an item has no {mark!r}")
         times = times[rows]
         if mistimed:
             of_time = ((at, mistimed.get(row)) for at, row in enumerate(rows.tolist()))
             unusable |= {at: reason for at, reason in of_time if reason is not None}
-        columns, _ = self._features.with_computed(columns)
+        columns, _ = self._features.with_computed_columns(columns)
         extracted = self._features.extract(columns, times, requested=True)
         for at, found in extracted.rejections.items():
             unusable.setdefault(at, found.reason)
@@ -130,7 +130,7 @@ class ExampleReader:
         if self._needs_slates and len(usable):
             keys = self.slate_keys(chunk.columns)[rows]
             usable = usable[np.argsort(keys[usable], kind="stable")]
-            slates = run_bounds(keys[usable])
+            slates = equal_run_bounds(keys[usable])
             # A request has one time, so a slate is predicted at the time of its earliest record.
             earliest = np.repeat(np.minimum.reduceat(times[usable], slates[:-1]), np.diff(slates))
             if (earliest != times[usable]).any():

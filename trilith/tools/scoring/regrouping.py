@@ -15,8 +15,8 @@ import pyarrow as pa
 from trilith.cluster.errors import RunError
 from trilith.ingest.arrow import arrow_array, concat_batches, serialize
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk
-from trilith.model.columns.arrow import simplify
-from trilith.model.features.slates import run_bounds
+from trilith.model.columns.arrow import to_simplest_type
+from trilith.model.features.slates import equal_run_bounds
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class Spill:
         if not len(numbers):
             return
         order = np.argsort(numbers, kind="stable")
-        for begin, end in pairwise(run_bounds(numbers[order]).tolist()):
+        for begin, end in pairwise(equal_run_bounds(numbers[order]).tolist()):
             data = serialize(rows.take(arrow_array(order[begin:end])))
             try:
                 with (self._folder / str(numbers[order[begin]])).open("ab") as file:
@@ -72,7 +72,7 @@ def regroup_by_slate(
     for chunk in chunks:
         columns = chunk.columns
         rows = pa.RecordBatch.from_arrays(
-            [*map(simplify, columns.columns), arrow_array(chunk.offsets)],
+            [*map(to_simplest_type, columns.columns), arrow_array(chunk.offsets)],
             names=[*columns.schema.names, _OFFSET],
         )
         spill.add(rows, (slate_keys(columns) % np.uint64(_FILES)).astype(np.int64))
@@ -81,8 +81,8 @@ def regroup_by_slate(
     for rows in spill.drain():
         keys = slate_keys(rows)
         order = np.argsort(keys, kind="stable")
-        begins = run_bounds(keys[order])[:-1]
-        cuts = begins[run_bounds(begins // DEFAULT_CHUNK_ROWS)[1:-1]]
+        begins = equal_run_bounds(keys[order])[:-1]
+        cuts = begins[equal_run_bounds(begins // DEFAULT_CHUNK_ROWS)[1:-1]]
         for part in np.split(order, cuts):
             own = rows.take(arrow_array(np.sort(part)))
             yield EventChunk(nowhere, own.column(_OFFSET).to_numpy(), own.drop_columns([_OFFSET]))

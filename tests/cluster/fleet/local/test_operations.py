@@ -21,7 +21,7 @@ from tests.cluster.fleet.local.operated import (
 from tests.conditions import until
 from tests.e2e.plans import TABLE, Job
 from trilith.base.errors import JobBusyError, NoStoreError, NotLeadingError, SpecError
-from trilith.cli.reporter import state_text
+from trilith.cli.reporter import format_run_state
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.store.resume import ResumeSpec
 
@@ -86,7 +86,7 @@ def test_store_readers_do_not_block_a_restore(tmp_path: Path) -> None:
     assert not run.errors, run.errors
 
 
-def test_replaced_leader_stops_sealing_and_training() -> None:
+def test_replaced_leader_rejects_publish_and_worker_calls() -> None:
     def fail_over(run: LocalRun) -> None:
         leaders, term = run.coordinator.job.leaders, run.coordinator.job.term
         before = leaders.leader_of(1)
@@ -112,7 +112,7 @@ PAUSED = {"training": ("paused", False), "publishing": ("training, publishing pa
 
 
 def progress_summary(progress: RunProgress) -> tuple[str, bool]:
-    return state_text(progress), progress.examples_per_s is not None
+    return format_run_state(progress), progress.examples_per_s is not None
 
 
 @pytest.mark.parametrize("what", ["training", "publishing"])

@@ -80,7 +80,7 @@ def examples(run: LocalRun) -> int:
     return run.target.status().examples
 
 
-def test_admin_calls_and_sealing_continue_while_the_source_is_idle(tmp_path: Path) -> None:
+def test_admin_calls_and_publishing_continue_while_the_source_is_idle(tmp_path: Path) -> None:
     source = QuietSource()
     job = Job("fm", shards=2, source=source, store=tmp_path / "store")
     whole = Operated(replace(job, source=_STREAM, store=None)).run_to_end()

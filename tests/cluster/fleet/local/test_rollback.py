@@ -57,7 +57,9 @@ def roll_back(run: LocalRun) -> RollbackReport:
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_a_rollback_equals_a_run_that_never_saw_the_range(name: str, tmp_path: Path) -> None:
+def test_rollback_with_a_skip_range_equals_a_run_without_those_records(
+    name: str, tmp_path: Path
+) -> None:
     job = replace(JOBS[name], store=tmp_path / "store")
     clean = Operated(replace(job, store=None), skips=dict(BAD)).run_to_end()
     run = Operated(job, {11: roll_back}, serve=True)

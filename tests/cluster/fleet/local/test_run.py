@@ -53,7 +53,7 @@ JOBS = {
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_the_same_stream_gives_the_same_bytes(name: str) -> None:
+def test_the_same_stream_gives_a_bit_identical_model(name: str) -> None:
     """Whatever the wall clock does, and whether anybody reads the blocks."""
     first, _ = run_to_end(JOBS[name])
     again, _ = run_to_end(JOBS[name], SystemClock())
@@ -84,7 +84,7 @@ def weights(job: Job) -> tuple[dict[int, float], RunProgress]:
 
 
 @pytest.mark.parametrize("shards", [1, 4])
-def test_each_weight_is_the_number_of_occurrences(shards: int) -> None:
+def test_counting_model_weights_equal_the_occurrences_of_each_id(shards: int) -> None:
     job = Job("counting", shards=shards, malformed_share=0.03)
     found, progress = weights(job)
     plan = plan_of(job)
@@ -241,7 +241,7 @@ def test_progress_is_reported_during_the_run() -> None:
     assert last.staleness_p99_s is None
 
 
-def test_observers_see_every_position_once() -> None:
+def test_batch_callback_sees_every_stream_offset_once() -> None:
     spans: list[Span] = []
 
     def observe(records: MicroBatch, batch: Batch, probabilities: F32) -> None:

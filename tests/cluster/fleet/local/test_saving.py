@@ -125,7 +125,7 @@ def test_a_run_that_has_been_replaced_stops(tmp_path: Path) -> None:
     assert run.run.target.status().state == "failed"
 
 
-def test_idle_epochs_create_no_checkpoints(tmp_path: Path) -> None:
+def test_model_versions_without_updates_create_no_checkpoints(tmp_path: Path) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
     counts: list[int] = []
 

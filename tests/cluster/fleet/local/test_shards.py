@@ -80,7 +80,7 @@ def test_a_failover_loses_and_repeats_nothing(kind: str, tmp_path: Path) -> None
     assert isinstance(neither.errors[8], NoStoreError)
 
 
-def test_failover_from_the_store_works_after_idle_epochs(tmp_path: Path) -> None:
+def test_failover_from_the_store_works_after_versions_without_updates(tmp_path: Path) -> None:
     """They are not saved, so the shard that is restored stands behind them."""
     job = Job("counting", shards=2, store=tmp_path / "store")
     whole = Operated(replace(job, store=None)).run_to_end()

@@ -8,7 +8,7 @@ from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
 
 
 @pytest.mark.parametrize(("replicas", "standbys", "blocks"), [(0, 0, 1), (1, 0, 600), (0, 1, 600)])
-def test_a_shard_keeps_a_log_of_blocks_only_for_readers(replicas, standbys, blocks):
+def test_shard_keeps_a_delta_log_only_for_replicas_or_standbys(replicas, standbys, blocks):
     resources = SimpleNamespace(shard=SimpleNamespace(memory_bytes=None))
     plan = SimpleNamespace(
         cluster=SimpleNamespace(replicas=replicas, standbys=standbys, resources=resources),

@@ -9,9 +9,9 @@ from trilith.cluster.fleet.ray.capacity import (
     can_place,
     has_autoscaled_nodes,
     placement_wait_reason,
-    unplaceable,
+    unplaceable_groups,
 )
-from trilith.cluster.fleet.ray.node_check import has_fixed_size
+from trilith.cluster.fleet.ray.node_check import is_fixed_size_cluster
 from trilith.cluster.fleet.ray.placement import PlacementRequest
 from trilith.job.schema.operator_sections import Apart, ResourcesSection
 
@@ -107,7 +107,7 @@ def test_placements_that_fit_on_no_machine_are_reported_as_missing(
         PlacementRequest("w", "workers", ResourcesSection(2.0), 1, "preferred"),
     ]
     free = {node: {"CPU": amount} for node, amount in cpus.items()}
-    found = unplaceable(wanted, [("a", "events", ResourcesSection(1.0))], free)
+    found = unplaceable_groups(wanted, [("a", "events", ResourcesSection(1.0))], free)
     assert [request.what for request in found] == missing
 
 
@@ -130,4 +130,4 @@ def test_only_an_autoscaler_with_a_provider_adds_machines(tmp_path, port, config
     for pid, command in enumerate([log_monitor, words, []]):
         (tmp_path / str(pid)).mkdir()
         (tmp_path / str(pid) / "cmdline").write_text("\0".join([*command, ""]))
-    assert has_fixed_size("6379", tmp_path) == is_fixed
+    assert is_fixed_size_cluster("6379", tmp_path) == is_fixed

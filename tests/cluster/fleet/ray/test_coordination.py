@@ -83,7 +83,7 @@ def test_busy_starting_or_replaced_coordinator_is_not_killed(
     assert coordinator.ended == []
 
 
-def test_a_lookup_that_times_out_at_the_head_does_not_fail_the_worker(
+def test_coordinator_lookup_timeout_does_not_fail_the_worker(
     coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def time_out(_: str) -> None:

@@ -17,7 +17,7 @@ from trilith.cluster.fleet.ray.events_place import last_written_node
         ({"b": 5.0, "here": 5.0, "c": 5.0}, "here"),
     ],
 )
-def test_most_recently_written_streams_are_resumed(
+def test_node_with_the_most_recently_written_streams_is_chosen(
     written_s: dict[str, float | None], chosen: str | None
 ) -> None:
     assert last_written_node(written_s, "here") == chosen

@@ -64,9 +64,7 @@ def test_unresponsive_process_is_killed_only_after_the_hang_timeout(monkeypatch,
 
 
 @pytest.mark.parametrize(("start_s", "waited_s"), [(600.0, 600.0), (1.0, 30.0)])
-def test_a_machine_has_the_start_timeout_to_respond(
-    monkeypatch, tmp_path, start_s, waited_s
-) -> None:
+def test_node_check_waits_for_the_start_timeout(monkeypatch, tmp_path, start_s, waited_s) -> None:
     class Task:
         def options(self, **_):
             return self

@@ -6,7 +6,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.ray.followers import FollowerRegistry
 
 
-def test_follower_has_seen_the_end_only_after_polling_again() -> None:
+def test_follower_counts_as_notified_of_the_end_only_after_polling_again() -> None:
     followers = FollowerRegistry(ManualClock())
     for who in ("asks", "follows"):
         followers.record(who, ended=False)

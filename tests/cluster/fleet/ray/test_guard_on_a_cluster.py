@@ -53,7 +53,9 @@ class GrowingLog:
 
 
 @pytest.mark.system
-def test_replicas_are_held_while_data_are_bad(cluster: Cluster, tmp_path: Path) -> None:
+def test_replicas_serve_the_last_good_checkpoint_while_data_is_bad(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     log, admin = GrowingLog(tmp_path / "clicks.jsonl"), f"127.0.0.1:{free_port()}"
     log.grow()
     job = write_job(

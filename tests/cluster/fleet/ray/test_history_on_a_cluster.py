@@ -17,7 +17,7 @@ from trilith.job import load_job
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.resume import ResumeSpec
-from trilith.ps.stream import current_stage
+from trilith.ps.stream import current_stream_stage
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,7 +32,7 @@ MIDDLE = "2023-11-15T00:43:20"
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
-def test_each_event_is_trained_on_once_from_history_or_the_live_stream(
+def test_each_event_is_trained_on_once_from_the_backfill_or_the_live_stream(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     once, again = tmp_path / "once", tmp_path / "again"
@@ -62,5 +62,5 @@ def test_each_event_is_trained_on_once_from_history_or_the_live_stream(
     assert "the history is finished; continuing with the live stream" in messages
     assert (outcome.progress.examples, outcome.progress.repeated) == (RECORDS, RECORDS // 3)
     manifest = newest(again)
-    assert current_stage(manifest.positions) == "live"
+    assert current_stream_stage(manifest.positions) == "live"
     assert counts(again, text.config(), manifest) == counts(once, plain, newest(once))

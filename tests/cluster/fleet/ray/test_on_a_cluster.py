@@ -235,14 +235,14 @@ def test_one_worker_and_one_shard_match_a_single_process_run(
     assert not outcome.progress.stopped
 
 
-def test_a_cluster_stores_the_recipe_of_model_fit(cluster: Cluster, tmp_path: Path) -> None:
+def test_cluster_job_stores_the_same_recipe_as_model_fit(cluster: Cluster, tmp_path: Path) -> None:
     found = reported_recipe("train", job_in(tmp_path, **SLATES), "--cluster", cluster.address)
     expected = saved_recipe(fitted(**SLATES["train"]), tmp_path / "saved")
     assert recipe_in(tmp_path / "store") == expected
     assert found["statistics"]["value"] == expected["statistics"]["value"]
 
 
-def test_a_cluster_learns_from_pair_counts(cluster: Cluster, tmp_path: Path) -> None:
+def test_cluster_job_learns_from_feature_pair_counts(cluster: Cluster, tmp_path: Path) -> None:
     job = paired_job(tmp_path, cluster={"shards": 2})
     assert reported_recipe("train", job, "--cluster", cluster.address)["pairs"]["value"] == 1
     assert mean_error(job) < 0.2
@@ -529,7 +529,7 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
 
         from trilith.cluster.fleet.ray.actors import make_coordinator
         from trilith.cluster.fleet.ray.ending import kill_job_actors
-        from trilith.cluster.fleet.ray.internals import free_by_node
+        from trilith.cluster.fleet.ray.internals import free_resources_by_node
         from trilith.cluster.fleet.ray.placement import (
             PlacementRequest,
             coordinator_placement,
@@ -548,7 +548,7 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
 
         assert start() == here
         whole = ResourcesSection(num_cpus=NUM_CPUS)
-        until(lambda: free_by_node()[here].get("CPU") == NUM_CPUS, "the room to be free")
+        until(lambda: free_resources_by_node()[here].get("CPU") == NUM_CPUS, "the room to be free")
         reserve_groups(
             [PlacementRequest("small.workers", "", whole, 1, "preferred", here)], TIMEOUT_S, print
         )

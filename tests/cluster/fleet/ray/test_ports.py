@@ -51,7 +51,7 @@ def test_shard_memory_share_follows_the_shard_count_being_loaded(monkeypatch):
     )
 
 
-def test_surplus_shards_do_not_lower_the_share_of_the_others(monkeypatch):
+def test_surplus_shards_do_not_lower_the_memory_share_of_the_others(monkeypatch):
     placed = [Placed("a", "shard", str(number)) for number in range(4)] + [
         Placed("a", "worker", "3")
     ]
@@ -61,7 +61,7 @@ def test_surplus_shards_do_not_lower_the_share_of_the_others(monkeypatch):
 
 
 @pytest.mark.parametrize(("workers", "calls"), [(2, 1), (33, 0)])
-def test_the_live_workers_of_a_small_job_are_nudged(monkeypatch, workers, calls):
+def test_only_live_workers_of_a_small_job_get_heartbeat_requests(monkeypatch, workers, calls):
     fleet, actor = fleet_of(monkeypatch, workers), Mock()
     fleet.watched_actors[0].process, fleet.watched_actors[0].handle = "up", actor
     fleet.watched_actors[1].handle = actor

@@ -12,7 +12,7 @@ from trilith.cluster.fleet.ray.names import (
     belongs_to_job,
     coordinator_name,
     member_name,
-    parse_first_replica,
+    parse_group_first_replica,
     parse_replica_name,
     replacement_lock_name,
     replica_group_name,
@@ -104,8 +104,11 @@ def test_actor_names_identify_their_job() -> None:
 @pytest.mark.parametrize("later", [0, 12])
 def test_replica_and_placement_group_names_round_trip(later: int) -> None:
     actor, group = replica_name("a", 3, later), replica_group_name("a", later)
-    assert (parse_replica_name("a", actor), parse_first_replica("a", group)) == ((3, later), later)
-    assert (parse_replica_name("a", group), parse_first_replica("a", actor)) == (None, None)
+    assert (parse_replica_name("a", actor), parse_group_first_replica("a", group)) == (
+        (3, later),
+        later,
+    )
+    assert (parse_replica_name("a", group), parse_group_first_replica("a", actor)) == (None, None)
     assert [belongs_to_job("a", name) for name in (actor, group, replacement_lock_name("a"))] == [
         True,
         True,

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.more
 ASKED = {"user": 1}, [{"item": f"i{number}"} for number in range(9)]
 
 
-def test_cluster_slices_an_unsliced_checkpoint_and_matches_one_process(cluster, tmp_path) -> None:
+def test_cluster_shards_dense_weights_on_resume_and_matches_one_process(cluster, tmp_path) -> None:
     def job_of(store, count):
         return shop.shop_job(
             tmp_path,

@@ -27,10 +27,10 @@ class Ray:
         for function, fake in {
             "reserve_groups": self._reserve,
             "release_groups": lambda _, names: [self.groups.pop(name, None) for name in names],
-            "wait_released": lambda *_: True,
+            "wait_until_released": lambda *_: True,
             "job_groups": lambda _: [*self.groups],
-            "free_by_node": self._free,
-            "free_resources_without": self._free,
+            "free_resources_by_node": self._free,
+            "free_if_groups_released": self._free,
             "bundle_nodes": lambda _: [
                 (name, number, node)
                 for name, (_, nodes) in self.groups.items()
@@ -90,7 +90,7 @@ class Ray:
 
 
 @pytest.mark.parametrize(("parts", "machines"), [(2, 2), (2, 4), (3, 3), (4, 2), (1, 2)])
-def test_copies_of_each_part_are_on_different_machines(
+def test_replicas_of_each_embedding_shard_are_on_different_machines(
     monkeypatch, parts: int, machines: int
 ) -> None:
     ray = Ray(monkeypatch, **{f"m{number}": (8, 0) for number in range(machines)})
@@ -101,7 +101,7 @@ def test_copies_of_each_part_are_on_different_machines(
     assert (ray.reservations, ray.elapsed_s) == (1, 0)
 
 
-def test_added_copies_avoid_the_machines_of_their_part(monkeypatch) -> None:
+def test_added_replicas_avoid_machines_that_serve_the_same_embedding_shard(monkeypatch) -> None:
     ray = Ray(monkeypatch, a=(8, 0), b=(8, 0))
     ray.start(PLAN, parts=2)
     more = replica_placements("job", replace(PLAN, replicas=4), {"kept": range(2)})
@@ -111,7 +111,9 @@ def test_added_copies_avoid_the_machines_of_their_part(monkeypatch) -> None:
 
 @pytest.mark.parametrize("apart", ["preferred", "required"])
 @pytest.mark.parametrize(("cpus", "standbys"), [(3, 0), (4, 1), (16, 0), (16, 1)])
-def test_copies_are_spread_if_machines_join_one_by_one(monkeypatch, apart, cpus, standbys) -> None:
+def test_replicas_and_standbys_are_spread_if_machines_join_one_by_one(
+    monkeypatch, apart, cpus, standbys
+) -> None:
     ray = Ray(monkeypatch, head=(0.4, 0), a=(cpus, 4), b=(cpus, 12))
     ray.start(replace(PLAN, standbys=standbys, replicas_apart=apart))
     assert sorted(ray.nodes("replicas")) == ["a", "b"]
@@ -126,7 +128,9 @@ def test_placement_waits_for_more_machines_if_one_joined_during_startup(monkeypa
 
 
 @pytest.mark.parametrize(("joins_s", "waited_s"), [(0, 0), (4, 24), (55, 60)])
-def test_one_machine_takes_all_copies_after_a_bounded_wait(monkeypatch, joins_s, waited_s) -> None:
+def test_single_machine_hosts_all_replicas_after_a_bounded_wait(
+    monkeypatch, joins_s, waited_s
+) -> None:
     ray = Ray(monkeypatch, a=(16, joins_s))
     ray.start()
     assert (ray.nodes("replicas"), ray.elapsed_s) == (["a", "a"], pytest.approx(waited_s, abs=1))

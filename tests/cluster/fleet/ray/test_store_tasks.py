@@ -128,7 +128,7 @@ def test_remote_tasks_write_the_same_bytes_even_if_one_is_killed(
 
 @pytest.mark.more
 @pytest.mark.usefixtures("_cpus_are_reserved")
-def test_a_stopped_task_is_retried_and_failures_end(tmp_path: Path) -> None:
+def test_hung_task_is_retried_and_repeated_failures_raise(tmp_path: Path) -> None:
     location, log = open_location(str(tmp_path / "store")), tmp_path / "log"
     ensure_identity(location, 1)
     task = StoreTask("listing", 0, lambda location, _: len(location.list()))

@@ -68,7 +68,9 @@ class MappedTable:
         # Without any column, the number of rows would be lost.
         for first, batch in self._stored.batches(sorted(wanted) or [(fields[0].name,)], begin):
             arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
-            mapped = [_column_values(column, arrays, batch.num_rows) for column in bound.values()]
+            mapped = [
+                _bound_column_values(column, arrays, batch.num_rows) for column in bound.values()
+            ]
             yield first, pa.RecordBatch.from_arrays(mapped, names=list(bound))
 
     def _bind_column(self, column: Column, fields: Sequence[Any], prefix: str) -> _ColumnBinding:
@@ -124,7 +126,7 @@ def _stored_path(bound: Mapping[str, _ColumnBinding], path: ColumnPath) -> Colum
     return (binding.stored.name, *rest)
 
 
-def _column_values(binding: _ColumnBinding, arrays: Mapping[str, Any], rows: int) -> Any:
+def _bound_column_values(binding: _ColumnBinding, arrays: Mapping[str, Any], rows: int) -> Any:
     """Return a column's values. Fields of a struct that were not read are null."""
     if binding.stored is not None and binding.stored.name in arrays:
         return _apply_binding(binding, arrays[binding.stored.name])
@@ -133,23 +135,23 @@ def _column_values(binding: _ColumnBinding, arrays: Mapping[str, Any], rows: int
     return pa.nulls(rows, binding.column.type)
 
 
-def _is_unchanged(binding: _ColumnBinding) -> bool:
+def _is_identity_binding(binding: _ColumnBinding) -> bool:
     children = binding.children.values()
     if children and pt.is_struct(binding.stored.type):
         stored = [child.stored.name if child.stored is not None else None for child in children]
         if not stored == list(binding.children) == binding.stored.type.names:
             return False
-    return all(map(_is_unchanged, children))
+    return all(map(_is_identity_binding, children))
 
 
 def _apply_binding(binding: _ColumnBinding, array: Any) -> Any:
-    if _is_unchanged(binding):
+    if _is_identity_binding(binding):
         return array
     children = list(binding.children.values())
     nulls = array.is_null() if array.null_count else None
     if pt.is_struct(array.type):
         arrays = {name: array.field(name) for name in array.type.names}
-        members = [_column_values(child, arrays, len(array)) for child in children]
+        members = [_bound_column_values(child, arrays, len(array)) for child in children]
         return pa.StructArray.from_arrays(members, list(binding.children), mask=nulls)
     if pt.is_fixed_size_list(array.type):
         array = array.cast(pa.list_(array.type.value_type))

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.constant_columns import hive_values
+from trilith.ingest.sources.constant_columns import hive_partition_values
 from trilith.ingest.sources.table_logs import DELTA_LOG
 from trilith.ingest.sources.tables.columns import child_fields
 from trilith.ingest.sources.tables.lake_table import Column, Commit, LakeTable, TableFile
@@ -146,7 +146,9 @@ class _DeltaTableAdapter:
 
     def _stored_files(self) -> Sequence[TableFile]:
         return [
-            replace(file, constants=self._partition_constants(hive_values(file.partition)))
+            replace(
+                file, constants=self._partition_constants(hive_partition_values(file.partition))
+            )
             for file in self._folder.files()
         ]
 

@@ -42,27 +42,27 @@ class CommitHistory:
                 return
             yield index
 
-    def is_before_log(self, index: int) -> bool:
+    def is_expired_summary(self, index: int) -> bool:
         """Return whether `index` is the synthetic commit that summarizes all expired commits."""
         return self._is_complete and index == len(self._commits) - 1
 
     def find_adding_commit(self, name: str, after: int = -1) -> int | None:
         """Find the commit that added a file, among those older than commit `after`."""
-        return self._commit_after(lambda: self._added.get(name, {}), after)
+        return self._next_commit_index(lambda: self._added.get(name, {}), after)
 
     def find_removal(self, name: str) -> tuple[int, TableFile] | None:
         """Return the index of the newest commit that removed a file, and the file's metadata, or None."""
-        index = self._commit_after(lambda: self._removed.get(name, {}), -1)
+        index = self._next_commit_index(lambda: self._removed.get(name, {}), -1)
         return (
             None if index is None else (index, self.with_stats(self._removed[name][index], index))
         )
 
     def with_stats(self, file: TableFile, removed_at: int) -> TableFile:
         """Return a removed file with the statistics that were logged when it was added."""
-        if file.records is not None or self.is_before_log(removed_at):
+        if file.records is not None or self.is_expired_summary(removed_at):
             return file
         index = self.find_adding_commit(file.partition, removed_at)
-        if index is None or self.is_before_log(index):
+        if index is None or self.is_expired_summary(index):
             return self._oldest_files_by_name.get(file.partition, file)
         return self._added[file.partition][index]
 
@@ -73,7 +73,9 @@ class CommitHistory:
         except Exception as error:
             raise _unreadable_log_error(error) from error
 
-    def _commit_after(self, known: Callable[[], Mapping[int, TableFile]], after: int) -> int | None:
+    def _next_commit_index(
+        self, known: Callable[[], Mapping[int, TableFile]], after: int
+    ) -> int | None:
         while True:
             index = next((version for version in known() if version > after), None)
             if index is not None or not self._load_next_commit():
@@ -94,7 +96,7 @@ class CommitHistory:
         try:
             commit = next(self._remaining_commits, None)
             if commit is None:
-                commit, self._is_complete = self._commit_before_log(), True
+                commit, self._is_complete = self._expired_commits_summary(), True
         except Exception as error:  # the libraries raise errors of many kinds
             self._reset()
             raise _unreadable_log_error(error) from error
@@ -108,7 +110,7 @@ class CommitHistory:
             self._commits.append(part)
         return True
 
-    def _commit_before_log(self) -> Commit:
+    def _expired_commits_summary(self) -> Commit:
         mentioned = {*self._added, *self._earlier_files}
         removed = [
             file

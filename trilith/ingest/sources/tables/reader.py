@@ -13,7 +13,7 @@ from trilith.ingest.arrow import arrow_array, filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.columnar import ColumnarReader, ParquetTable
 from trilith.ingest.sources.files import READ_ERRORS, DataFile
-from trilith.ingest.sources.stored_columns import find_column, project
+from trilith.ingest.sources.stored_columns import find_column, project_columns
 from trilith.ingest.sources.tables.columns import MappedTable
 from trilith.ingest.sources.tables.row_values import row_hashes
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
@@ -127,12 +127,12 @@ class LakeRowReader:
             return file.records
         return sum(rows.num_rows for rows in self.read(file, self._fields.names[:1]))
 
-    def hashes(self, file: TableFile, only_selected: bool) -> U64:
+    def hash_rows(self, file: TableFile, only_selected: bool) -> U64:
         """Hash all columns of each row, or only those that the job reads."""
         batches = self.read(file, self._select if only_selected else None)
         return np.concatenate([np.empty(0, np.uint64), *map(row_hashes, batches)])
 
-    def mask_until(self, file: TableFile, event_time: EventTimeSpec, until_us: int) -> Bool:
+    def event_time_mask(self, file: TableFile, event_time: EventTimeSpec, until_us: int) -> Bool:
         """Return a mask of the file's rows whose event time is valid and not after `until_us`."""
         found = [np.empty(0, np.bool_)]
         for batch in self.read(file, [event_time.column]):
@@ -149,7 +149,7 @@ class LakeRowReader:
             with file.open() as raw:
                 stored = MappedTable(self._columns, ParquetTable, file, cast("IOBase", raw))
                 for _, batch in stored.batches([path for path in paths if path], 0):
-                    yield project(batch, paths, names)
+                    yield project_columns(batch, paths, names)
         except READ_ERRORS as error:
             raise SourceError(
                 file.partition, 0, f"cannot read {file} to find the table's new rows: {error}"

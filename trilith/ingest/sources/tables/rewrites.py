@@ -67,14 +67,14 @@ class RewriteTracker:
             ancestry = self._trace_ancestry(index)
             if self._is_in_storage(ancestry):
                 for ancestor in ancestry.commits:
-                    self._masks[ancestor] = self._masks.get(ancestor) or self._mask_by_content(
+                    self._masks[ancestor] = self._masks.get(
                         ancestor
-                    )
+                    ) or self._trained_mask_by_hashes(ancestor)
             else:
-                self._masks[index] = self._mask_by_statistics(index, ancestry)
+                self._masks[index] = self._trained_mask_by_stats(index, ancestry)
         return self._masks[index].get(name, False)
 
-    def deleted_since(self, file: TableFile, removed_at: int) -> Bool:
+    def deleted_row_mask(self, file: TableFile, removed_at: int) -> Bool:
         """Mark the rows of a replaced file that the table no longer holds."""
         names, is_updated = {file.partition}, False
         for index in range(removed_at, -1, -1):
@@ -84,11 +84,12 @@ class RewriteTracker:
                 is_updated |= commit.is_update_only
         kept = _concat_hashes(
             np.delete(
-                self._rows.hashes(self._live_files[name], is_updated), self._deleted.get(name, [])
+                self._rows.hash_rows(self._live_files[name], is_updated),
+                self._deleted.get(name, []),
             )
             for name in names & self._live_files.keys()
         )
-        return ~np.isin(self._rows.hashes(file, is_updated), kept)
+        return ~np.isin(self._rows.hash_rows(file, is_updated), kept)
 
     def unfinished_files(self) -> Iterator[tuple[TableFile, int]]:
         """Yield each replaced file that was only partly trained on, with its removal commit's index."""
@@ -119,7 +120,7 @@ class RewriteTracker:
         for ancestor in commits:
             names = (file.partition for file in self.history[ancestor].removed)
             read |= {name for name in names if self._position(name) is not None}
-        if has_lost_files and self.history.is_before_log(commits[0]):
+        if has_lost_files and self.history.is_expired_summary(commits[0]):
             return read
         is_exact = self._is_in_storage(self._trace_ancestry(index)) and all(
             self._is_trained(file, ancestor)
@@ -172,7 +173,7 @@ class RewriteTracker:
                     stack.append(source)
         return sorted(found, reverse=True)
 
-    def _trained_state(self, file: TableFile, removed_at: int) -> bool | None:
+    def _trained_status(self, file: TableFile, removed_at: int) -> bool | None:
         source = self._file_origin(file, removed_at)
         return source if isinstance(source, bool) else self._uniform[source]
 
@@ -182,7 +183,7 @@ class RewriteTracker:
             return
         for ancestor in self._upstream_commits(index, lambda other: other not in self._uniform):
             commit = self.history[ancestor]
-            states = {self._trained_state(file, ancestor) for file in commit.removed}
+            states = {self._trained_status(file, ancestor) for file in commit.removed}
             if states <= {False}:
                 self._uniform[ancestor] = False
             else:
@@ -194,7 +195,7 @@ class RewriteTracker:
         )
         for ancestor in found.commits:
             for file in self.history[ancestor].removed:
-                state = self._trained_state(file, ancestor)
+                state = self._trained_status(file, ancestor)
                 if state is not None:
                     (found.old if state else found.new).append(
                         self.history.with_stats(file, ancestor)
@@ -207,25 +208,27 @@ class RewriteTracker:
             self.exists(file) for commit in commits for file in (*commit.removed, *commit.added)
         )
 
-    def _mask_by_content(self, index: int) -> Mapping[str, Bool]:
+    def _trained_mask_by_hashes(self, index: int) -> Mapping[str, Bool]:
         """Compare row hashes to mask the already trained rows in each file that a commit added."""
         commit = self.history[index]
         old, new = [], []
         for file in commit.removed:
-            hashes = self._rows.hashes(self.history.with_stats(file, index), commit.is_update_only)
-            state = self._trained_state(file, index)
+            hashes = self._rows.hash_rows(
+                self.history.with_stats(file, index), commit.is_update_only
+            )
+            state = self._trained_status(file, index)
             mask = self.already_trained_mask(file.partition, index) if state is None else state
             trained = np.broadcast_to(mask, len(hashes))
             old.append(hashes[trained])
             new.append(hashes[~trained])
-        per_file = [self._rows.hashes(file, commit.is_update_only) for file in commit.added]
+        per_file = [self._rows.hash_rows(file, commit.is_update_only) for file in commit.added]
         added = _concat_hashes(per_file)
         inherited = ~multiset_match_mask(added, _concat_hashes(new))
         inherited[inherited] = multiset_match_mask(added[inherited], _concat_hashes(old))
         masks = np.split(inherited, np.cumsum([len(hashes) for hashes in per_file])[:-1])
         return {file.partition: mask for file, mask in zip(commit.added, masks, strict=True)}
 
-    def _mask_by_statistics(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
+    def _trained_mask_by_stats(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
         """Use row counts and min/max values to mask the already trained rows in each added file."""
         commits = [self.history[ancestor] for ancestor in ancestry.commits]
         inserted = _sum_if_known([commit.inserted for commit in commits])

@@ -20,7 +20,7 @@ from trilith.ingest.sources.tables.reader import (
     drop_skipped_rows,
 )
 from trilith.ingest.sources.tables.rewrites import RewriteTracker
-from trilith.ingest.stream.events import close_stream, count_records, lost_chunks
+from trilith.ingest.stream.events import chunks_for_lost_range, close_stream, count_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -84,9 +84,9 @@ class TableSource:
             self._set_table(self._table, learned)
             if event_ts_us is not None:
                 self._names = {self._live_file_name(name): name for name in learned}
-                self._unfinished = self._find_unfinished() if gone else []
+                self._unfinished = self._find_unfinished_files() if gone else []
                 if gone:
-                    self._check_untraceable(event_ts_us)
+                    self._handle_lost_lineage(event_ts_us)
 
     def count_records(self, partition: str) -> int:
         return count_records(lambda at: self.read(partition, at))
@@ -107,7 +107,9 @@ class TableSource:
             mask = False if is_read else self._skip_mask(partition, file, removed_at)
             skipped: I64 = self._table.deleted.get(file.partition, np.empty(0, np.int64))
         if mask is True:
-            yield from lost_chunks(partition, begin, self._rows.count_records(file), self._select)
+            yield from chunks_for_lost_range(
+                partition, begin, self._rows.count_records(file), self._select
+            )
             return
         if mask is not False:
             skipped = np.union1d(skipped, np.flatnonzero(mask))
@@ -115,7 +117,11 @@ class TableSource:
         chunks = self.reader.read(masked, begin)
         try:
             for chunk in map(drop_skipped_rows, chunks):
-                yield chunk if chunk.span.partition == partition else chunk.renamed(partition)
+                yield (
+                    chunk
+                    if chunk.span.partition == partition
+                    else chunk.with_partition_name(partition)
+                )
         finally:
             close_stream(chunks)
 
@@ -166,16 +172,16 @@ class TableSource:
         """Return a mask of the rows to skip: those already trained on, or deleted by a file rewrite."""
         mask: Mask = False
         if (after := _AFTER.search(partition)) and self._event_time is not None:
-            mask = self._rows.mask_until(file, self._event_time, int(after[1]))
+            mask = self._rows.event_time_mask(file, self._event_time, int(after[1]))
         elif self._removed_partitions:
             mask = self._rewrites.already_trained_mask(
                 file.partition, -1 if removed_at is None else removed_at
             )
         if removed_at is None or mask is True:
             return mask
-        return self._rewrites.deleted_since(file, removed_at) | mask
+        return self._rewrites.deleted_row_mask(file, removed_at) | mask
 
-    def _find_unfinished(self) -> list[str]:
+    def _find_unfinished_files(self) -> list[str]:
         found = set()
         for file, index in self._rewrites.unfinished_files():
             successors = (
@@ -191,7 +197,7 @@ class TableSource:
                 )
         return sorted(found)
 
-    def _check_untraceable(self, newest_us: int) -> None:
+    def _handle_lost_lineage(self, newest_us: int) -> None:
         """Skip already-trained rows by event time, or warn, if a rewritten file's originals are deleted."""
         history = self._rewrites.history
         lost = {
@@ -213,7 +219,7 @@ class TableSource:
             return
         if self._event_time is not None:
             old = sum(
-                int(self._rows.mask_until(file, self._event_time, newest_us).sum())
+                int(self._rows.event_time_mask(file, self._event_time, newest_us).sum())
                 for file in files
             )
             if not old:
