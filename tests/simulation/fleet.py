@@ -123,7 +123,7 @@ class Fleet:
         if cluster.setup.is_local:
             for instance in (*cluster.worker_instances, *cluster.replica_instances):
                 if instance.program is not None:
-                    instance.program.nudge()
+                    instance.program.request_heartbeat()
 
     def wait_for_change(self, timeout_s: float) -> bool:
         cluster = self._cluster

@@ -52,7 +52,10 @@ class ScriptedGuard(PublishingGuard):
 
         self._guard = _Detector(cluster)
         self._windows = SimpleNamespace(
-            closed=closed, open=lambda _: None, begin_at=lambda _: None, window_index_at=number_at
+            take_closed_windows=closed,
+            current_window=lambda _: None,
+            reset_to_window=lambda _: None,
+            window_index_at=number_at,
         )
 
     def _drop_stale_predictions(self, _, seen):

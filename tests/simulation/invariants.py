@@ -279,8 +279,8 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, barrier, "_wait_until_paused", checker.on_barrier)
         _observe(patch, ShardClient, "begin_push", checker.on_send)
         for owner, name, after in (
-            (ShardVersion, "of", served.on_version),
-            (concurrent_shard, "last_piece", served.on_live_base),
+            (ShardVersion, "from_block", served.on_version),
+            (concurrent_shard, "make_closing_block", served.on_live_base),
             (Replica, "_publish", served.on_publish),
             (CoordinatorClient, "replica_heartbeat", served.on_instructions),
             (replica_process.ReplicaProcess, "hello", served.on_heartbeat),

@@ -45,8 +45,8 @@ BUGS = {
     "election": Bug(
         "a new leader reuses the generation of its predecessor",
         LeaderElector._elect_and_activate,
-        "job.store.draw()",
-        "(before and before.leader.generation) or job.store.draw()",
+        "job.store.next_generation()",
+        "(before and before.leader.generation) or job.store.next_generation()",
     ),
     "commit": Bug(
         "a checkpoint names a block that the store has failed to write",
@@ -71,7 +71,7 @@ BUGS = {
         "the new shards are published before their bases are committed",
         resharding._commit_new_shards,
         "coordinator.checkpoints.commit_chains()",
-        "store.present()",
+        "store.require_checkpoint()",
     ),
 }
 
@@ -82,15 +82,15 @@ REVERTED = {
         Bug(
             "workers take a file with a retired offset for unread",
             AssignedStream.offsets_with_retired.fget,
-            "if retired else",
-            "if False else",
+            "if retired\n",
+            "if False\n",
         )
     ],
     "pruned-target": [
         Bug(
             "a rollback does not pin its checkpoint",
             rollback._validate_rollback.__wrapped__,
-            "with store.maintenance.pinned(target.at):",
+            "with store.maintenance.pin_checkpoint(target.at):",
             "if True:",
         )
     ],
@@ -102,7 +102,7 @@ REVERTED = {
             "if False else",
         ),
         Bug("a failed switch is not reported", Replica.describe_fault, "fault is None", "True"),
-        Bug("the versions hide a mix", ShardSet.with_reloaded_shards, "(other or one)", "one"),
+        Bug("the versions hide a mix", ShardSet.with_reloaded_shards, "(other or shard)", "shard"),
     ],
     "resharded-history": [
         Bug(
@@ -117,7 +117,7 @@ REVERTED = {
             "a replica that must change its shard count ignores the held checkpoint",
             LeaderReplication.set_routing_table,
             "if publishing or",
-            "if publishing or not self._replica.follows(routing_table.shards) or",
+            "if publishing or not self._replica.has_shard_count(routing_table.shard_count) or",
         )
     ],
 }

@@ -73,7 +73,7 @@ class Job:
     def __init__(
         self, clock, *, workers=0, shards=1, standbys=0, names="pq", is_live=False, **train
     ):
-        self.clock, self.shards, self.messages = clock, shards, []
+        self.clock, self.shard_count, self.messages = clock, shards, []
         self.notify = self.messages.append
         self.processes = dict.fromkeys(range(workers), "first")
         self.instances = [
@@ -86,7 +86,7 @@ class Job:
             stops_at_checkpoints=False,
             worker_process=self.processes.get,
             instances=self.instances.__getitem__,
-            absent=dict,
+            down_reasons=dict,
         )
         self.plan = SimpleNamespace(
             name="job",

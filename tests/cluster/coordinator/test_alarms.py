@@ -55,9 +55,9 @@ def test_guard_keeps_oldest_and_three_newest_checkpoints_if_windows_are_late(
     started, last_good, index
 ):
     world, guard = started()
-    guard._windows.closed = lambda _: []
+    guard._windows.take_closed_windows = lambda _: []
     made = [step_at(world, guard, 5 * window) for window in range(1, 7)]
-    guard._windows.closed = lambda _: [(last_good, None)]
+    guard._windows.take_closed_windows = lambda _: [(last_good, None)]
     guard.step()
     world.cluster.has_bad_data = True
     guard.step()

@@ -83,11 +83,11 @@ class Saving:
 
     def __init__(self, job, positions=None, stood=None):
         self.suspected, self.restored = [], []
-        chains = [ShardChain(shard, None, (), stood or {}) for shard in range(job.shards)]
+        chains = [ShardChain(shard, None, (), stood or {}) for shard in range(job.shard_count)]
         self.store = Mock(
             is_in_doubt=False, timed_call=nullcontext, chains=chains, commit=lambda written: written
         )
-        job.store.checkpoints = lambda _: self.store
+        job.store.require_store = lambda _: self.store
         self.ports = [instances[0].port for instances in job.instances]
         for shard, port in enumerate(self.ports):
             port.seal.side_effect = lambda _term, epoch, _now_us: Cursor(epoch, 1)
@@ -260,7 +260,7 @@ def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
     job = Job(scheduler)
     training = SimpleNamespace(
         finished_version=job.leaders.routing_table.version if was_finished else None,
-        failure=failure,
+        failed_heartbeat=failure,
     )
 
     def replace_leader(**_):
@@ -278,7 +278,9 @@ def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
 )
 def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, error):
     job, checkpoints = Job(scheduler), Mock()
-    training = SimpleNamespace(finished_version=job.leaders.routing_table.version, failure=None)
+    training = SimpleNamespace(
+        finished_version=job.leaders.routing_table.version, failed_heartbeat=None
+    )
     checkpoints.commit.side_effect = [*[error] * 20, None]
     assert stop(job, checkpoints, training) == (4, False, False)
     assert [call.kwargs["whole"] for call in checkpoints.commit.call_args_list] == [True] * 20 + [
@@ -294,13 +296,13 @@ def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, e
 
 
 def test_a_store_without_checkpoints_reports_none(store):
-    assert (store.latest(), store.status().committed_epoch, store.is_in_doubt) == (
+    assert (store.latest_manifest(), store.status().committed_epoch, store.is_in_doubt) == (
         None,
         None,
         False,
     )
     with pytest.raises(NoCheckpointError, match="no checkpoint yet"):
-        store.present()
+        store.require_checkpoint()
     store.record_failure("full")
     assert store.status().state == "ok"
 
@@ -310,4 +312,4 @@ def test_shards_load_a_compacted_checkpoint_only_if_it_is_the_newest(store, base
     newest, compacted = make_manifest(2, [chain(0, None, [1, 2])]), (chain(0, base, ()),)
     store.resume_from(newest)
     store.replace_chains(compacted)
-    assert store.latest().shards == (compacted if is_used else newest.shards)
+    assert store.latest_manifest().shards == (compacted if is_used else newest.shards)

@@ -261,20 +261,20 @@ def test_a_running_election_does_not_hide_other_lost_leaders(scheduler):
 def test_many_shards_are_polled_less_often_unless_their_leaders_change():
     job = Job(ManualClock(), shards=32)
     supervisor, _ = make_supervisor(job)
-    supervisor.look, polls = Mock(), []
+    supervisor.poll_shards, polls = Mock(), []
     for seconds in (0, 1.75, 0.25, None, 0):
         job.lead(0) if seconds is None else job.clock.advance_s(seconds)
         supervisor.step()
-        polls.append(supervisor.look.call_count)
+        polls.append(supervisor.poll_shards.call_count)
     assert polls == [1, 1, 2, 3, 3]
 
 
 def test_process_that_misses_a_poll_keeps_its_last_status(scheduler):
     job = Job(scheduler, standbys=1)
     (leader, standby), (supervisor, _) = job.instances[0], make_supervisor(job)
-    supervisor.look()
+    supervisor.poll_shards()
     leader.port.hello.side_effect, standby.process = hang, None
-    assert virtual_duration_s(scheduler, supervisor.look) == 1
+    assert virtual_duration_s(scheduler, supervisor.poll_shards) == 1
     assert supervisor.seen == {leader.name: leader.status}
 
 
@@ -286,7 +286,7 @@ def test_offsets_are_compared_only_among_leaders_of_the_routing_table(
 ):
     job = Job(scheduler, workers=1, shards=2, names="p")
     job.instances[1][0].report(positions={"gone": 1}, cursor=Cursor(1, generation))
-    make_supervisor(job)[0].look()
+    make_supervisor(job)[0].poll_shards()
     job.send_heartbeat()
     job.ownership.rebalance()
     assert job.assignment(0).partitions == partitions
@@ -353,7 +353,7 @@ def test_follow_command_is_resent_if_a_standby_stops_or_its_leader_changes(sched
 def test_a_restore_avoids_a_damaged_file_or_else_records_it(error):
     job, first, second = Job(ManualClock()), make_manifest(1), make_manifest(2)
     [instance], leadership = job.instances[0], LeaderElector(job)
-    job.store = Mock(**{"checkpoints.return_value.without_damage.side_effect": [second, None]})
+    job.store = Mock(**{"require_store.return_value.without_damage.side_effect": [second, None]})
     instance.port.restore.side_effect = [error, "restored", error]
     assert (leadership.restore(instance, job.layout.specs[0], 1, first), leadership.damaged) == (
         "restored",

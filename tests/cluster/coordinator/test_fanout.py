@@ -133,7 +133,7 @@ def pause(job, deadline_s=3.0):
     """Pause the workers, and return the error's message, or None."""
     try:
         with paused_workers(job, "a test", deadline_s):
-            assert job.barrier.number is not None
+            assert job.barrier.request_id is not None
     except JobBusyError as error:
         return str(error)
     return None

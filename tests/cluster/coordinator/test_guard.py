@@ -105,7 +105,7 @@ def make_holds(job, held=None, other=None):
     store.manifest_at.side_effect = lambda epoch: SimpleNamespace(
         model="ctr" if epoch else "", event_ts_us=epoch
     )
-    job.store.checkpoints = lambda _: store
+    job.store.require_store = lambda _: store
     followed = (
         {"other": SimpleNamespace(name="other", store="url", specs=job.layout.specs)}
         if other
@@ -202,7 +202,7 @@ def test_publishing_pause_commits_a_checkpoint_only_in_its_first_second(
 ):
     job = Job(scheduler)
     state, _ = make_holds(job)
-    state._checkpoints.alone = lambda: nullcontext(scheduler.sleep(waited_s))
+    state._checkpoints.block_checkpoints = lambda: nullcontext(scheduler.sleep(waited_s))
     state.pause()
     state.pause()
     assert (state._checkpoints.commit.call_count, job.publishing.is_paused) == (commits, True)
@@ -248,8 +248,8 @@ def test_guard_windows_wait_only_for_workers_that_train_and_send_heartbeats(
         scheduler.sleep(silent_s / 2)
         guard._windows.reset_mock()
         guard.step()
-    assert list(guard._windows.closed.call_args.args[0]) == [("first", 4)] * is_active
-    assert [call.args for call in guard._windows.wait.call_args_list] == [
+    assert list(guard._windows.take_closed_windows.call_args.args[0]) == [("first", 4)] * is_active
+    assert [call.args for call in guard._windows.add_idle_time.call_args_list] == [
         (("first", 4), pytest.approx(silent_s / 2, abs=0.01))
     ] * is_active
 
@@ -257,7 +257,10 @@ def test_guard_windows_wait_only_for_workers_that_train_and_send_heartbeats(
 def test_alarm_in_an_open_window_suspends_publishing_at_the_next_poll(scheduler, scripted_guard):
     job, guard = scripted_guard
     attempts = Attempts(scheduler)
-    guard._windows.open.return_value, guard._guard.look = (3, Mock(), 0.5), attempts
+    guard._windows.current_window.return_value, guard._guard.check_window = (
+        (3, Mock(), 0.5),
+        attempts,
+    )
     guard._coordinator.holds.set_hold = lambda hold: setattr(job.publishing, "hold", hold)
     scheduler.spawn("guard", guard.run)
     scheduler.sleep(1.2)

@@ -26,17 +26,17 @@ class Job:
         self.notify, self.lifecycle = self.messages.append, Lifecycle(self.messages.append)
         self.plan = SimpleNamespace(store=store, train=SimpleNamespace(passes=passes))
         self.is_in_history, self.has_read_all, self.skips = True, False, {}
-        self.counted, self.saved, self.error = {}, {}, None
+        self.metrics_positions, self.saved, self.error = {}, {}, None
         self.ownership = self.members = self
         self.operating = Lock()
         self.first_us = {"history": FIRST_US, "live": live_us}
-        source = SimpleNamespace(until_us=UNTIL_US, stage=self.stage_source)
+        source = SimpleNamespace(until_us=UNTIL_US, stage_source=self.stage_source)
         self.switch = HistorySwitch(self, source, self, self, self.operating)
 
     def stage_source(self, name):
         if self.first_us[name] == "unreadable":
             raise SourceError(name, 0, "unreadable")
-        return SimpleNamespace(first_us=lambda: self.first_us[name])
+        return SimpleNamespace(first_event_time_us=lambda: self.first_us[name])
 
     def worker_heartbeats(self):
         return {n: SimpleNamespace(event_ts_us=at) for n, at in enumerate(self.times_us)}
@@ -102,7 +102,7 @@ def test_time_left_uses_the_speed_since_the_start_or_last_rollback(scheduler):
 def test_backfill_progress_in_later_passes_is_measured_in_records(scheduler):
     job = Job(scheduler, passes=4).run(1.0)
     job.times_us = [2 * UNTIL_US]
-    job.counted = {
+    job.metrics_positions = {
         HISTORY: 10,
         partition_name_in_pass(HISTORY, 1): 10,
         partition_name_in_pass(HISTORY, 2): 5,
@@ -132,7 +132,7 @@ def test_live_stream_starts_only_once_the_whole_backfill_is_checkpointed(
     scheduler, store, saved, is_live
 ):
     job = Job(scheduler, store=store)
-    job.counted, job.saved = {HISTORY: 1, "history@300000000/empty": 0}, saved
+    job.metrics_positions, job.saved = {HISTORY: 1, "history@300000000/empty": 0}, saved
     assert not job.switch.step()
     job.has_read_all = True
     with job.operating:

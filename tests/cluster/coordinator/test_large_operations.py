@@ -20,7 +20,7 @@ def test_a_large_rollback_commits_new_base_snapshots(make_world, standbys):
     world.train_to(20)
     world.target.reshard(3, dry_run=False)
     report = world.target.rollback(good.epoch, SKIPS, dry_run=False)
-    assert world.coordinator.job.leaders.is_whole
+    assert world.coordinator.job.leaders.has_all_leaders
     old, new = map(world.coordinator.job.store.manifest_at, (good.epoch, report.epoch))
     assert [chain.blocks for chain in new.shards] == [()] * 3
     assert (new.positions, new.event_ts_us, new.rows) == (old.positions, old.event_ts_us, old.rows)

@@ -166,7 +166,10 @@ def test_empty_source_is_finished_once_listed_and_all_shards_have_leaders():
 def test_only_a_failure_of_the_current_assignment_counts(phase, generation, has_failed):
     job, training = make_assigned_job()
     job.send_heartbeat(phase=phase, generation=generation, error=ValueError())
-    assert (training.failure is not None, training.has_unusable_data) == (has_failed, False)
+    assert (training.failed_heartbeat is not None, training.has_unusable_data) == (
+        has_failed,
+        False,
+    )
 
 
 @pytest.mark.parametrize(
@@ -222,7 +225,7 @@ def test_assignment_state_is_resent_until_the_worker_acknowledges_it():
         heartbeats.on_worker_heartbeat(heartbeat(process=job.processes[0]))
         assert job.lifecycle.woken.is_set()
         job.lifecycle.woken.clear()
-    heartbeats.end()
+    heartbeats.request_exit()
     assert heartbeats.on_worker_heartbeat(heartbeat()).stop
     assert heartbeats.on_replica_heartbeat(replica_heartbeat()).stop
 
@@ -263,7 +266,7 @@ def test_replica_with_mismatched_code_gets_no_leaders_and_is_reported_once():
         )
         assert (desired.routing_table.leaders, len(job.messages)) == ((None, None), messages)
     assert job.members.replica_heartbeats() == []
-    assert heartbeats.on_replica_heartbeat(replica_heartbeat()).routing_table.is_whole
+    assert heartbeats.on_replica_heartbeat(replica_heartbeat()).routing_table.has_all_leaders
     assert job.compatibility.rejection_reason("replica 0") is None
 
 

@@ -209,7 +209,7 @@ def test_snapshot_names_and_pruning_are_reported(started):
             world.target.create_snapshot(name)
     assert [listed.pinned_by for listed in world.target.checkpoints()] == [None, "a, b", None]
     for _ in range(10):  # old lease records are leftovers
-        store.draw()
+        store.next_generation()
     world.cluster.store.write("blocks/shard-0000/e000000000000-g000001.block", [b"unused"])
     before, planned = world.cluster.store.list(), world.target.prune(dry_run=True)
     assert planned == replace(world.target.prune(dry_run=False), dry_run=True)

@@ -29,7 +29,7 @@ def held(make_world, monkeypatch):
     world.events = []
     world.stream.limit = 10
     world.start()
-    hook = SimpleNamespace(tell=world.events.append, close=lambda _: None)
+    hook = SimpleNamespace(post=world.events.append, close=lambda _: None)
     world.target._guard._webhook = hook
     monkeypatch.setattr(guard, "Webhook", lambda _: hook)
     for offset in (10, 20):
@@ -73,7 +73,7 @@ def test_a_job_without_a_store_trains_to_its_end_but_has_no_checkpoints(make_wor
     world.train_to(None)
     status = world.target.status()
     assert (status.state, status.store, status.examples) == ("finished", None, 70)
-    assert status.generation == coordinator.job.store.draw() - 1 == 3
+    assert status.generation == coordinator.job.store.next_generation() - 1 == 3
     for operation in (world.target.checkpoints, lambda: world.target.failover(0)):
         with pytest.raises(NoStoreError):
             operation()
@@ -100,7 +100,7 @@ def partitions(*, is_staged, history=("history@5/a",)):
     found = Partitions(source := Source("a", "b"), pytest.fail)
     if is_staged:
         stages = {"history": Source(*history), "live": Source("live@5/a")}
-        found.staged, found.stage = SimpleNamespace(stage=stages.get), "history"
+        found.staged, found.stage = SimpleNamespace(stage_source=stages.get), "history"
     return found, source
 
 
@@ -116,7 +116,7 @@ def test_job_resumes_in_the_backfill_or_live_stage_of_its_checkpoint(saved, name
     found, _ = partitions(is_staged=True)
     found.stage = "live"
     found.resume_at(dict.fromkeys(saved, 1), 0, 1)
-    found.check()
+    found.check_history_not_empty()
     assert found.names(()) == names
 
 
@@ -126,9 +126,9 @@ def test_backfill_stage_cannot_be_added_or_removed_on_resume_or_be_empty():
             partitions(is_staged=is_staged)[0].resume_at({saved: 1}, 0, 1)
     found, _ = partitions(is_staged=True, history=())
     with pytest.raises(SourceError, match="has no records"):
-        found.check()
+        found.check_history_not_empty()
     found.stage = "live"
-    found.check()
+    found.check_history_not_empty()
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_backfill_stage_cannot_be_added_or_removed_on_resume_or_be_empty():
 )
 def test_source_retains_trained_records_only_if_a_later_pass_needs_them(passes, is_staged, offset):
     found, source = partitions(is_staged=is_staged)
-    found.keep("job", {"a": 7}, passes)
+    found.retain_from("job", {"a": 7}, passes)
     assert source.kept == ("job", {"a": offset, "b": 0})
 
 
@@ -190,7 +190,7 @@ def test_job_runs_only_needed_tasks_and_none_after_it_is_abandoned(
         *coordinator._threads,
         *([coordinator.job.store.maintenance._thread] if has_store else []),
     ]
-    coordinator.abandon()
+    coordinator.simulate_crash()
     assert not any(thread.is_alive() for thread in running)
 
 
@@ -250,7 +250,7 @@ def test_second_stop_returns_the_same_checkpoint_and_reports_lost_metrics(make_w
     world.cluster.store.observers.clear()  # the checker would miss the workers' state
     world.cluster.store.write(manifest_name(last.at), [encode_manifest(replace(last, worker=b""))])
     world.cluster.shut_down()
-    world.cluster.new_coordinator(successor=False).abandon()
+    world.cluster.new_coordinator(successor=False).simulate_crash()
     assert ", 0 examples, from" in world.messages[0]
     assert (
         world.messages[1] == "reset on resume: all metrics, because the saved worker state is lost"

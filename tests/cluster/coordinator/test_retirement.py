@@ -100,11 +100,15 @@ def test_a_replaced_leader_catches_up_on_a_deleted_file(make_world):
     world.start()
     world.train_to(None)
     list_only(world, B, C, D)
-    world.until(lambda: A not in world.coordinator.job.ownership.owned(), "nobody reads the file")
+    world.until(
+        lambda: A not in world.coordinator.job.ownership.partition_owners(), "nobody reads the file"
+    )
     world.restart(world.leader(1))
     world.scheduler.sleep(1.0)
     assert world.target.create_snapshot("even").positions == dict.fromkeys(FILES, 10)
-    world.until(lambda: A not in world.coordinator.job.ownership.owned(), "it is dropped again")
+    world.until(
+        lambda: A not in world.coordinator.job.ownership.partition_owners(), "it is dropped again"
+    )
 
 
 def test_empty_source_listing_retires_no_offsets(trained):

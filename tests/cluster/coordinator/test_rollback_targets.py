@@ -52,7 +52,7 @@ def test_an_unaligned_checkpoint_is_restored_across_a_resharding(started, shards
         world.target.pause(paused)
     assert world.target.rollback(epoch, skips, dry_run=True).rows_removed > 0
     assert world.target.rollback(epoch, skips, dry_run=False).positions == {"p": 10}
-    assert world.coordinator.job.shards == shards
+    assert world.coordinator.job.shard_count == shards
     if paused:
         world.target.resume(paused)
     world.train_to(None)
@@ -73,7 +73,7 @@ def test_guard_rolls_back_to_an_unaligned_checkpoint_and_keeps_later_skips(start
     guard = PublishingGuard(world.coordinator, GuardSection())
     world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
     world.in_background(lambda: guard._roll_back(good)).result()
-    assert world.coordinator.job.shards == shards
+    assert world.coordinator.job.shard_count == shards
     world.finish_and_check({"p": ((20, 40), (50, 55))})
 
 
@@ -82,7 +82,7 @@ def test_resume_from_an_unaligned_checkpoint_keeps_its_shard_count(started):
     world.target.reshard(3, dry_run=False)
     epoch = unaligned_checkpoint(world).at.epoch
     world.coordinator.stop()
-    assert world.start(ResumeSpec(epoch)).job.shards == 3
+    assert world.start(ResumeSpec(epoch)).job.shard_count == 3
     assert any("ps-admin reshard --shards 2" in line for line in world.messages)
     world.finish_and_check()
 
@@ -93,7 +93,7 @@ def test_resharding_leaves_training_paused(started):
     world.target.reshard(3, dry_run=False)
     world.stream.limit = None
     world.scheduler.sleep(3)
-    assert (world.coordinator.job.shards, world.position("p")) == (3, 10)
+    assert (world.coordinator.job.shard_count, world.position("p")) == (3, 10)
 
 
 def test_pruning_spares_the_target_of_a_running_rollback(started):
@@ -124,7 +124,7 @@ def test_a_checkpoint_that_is_being_deleted_cannot_be_pinned(started):
         if name == manifest_name(first.at):
             with (
                 pytest.raises(NoCheckpointError, match="pruned"),
-                store.maintenance.pinned(second.at),
+                store.maintenance.pin_checkpoint(second.at),
             ):
                 pass
             rejected.append(name)

@@ -76,7 +76,8 @@ def skipped_ranges(names, target, skips, passes=1, event_time=None):
     job = Job(ManualClock(), names=names, passes=passes)
     job.plan.source, job.plan.examples = job.source, SimpleNamespace(event_time=event_time)
     store = Mock(
-        present=lambda: target, reading=lambda: nullcontext(Mock(take_inventory=Inventory))
+        require_checkpoint=lambda: target,
+        open_catalog=lambda: nullcontext(Mock(take_inventory=Inventory)),
     )
     return merge_skip_ranges(job.plan, store, target, skips)
 
@@ -268,7 +269,8 @@ def test_failover_reports_the_lowest_offsets_and_times_out_in_five_minutes(sched
 
 def status_of(job, *, doing=None, paused=(), seen=(), **parts):
     coordinator = Mock(
-        **{"job": job, "failure": None, "is_finished": False, "history": None} | parts
+        **{"job": job, "failed_worker_heartbeat": None, "is_finished": False, "history": None}
+        | parts
     )
     coordinator.supervisor.seen = {instance.name: instance.status for instance in seen}
     coordinator.leadership.sources = {}
@@ -289,7 +291,7 @@ def test_job_state_reflects_the_highest_priority_condition():
         ({"doing": "rolling back", "paused": ["training"]}, "rolling back", 0),
         ({"doing": "resharding"}, "resharding", 0),
         ({"is_finished": True}, "finished", 10),
-        ({"failure": "an error", "is_finished": True}, "failed", 10),
+        ({"failed_worker_heartbeat": "an error", "is_finished": True}, "failed", 10),
     ):
         status, _ = status_of(job, **parts)
         assert (status.state, status.phase, status.examples_per_s) == (
@@ -346,7 +348,7 @@ def test_rejected_resharding_suggests_a_fix(is_local, is_paused, why):
 def test_rollback_requires_a_matching_model_and_saved_worker_state(seed, offset, error):
     job, store = Job(ManualClock()), Mock(url="store", without_damage=lambda *_: None)
     job.store.require_store, job.layout.specs = lambda _: store, (ShardSpec("m", (), seed=0),)
-    store.maintenance.pinned = nullcontext
+    store.maintenance.pin_checkpoint = nullcontext
     store.manifest_at.return_value = replace(
         checkpoint({"p": offset}), description=ModelDescription(seed, {}, {})
     )
@@ -360,7 +362,7 @@ def test_rollback_that_cannot_restore_its_shard_count_suggests_a_fix(monkeypatch
     with rollback._use_checkpoint_layout(
         Mock(job=job), replace(make_manifest(1), aligned=False), NO_REPORTER
     ):
-        job.shards = 2
+        job.shard_count = 2
     assert (
         job.messages[1] == "the job continues with 2 shards: full; run ps-admin reshard --shards 3"
     )
@@ -394,5 +396,5 @@ def test_restart_ends_a_publishing_pause_only_if_its_checkpoint_is_gone(error):
 def test_a_stop_after_a_crash_saves_nothing(make_world):
     world = make_world(shards=1, workers=0)
     coordinator = world.start()
-    coordinator.abandon()
+    coordinator.simulate_crash()
     assert (coordinator.stop(to_end=True), world.cluster.is_ending) == (None, False)

@@ -23,14 +23,14 @@ def test_scaling_trains_and_counts_each_example_once(make_world):
         world.train_past(35 * step)
         world.target.scale(workers=count, replicas=count)
         world.until(
-            lambda count=count: set(job.ownership.owned().values()) == set(range(count)),
+            lambda count=count: set(job.ownership.partition_owners().values()) == set(range(count)),
             "every worker has partitions",
         )
     world.scheduler.sleep(15.0)
     assert unusable_processes(job) == {}
     assert len(world.target.status().replicas) == 1
     world.finish_and_check()
-    assert job.members.merged().examples == 600
+    assert job.members.merged_state().examples == 600
 
 
 def test_cancelled_scaling_changes_nothing(make_world):
@@ -39,7 +39,7 @@ def test_cancelled_scaling_changes_nothing(make_world):
     with coordinator.operations.turn:
         scaling = world.in_background(lambda: world.target.scale(workers=2, replicas=2))
         world.scheduler.sleep(3.0)
-        assert set(coordinator.job.ownership.owned().values()) == {0}
+        assert set(coordinator.job.ownership.partition_owners().values()) == {0}
         assert len(world.target.status().replicas) == 1
         world.target.cancel("scale")
     with pytest.raises(OperationCancelledError):

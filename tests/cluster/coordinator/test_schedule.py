@@ -86,7 +86,7 @@ def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
         Mock(return_value=True),
     )
     job.plan.store = StoreSection("store", every_s)
-    run_schedule_task(job, "commit", Mock(commit=attempts), 4.5 * delay_s, is_wanted)
+    run_schedule_task(job, "checkpoint_loop", Mock(commit=attempts), 4.5 * delay_s, is_wanted)
     is_wanted.return_value = False
     scheduler.sleep(3 * delay_s)
     assert np.diff(attempts.times_s) == pytest.approx([delay_s] * 3, rel=0.02)
@@ -95,7 +95,7 @@ def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
 def test_lease_is_renewed_every_five_seconds_until_it_is_taken_over(scheduler):
     job = Job(scheduler)
     attempts = job.store.renew_lease = Attempts(scheduler)
-    run_schedule_task(job, "renew", None, 11.0)
+    run_schedule_task(job, "lease_loop", None, 11.0)
     attempts.error = FencedError("store", 1, 2)
     scheduler.sleep(60.0)
     assert attempts.delays_s == [5, 5]
@@ -135,7 +135,7 @@ def test_publishing_follows_the_sync_interval_but_leaves_half_for_training(
 ):
     job = Job(scheduler)
     job.plan.serve.sync_interval_s, seals = every_s, Seals(job, takes_s)
-    run_schedule_task(job, "seal", seals, every_s + 3.5 * delay_s)
+    run_schedule_task(job, "run_seal_loop", seals, every_s + 3.5 * delay_s)
     assert (seals.delays_s, seals.deadlines_s) == ([delay_s] * 3, {deadline_s})
 
 
@@ -145,7 +145,7 @@ def test_checkpoint_late_in_the_sync_interval_replaces_the_next_publish(
 ):
     job = Job(scheduler)
     job.plan.serve.sync_interval_s, seals = 4.0, Seals(job)
-    run_schedule_task(job, "seal", seals, 4 + after_s)
+    run_schedule_task(job, "run_seal_loop", seals, 4 + after_s)
     seals.record()
     scheduler.sleep(4.5)
     assert seals.delays_s == [delay_s]

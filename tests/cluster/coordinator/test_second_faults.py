@@ -146,7 +146,7 @@ def test_a_resharding_whose_commit_fails_keeps_the_old_shards(started, monkeypat
     monkeypatch.setattr(CheckpointStore, "commit", failing)
     with pytest.raises(StoreError, match="full"):
         world.target.reshard(3, dry_run=False)
-    assert (world.coordinator.job.shards, len(world.cluster.shard_instances)) == (2, 2)
+    assert (world.coordinator.job.shard_count, len(world.cluster.shard_instances)) == (2, 2)
     assert len(world.finish_and_check().shards) == 2
 
 
@@ -205,7 +205,7 @@ def test_stop_saves_the_remaining_shards_if_one_never_returns(started):
 def test_a_store_that_cannot_release_its_lease_does_not_fail_the_stop(started):
     world = started()
     world.cluster.store.is_down = True
-    world.coordinator.abandon()
+    world.coordinator.simulate_crash()
     world.coordinator.job.store.close()
     assert logged(world, "released when this process exits") == 1
 
@@ -245,7 +245,7 @@ def test_supervision_reports_each_series_of_failures_once_and_continues(
 
     for series in (1, 2):
         with monkeypatch.context() as patch:
-            patch.setattr(world.coordinator.supervisor, "look", failing)
+            patch.setattr(world.coordinator.supervisor, "poll_shards", failing)
             world.scheduler.sleep(4.0)
         world.scheduler.sleep(4.0)
         assert logged(world, "injected") == series
@@ -280,11 +280,11 @@ def test_a_hanging_worker_keeps_its_partitions_for_ten_seconds(started):
         1,
         "the stream has 1 partition(s)",
     )
-    owner = ownership.owned()["p"]
+    owner = ownership.partition_owners()["p"]
     world.suspend(world.cluster.worker_instances[owner])
     for seconds, now in ((8.5, owner), (3.5, 1 - owner)):
         world.scheduler.sleep(seconds)
-        assert ownership.owned() == {"p": now}
+        assert ownership.partition_owners() == {"p": now}
     world.cluster.worker_instances[1 - owner].kill()
     world.scheduler.sleep(2.0)
     assert logged(world, "active workers: 0 of 2 (the others are down)") == 1

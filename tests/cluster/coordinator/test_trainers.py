@@ -237,8 +237,8 @@ def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location
     job.members.reset(state(0.5), 0)
     choice = SimpleNamespace(
         names=["job", "unread", "other"],
-        live="job",
-        followed={"other": SimpleNamespace(store=location.url)}.get,
+        live_model="job",
+        followed_model={"other": SimpleNamespace(store=location.url)}.get,
     )
     scores = model_scores.model_scores(SimpleNamespace(models=choice, job=job))
     assert {name: score.difference for name, score in scores.items()} == pytest.approx(
@@ -305,13 +305,13 @@ def test_challenger_needs_its_own_store_and_no_new_required_columns(
     )
     choice = Mock(
         names=["job", "served"],
-        followed={"served": SimpleNamespace(features={"served": False})}.get,
+        followed_model={"served": SimpleNamespace(features={"served": False})}.get,
     )
     choice.read.return_value = SimpleNamespace(name="new", store=store, features=columns)
     coordinator = SimpleNamespace(job=job, plan=job.plan, models=choice)
     with pytest.raises(SpecError, match=why) if why else nullcontext():
         models.add_model(coordinator, None, 0.0, new_columns=new_columns)
-    assert choice.change.called == (why is None)
+    assert choice.update_models.called == (why is None)
 
 
 @pytest.mark.parametrize(
@@ -330,8 +330,8 @@ def test_challenger_lagging_on_a_live_replica_is_rejected_with_advice(state, adv
     )
     job.members.record_replica(replica_heartbeat(0, models=ModelsReport(1, "job", statuses)))
     job.members.record_replica(replica_heartbeat(1))
-    job.fleet.absent = lambda: {"replica-1": "killed"}
-    choice = Mock(names=["job", "other"], live="job", faults={})
-    choice.trainers.of.return_value = Trainer("other", "url", state)
+    job.fleet.down_reasons = lambda: {"replica-1": "killed"}
+    choice = Mock(names=["job", "other"], live_model="job", faults={})
+    choice.trainers.trainer_of.return_value = Trainer("other", "url", state)
     with pytest.raises(SpecError, match=f"is 7 s of event time behind .*; {advice}"):
         models.promote(SimpleNamespace(job=job, models=choice), "other", max_behind_s=6.5)

@@ -29,7 +29,7 @@ def bases(job):
 
 def make_leader(shard):
     leader = ConcurrentShard("leader", shard, 1, ShardServerLimits(log_blocks=2))
-    leader.lead(2, 0, None)
+    leader.lead(2, 0)
     leader.seal(None, 0)
     return leader
 
@@ -52,7 +52,7 @@ def test_standby_matches_a_leader_that_trained_and_evicted_between_chunks(monkey
             yield piece
             push([shard], step)
             if step % 3 == seed % 3:
-                (leader.seal if rng.random() < 0.5 else leader.cut)(None, 0)
+                (leader.seal if rng.random() < 0.5 else leader.close_epoch)(None, 0)
 
     bootstrap = StandbyBootstrap(None, lambda shard, _: shard, None, spec, 1, None, newest=False)
     standby = bootstrap.from_leader_snapshot(pieces())

@@ -173,7 +173,10 @@ def test_reshard_switch_logs_its_fault_once_and_retries_until_canceled(
 ):
     stored = Stored(scheduler)
     stored.error = StoreUnavailableError("down")
-    feed = SimpleNamespace(routing_table=SimpleNamespace(shards=3), close=lambda timeout_s: None)  # noqa: ARG005
+    feed = SimpleNamespace(
+        routing_table=SimpleNamespace(shard_count=3),
+        close=lambda timeout_s: None,  # noqa: ARG005
+    )
     change = Changeover(feed if from_leaders else None, stored.shard_count, pytest.fail)
     change.start()
     scheduler.sleep(11.5)
@@ -194,7 +197,7 @@ class Leaders:
         self.scheduler, self.feeds, self.stored = scheduler, [], Stored(scheduler)
         monkeypatch.setattr(replication_module, "LeaderFeed", self.open)
         monkeypatch.setattr(
-            replication_module, "make_store_factories", lambda *_, **__: replica.stores
+            replication_module, "make_store_factories", lambda *_, **__: replica.store_factories
         )
         self.replication = replication_module.LeaderReplication(
             replica, Mock(), None, None, self.stored if has_checkpoints else None
@@ -231,7 +234,7 @@ def test_replica_accepts_only_newer_routing_tables_and_none_after_stopping(
     assert (served(replica), feed.began_paused, leaders.replication.fault) == (7, False, "refused")
     leaders.replication.stop()
     leaders.set_routing_table(routing(4))
-    feed.turn_to.assert_called_once_with(routing(3))
+    feed.set_routing_table.assert_called_once_with(routing(3))
     assert (feed.close.call_count, follower.status().running, served(replica)) == (1, False, 7)
 
 
@@ -289,12 +292,12 @@ def test_reshard_switch_survives_new_leaders_and_restarts_on_a_new_shard_count(
             feeds,
             "StoreUnavailableError: down",
         )
-    leaders.feeds[1].turn_to.assert_called_once_with(routing(3, 3))
+    leaders.feeds[1].set_routing_table.assert_called_once_with(routing(3, 3))
     assert [feed.close.called for feed in leaders.feeds] == [False, True, True, False]
     leaders.feeds[1].close.assert_called_once_with(timeout_s=0)
     del replica.load
     scheduler.sleep(0.5)
-    assert (replica.shards, leaders.replication.fault, leaders.feeds[0].close.called) == (
+    assert (replica.shard_count, leaders.replication.fault, leaders.feeds[0].close.called) == (
         4,
         None,
         True,
@@ -314,7 +317,7 @@ def test_reshard_waits_for_an_in_flight_update_of_the_old_shards(scheduler, repl
         scheduler.sleep(seconds)
         assert (
             "still applying an update" in str(leaders.replication.fault),
-            replica.shards,
+            replica.shard_count,
             served(replica),
         ) == (fault, shards, 7)
 
@@ -390,13 +393,13 @@ def test_an_unexpected_error_of_a_store_is_reported_with_its_type(scheduler, rep
 
 
 def test_replica_adopts_the_shard_count_of_the_store(replica):
-    stored = Mock(**{"shards.return_value": 2, "read.return_value": []})
+    stored = Mock(**{"shard_count.return_value": 2, "read.return_value": []})
     stored.base.side_effect = lambda shard, shards, beyond=None: (
         None if beyond or shards != 2 else [block(1, shard=shard, base=True)]
     )
     StoreReplication(replica, stored).catch_up()
-    assert (replica.shards, replica.ready) == (2, True)
-    stored.shards.return_value = 3
+    assert (replica.shard_count, replica.ready) == (2, True)
+    stored.shard_count.return_value = 3
     with pytest.raises(NoCheckpointError, match="no complete checkpoint of shard 1"):
         StoreReplication(replica, stored).catch_up()
     assert replica.has_shard_count(2)
