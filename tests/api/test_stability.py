@@ -115,7 +115,7 @@ def diverge(monkeypatch, where):
         if examples.labels.size < 500:  # a warm-up
             return found
         if where == "dense":
-            shard._dense.lend(examples.dense)[1][0] = np.nan
+            shard._dense.kernel_args(examples.dense)[1][0] = np.nan
         else:
             rows = table.export()
             table.upsert(rows.fids, rows.weights * np.nan, rows.state, rows.last_seen_s)

@@ -70,7 +70,7 @@ def make_recommender(job, **settings):
 
 
 def catch_up(keeper) -> None:
-    keeper.look()
+    keeper.scan_changes()
     while keeper.catch_up() or keeper.refresh_next_chunk() or keeper.rebuild_index_step():
         pass
 

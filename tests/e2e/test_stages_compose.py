@@ -185,7 +185,7 @@ def test_stacking_and_calibration_work_on_a_base_model_that_also_uses_them(tmp_p
     assert all(variables(job)[name].any() for name in ("stacking", "platt_scaling"))
     publish_base(2 * BATCH)
     plan = resolve_plan(load_job(job_in(tmp_path, LONGER, **keys)))
-    plan.make_model().spec.options[BASE].look()
+    plan.make_model().spec.options[BASE].refresh()
     with LocalRun(plan, clock=ManualClock(), serve=False) as resumed:
         resumed.run()
     assert base_model_number(variables(job)[BASE]) == newest_base_number(url)
