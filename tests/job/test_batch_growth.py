@@ -13,6 +13,7 @@ from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.opening.stream import _batch_sizes
 from trilith.job.planner import resolve_plan
 from trilith.job.recipe.training_mode import batch_size_schedule
+from trilith.worker.stream.reader import StreamRequest
 
 USER = {"name": "user", "kind": "categorical", "column": "user_id"}
 SLATES = {"metrics": {"impression": "user_id"}}
@@ -67,7 +68,9 @@ def test_batches_of_deepfm_double_after_a_thousand_batches(spread):
 
 def test_batches_grow_with_the_records_of_all_workers():
     plan, states = plan_of(model={"kind": "deepfm"}), [{"a": 40_000, "b": 25_536}]
-    size_at = _batch_sizes(plan, states, 0, SimpleNamespace(share=0.25))
+    size_at = _batch_sizes(
+        plan, StreamRequest(["a"], states, windows=SimpleNamespace(share=0.25)), 0
+    )
     assert [size_at(65_536 + own) for own in (0, 16_383, 16_384)] == [128, 128, 256]
 
 

@@ -65,7 +65,7 @@ def reference(left, right, block=None):
 
 def assert_matches_reference(products, x, weight, dout):
     out, dx = np.full_like(dout, 7), np.full((len(x), x.shape[1] + 3), 7, np.float32)
-    products.output(x, weight, out)
+    products.forward(x, weight, out)
     products.input_gradient(dout, weight, dx)
     found = out, dx[:, :-3], products.weight_gradient(x, dout)
     # The reference follows Intel's manual. Another CPU may round the float32 sums differently, which changes
@@ -111,7 +111,7 @@ def test_ties_round_to_even(products):
     x[0, :4] = 257, 259, -257, 257.01
     weight = np.eye(32, dtype=np.float32)
     weight.flags.writeable = False  # as it is after a pull from a remote shard
-    products.output(x, weight, out)
+    products.forward(x, weight, out)
     assert out[0, :4].tolist() == [256, 260, -256, 258]
 
 
@@ -119,7 +119,7 @@ def test_ties_round_to_even(products):
 def test_small_products_use_float32(products, shape):
     x, weight, dout = operands(*shape)
     out, dx = np.empty_like(dout), np.empty_like(x)
-    products.output(x, weight, out)
+    products.forward(x, weight, out)
     products.input_gradient(dout, weight, dx)
     found = out, dx, products.weight_gradient(x, dout)
     assert all(map(np.array_equal, found, (x @ weight, dout @ weight.T, x.T @ dout)))

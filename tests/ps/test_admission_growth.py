@@ -112,7 +112,7 @@ def test_a_rollback_shrinks_the_filter_of_a_standby(small):
     restored = earlier.table("t").admission
     restored.clear_removal_log()
     restored.mark_differences(present.table("t").admission)
-    mirror.apply(restored.delta(), replace=False)
+    mirror.apply(restored.take_delta(), replace=False)
     assert mirror.allocated_bytes == 32 * FIRST
     assert mirror.export().cells.tobytes() == restored.export().cells.tobytes()
 

@@ -37,7 +37,7 @@ def feed(store, values, batch_size=64, origin=None):
         push = {NAME: sample_columns(values[begin : begin + batch_size], columns)}
         store.check(push)
         store.apply(push, origin)
-    return store.values()[NAME][1:, 1:]
+    return store.copy_weights()[NAME][1:, 1:]
 
 
 def quantiles_of(values, batch_size=64, horizon=1e5):
@@ -154,7 +154,7 @@ def test_the_quantiles_of_an_earlier_release_seed_the_sketch(stored):
     weights = np.array([np.zeros(ROW_WIDTH), [5_000, *stored]], np.float32)
     delta = DenseDelta(weights, np.empty(0, np.float32))
     store = refitted(delta, describe_model([shard_of(earlier)]), spec_of())
-    np.testing.assert_array_equal(store.values()[NAME], weights)
+    np.testing.assert_array_equal(store.copy_weights()[NAME], weights)
     np.testing.assert_allclose(
         feed(store, np.interp(np.linspace(0, 1, 64), SHARES, stored))[0], stored, atol=0.05
     )

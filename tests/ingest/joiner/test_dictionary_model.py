@@ -75,7 +75,7 @@ class Dictionary:
             key, at_us = (row["request_id"], row["item"]), row["event_ts_us"]
             if "action" in row:
                 self.actions[key].append((row["action"], at_us))
-            elif at_us + spec.close_us + spec.remember_us <= self.watermark_us:
+            elif at_us + spec.close_delay_us + spec.remember_us <= self.watermark_us:
                 self.counts["too_late"] += 1
             elif key in self.shown_us:
                 self.counts["duplicates"] += 1
@@ -89,16 +89,20 @@ class Dictionary:
     def due(self, key, age_us):
         spec, found = self.spec, []
         is_used = all(action != "unused" for action, _ in self.actions[key])
-        if key not in self.labeled and (spec.write_us is None or age_us >= spec.write_us):
+        if key not in self.labeled and (
+            spec.write_delay_us is None or age_us >= spec.write_delay_us
+        ):
             self.counts["examples" if is_used else "discarded"] += 1
             self.labeled[key] = (
-                set() if spec.write_us is None else self.positive_labels(key, spec.write_us)
+                set()
+                if spec.write_delay_us is None
+                else self.positive_labels(key, spec.write_delay_us)
             )
             found += ["example", *self.labeled[key]]
-        if age_us >= spec.close_us:
+        if age_us >= spec.close_delay_us:
             self.ended.add(key)
-        if spec.emits_corrections and (spec.write_us is None or key in self.ended):
-            found += self.positive_labels(key, spec.close_us) - self.labeled[key]
+        if spec.emits_corrections and (spec.write_delay_us is None or key in self.ended):
+            found += self.positive_labels(key, spec.close_delay_us) - self.labeled[key]
             self.labeled[key].update(found)
         return found if is_used else []
 

@@ -232,7 +232,7 @@ def test_shown_items_reports_give_the_same_output_as_logging_only_shown_items(tm
             until_us = 20 * number - 10 if number < 17 else AFTER_ALL
             joined, joiner = restarted_step(tmp_path / str(part), spec, rows, until_us, part, 2)
             found.update(output_rows(joined, *columns))
-        assert joiner.counts.reports_unmatched == joiner.counts.waiting == joiner.waiting == 0
+        assert joiner.counts.reports_unmatched == joiner.counts.waiting_count == joiner.waiting == 0
         assert joiner.segments.n_bytes == 0
         missing += joiner.counts.reports_missing
     assert found == Counter(output_rows(step(Joiner(spec), direct, AFTER_ALL), *columns))

@@ -357,7 +357,10 @@ def test_an_idle_stream_is_polled_less_often_after_a_hundred_empty_polls(schedul
 
 def test_shared_source_filters_records_per_joiner_and_signals_new_partitions(scheduler):
     source = Live(scheduler)
-    source.has_new_partitions, source.own = False, lambda chunk: ("own", chunk.columns.num_rows)
+    source.has_new_partitions, source.filter_owned_records = (
+        False,
+        lambda chunk: ("own", chunk.columns.num_rows),
+    )
     inputs = open_inputs(scheduler, source)
     source.add(1, 2)
     source.names = ["0", "1"]

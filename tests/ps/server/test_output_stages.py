@@ -46,10 +46,10 @@ def halfway(shard):
     stopped, resume = Event(), Event()
 
     def observed(_, store):
-        store.lend("out")[1][0] += 1
+        store.kernel_args("out")[1][0] += 1
         stopped.set()
         assert resume.wait(DEADLINE_S)
-        store.lend("out")[1][1] += 1
+        store.kernel_args("out")[1][1] += 1
         return {}
 
     with ThreadPoolExecutor(3) as threads:

@@ -235,8 +235,8 @@ def test_pinned_checkpoint_is_kept_and_pinning_works_after_a_dry_run(saved):
     job.save(3)
     first, second, _ = (info.at for info in CheckpointCatalog(job.store).checkpoints())
     assert job.maintenance.prune_now(dry_run=True).checkpoints == (first, second)
-    with job.maintenance.pinned(first):
+    with job.maintenance.pin_checkpoint(first):
         assert job.maintenance.prune_now(dry_run=False).checkpoints == (second,)
-    with job.maintenance.pinned(second):  # the caller finds out that it is gone
+    with job.maintenance.pin_checkpoint(second):  # the caller finds out that it is gone
         job.maintenance.prune_now(dry_run=False)
     assert job.epochs() == [3]

@@ -104,7 +104,7 @@ def test_state_without_top_k_metrics_has_no_new_keys_and_loads():
 def test_slicing_a_batch_result_also_slices_its_retrieval_sample():
     sample = sample_of([True, False, True], [False] * 3)._replace(rows=np.array([1, 4, 6]))
     assert BatchResult(np.zeros(8), retrieval=sample).truncate(5).retrieval.rows.tolist() == [1, 4]
-    later = sample.among(np.arange(3, 8))
+    later = sample.subset(np.arange(3, 8))
     assert (later.rows.tolist(), later.top[:, 0].tolist()) == ([1, 3], [4, 1])
 
 
