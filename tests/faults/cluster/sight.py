@@ -168,4 +168,4 @@ def _pid_and_node(_: Any) -> tuple[int, str]:
 
 def _partition_owners(coordinator: Any) -> dict[str, int]:
     running = coordinator._running
-    return {} if running is None else running.coordinator.job.ownership.owned()
+    return {} if running is None else running.coordinator.job.ownership.partition_owners()
