@@ -162,9 +162,9 @@ class AssignedStream:
         if self._abandoned_learner is not None:
             self._abandoned_learner.wait_closed(_SWEEP_S)
             self._abandoned_learner = None
-        _fence_previous_owners(
+        _fence_previous_owners(  # 1
             shards, self._partition_names(), self.assignment.generation, suspects
-        )  # 1
+        )
         client = RoutingClient(shards)
         self.states = client.positions_by_shard()  # 2
         newest, self.reached = self._max_shard_positions(), min_positions(self.states)

@@ -167,20 +167,20 @@ class HoldManager:
         at, hold = state.checkpoint, state.hold
         if not state.is_paused and hold is not None and hold.checkpoint == at:
             at = None  # the guard has its own snapshot
-        done = [
+        done = [  # 1
             self._try_step(self._pin_own_checkpoint, at),
             self._try_step(self._write_hold_record),
-        ]  # 1
+        ]
         if followed and not state.is_enabled:  # 2
             done += [self._try_step(self._pin_other_model, model, number) for model in followed]
             done.append(self._try_step(self._write_hold_record))
         if not all(done) or number != self._changes:
             return False
         kept = {model.store: state.others.get(model.name) for model in followed}
-        done = [
+        done = [  # 3
             self._try_step(self._delete_snapshots, url, kept.get(url))
             for url in sorted(self._stores)
-        ]  # 3
+        ]
         if all(done):
             self._stores = set(kept)
         # The store of a model that cannot be read yet may need a change too.

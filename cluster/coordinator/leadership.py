@@ -256,9 +256,9 @@ class LeaderElector:
             if before is not None and before.is_up:
                 _step_down(before, job.term)
             self._restores[shard] = instance, self._restores.get(shard, (instance, 0))[1] + 1
-            self.restore(
+            self.restore(  # 3
                 instance, job.layout.specs[shard], job.shard_count, job.store.latest_manifest()
-            )  # 3
+            )
         generation = job.store.next_generation()  # 4
         status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5
         if has_uncommitted_rollback(

@@ -438,9 +438,9 @@ class ConcurrentShard:
                 if self._unpublished_block is None and not self._shard.is_sealing:
                     return
                 # The shard returns each block only once, so keep it until it is published.
-                self._unpublished_block = self._unpublished_block or self._shard.gather(
+                self._unpublished_block = self._unpublished_block or self._shard.gather(  # 2
                     _GATHER_ROWS
-                )  # 2
+                )
             if self._unpublished_block is not None:
                 # A diverged version stays here, and so blocks all later ones.
                 check_weights_finite(self.spec, self._unpublished_block)

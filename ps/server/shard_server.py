@@ -249,9 +249,9 @@ class ShardServer(ShardAccess):
                 self._last_rollback = (generation, RollbackResult(0, 0))
                 return RollbackResult(0, 0)
             state = held.change_token_at(shard_chain(present, held.number).positions)
-            found = Comparison(
+            found = Comparison(  # 1
                 held, partial(self._restore_shard, manifest, held.spec, held.shards)
-            )  # 1
+            )
             result = found.summary(self._limits.rollback_bytes)
             # The coordinator cannot write a base snapshot from a shard without files.
             if result.is_too_large and all(chain.cursor.epoch for chain in manifest.shards):

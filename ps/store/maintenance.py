@@ -430,9 +430,9 @@ class Maintenance:
                     for chain, _ in plans
                 ]
                 run(self._location, tasks, self._raise_if_abandoned)  # 2
-                self._writer.use_base_snapshots(
+                self._writer.use_base_snapshots(  # 3
                     {chain.shard: chain.cursor for chain, _ in plans}
-                )  # 3
+                )
         finally:
             self.compacting = False
         self._measure_store()

@@ -74,9 +74,9 @@ def _replace_leader(
         except PsError as error:
             job.notify(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
     requested.mark_uncancelable()
-    coordinator.leadership.ensure_leader(
+    coordinator.leadership.ensure_leader(  # 3
         shard, avoid=None if before is None else before.process
-    )  # 3
+    )
     led, left_s = job.leaders.leader_of(shard), coordinator.leadership.make_stall_timer(_LED_S)
     while led is None or led is before or coordinator.leadership.is_electing(shard):
         if not left_s() or job.lifecycle.stopped.is_set():

@@ -245,9 +245,9 @@ class PublishingGuard:
         except PsError as error:
             self._warn_once(str(error), "cannot snapshot the last good checkpoint: ")
         self._save_baseline(at_once=True)
-        self._report_event(
+        self._report_event(  # 3
             "held", f"publishing is held, {where}: {summarize_reasons(reasons)}"
-        )  # 3
+        )
 
     def _pin_last_good(self) -> Cursor | None:
         """Pin the last good checkpoint if a hold lacks it, and return the one to serve. Raises StoreError."""

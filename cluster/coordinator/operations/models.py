@@ -192,9 +192,9 @@ def promote(
     if name != choice.live_model:
         trainer = choice.trainers.trainer_of(name)
         state = "alive" if trainer is None else trainer.state
-        _check_model_ready(
+        _check_model_ready(  # 1
             name, _replica_reports(coordinator), choice.faults.get(name), max_behind_s, state
-        )  # 1
+        )
         version = choice.update_models(with_model_promoted, requested=requested)  # 2, 3
 
     def have_replicas_switched() -> bool:
