@@ -110,7 +110,7 @@ def test_a_rollback_shrinks_the_filter_of_a_standby(small):
     mirror = AdmissionFilter({0: AFTER_THREE})
     mirror.apply(present.table("t").admission.export(), replace=True)
     restored = earlier.table("t").admission
-    restored.clear_removal_log()
+    restored.clear_changes()
     restored.mark_differences(present.table("t").admission)
     mirror.apply(restored.take_delta(), replace=False)
     assert mirror.allocated_bytes == 32 * FIRST
@@ -125,7 +125,7 @@ def test_resharding_merges_filters_of_different_sizes(small):
     ).filters["t"]
     assert 2 * merged.total_lines == filter_capacity(shards[1]) > filter_capacity(shards[0])
     for shard in shards:
-        counts = shard.table("t").admission.count
+        counts = shard.table("t").admission.estimate_count
         assert all(estimate_occurrences(merged, fid) >= counts(fid) for fid in range(0, 3_400, 3))
 
 

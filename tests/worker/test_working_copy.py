@@ -210,7 +210,7 @@ def test_no_shard_is_trained_in_place_if_one_has_fenced_the_worker():
 def test_no_shard_is_trained_in_place_if_one_is_not_the_leader():
     setup = Setup(2)
     held = [LockedShard("here", shard, 2, ShardServerLimits()) for shard in setup.shards]
-    held[0].lead(1, 0, None)
+    held[0].lead(1, 0)
     handles = [*map(Far, setup.shards)]
     for handle, shard in zip(handles, held, strict=True):
         handle.borrow = shard.borrow

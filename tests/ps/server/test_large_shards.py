@@ -126,7 +126,9 @@ def test_push_while_computing_the_rollback_diff_cancels_the_rollback(world, monk
 def test_old_shard_is_freed_before_its_replacement_loads(world, monkeypatch, how):
     train_leader(world, 2)
     server, successor, load, freed = world.servers["a"], world.start_leader("b"), Shard.load, set()
-    old = server._held.call_under_lock(lambda shard: weakref.ref(shard.table(SPEC.tables[0].name)))
+    old = server._held_shard.call_under_lock(
+        lambda shard: weakref.ref(shard.table(SPEC.tables[0].name))
+    )
     monkeypatch.setattr(Shard, "load", lambda *a, **k: (freed.add(old() is None), load(*a, **k)))
     if how == "restore":
         server.restore(1, SPEC, 1, world.newest)

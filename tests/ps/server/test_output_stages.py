@@ -26,7 +26,7 @@ def shard():
     spec = shard_of().spec
     spec = replace(spec, dense=(*spec.dense, DenseSpec("out", (2,), Sgd(1.0))))
     shard = ConcurrentShard("here", Shard(spec), 1, ShardServerLimits())
-    shard.lead(1, 0, None)
+    shard.lead(1, 0)
     return shard
 
 

@@ -110,7 +110,7 @@ def test_pruning_runs_every_30_checkpoints_and_reports_the_oldest_offsets(saved)
     job = saved(keep=KeepSection(2))
     for count, stored in ((29, 29), (1, 2), (29, 31), (1, 2)):
         job.save(count)
-        assert job.maintenance.stored.checkpoints == stored
+        assert job.maintenance.stored.checkpoint_count == stored
         job.maintenance.prune_now(dry_run=True)
     assert job.kept == [{}, FIRST.positions, FIRST.positions]
     assert job.maintenance.stored.bytes == sum(info.size for info in job.store.list())
