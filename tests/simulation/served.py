@@ -189,4 +189,4 @@ def _is_resharding(shards: ShardSet) -> bool:
 
 
 def _counts_of(server: object) -> dict[int, int]:
-    return counts_in(server._held._shard)
+    return counts_in(server._held_shard._shard)

@@ -72,7 +72,7 @@ def test_a_transfer_fails_if_it_would_miss_changes():
     with pytest.raises(BlockGapError):
         next(slow)
     next(outdated)
-    leader.lead(3, 9, None)
+    leader.lead(3, 9)
     with pytest.raises(NotLeadingError):
         next(outdated)
 
