@@ -95,13 +95,16 @@ def _forbid(
     offense: str,
     applies: Callable[..., bool] = lambda *_, **__: True,
 ) -> None:
-    real = getattr(owner, name)
+    # A fixture that patches the same function restores an earlier guard when it ends. Do not stack on that.
+    current = getattr(owner, name)
+    real = getattr(current, "unguarded", current)
 
     def checked(*args: Any, **named: Any) -> Any:
         if applies(*args, **named):
             _reject(offense)
         return real(*args, **named)
 
+    vars(checked)["unguarded"] = real
     patch.setattr(owner, name, checked)
 
 
