@@ -121,7 +121,7 @@ def test_the_pods_of_the_ray_cluster_have_the_shipped_settings(name: str) -> Non
 def test_ray_cluster_service_reaches_every_replica_in_any_pod() -> None:
     plan, service = plan_of(spread=ProcessCounts()), RAY["Service"]["spec"]
     wanted = {"grpc-events": ports_of(plan)["grpc-events"]}
-    for number, server in enumerate(plan.serve.servers):
+    for number, server in enumerate(plan.serve.replica_configs):
         wanted |= {f"http-{number}": server.http_port, f"grpc-{number}": server.port}
     assert {port["name"]: port["port"] for port in service["ports"]} == wanted
     for group in (HEAD, NODES):
@@ -147,7 +147,9 @@ def test_kustomize_overlay_named_beside_extends_its_base_without_patches() -> No
 
 def test_ray_metrics_port_does_not_conflict_with_job_ports() -> None:
     plan = plan_of(spread=ProcessCounts())
-    taken = {port + n for port in ports_of(plan).values() for n in range(len(plan.serve.servers))}
+    taken = {
+        port + n for port in ports_of(plan).values() for n in range(len(plan.serve.replica_configs))
+    }
     port = int(NODES["rayStartParams"]["metrics-export-port"])
     assert port not in taken
     assert f"--metrics-export-port={port} " in RECIPES["head"].command[-1]
