@@ -74,7 +74,7 @@ def test_expired_rows_are_reused_without_memory_growth():
     rows = replace(ROWS, slots=(SlotPolicy(0, ttl_s=150),))
     table = train(Shard(replace(SPEC, tables=(rows, STATE))), range(600)).table("rows")
     assert table.stats().rows_admitted > 3_000
-    assert table.rows.used == 1_000
+    assert table.rows.used_rows == 1_000
 
 
 def test_a_full_shard_creates_no_embeddings_for_a_catalog():
