@@ -32,7 +32,7 @@ def limit(spare_mib):
     resource.setrlimit(resource.RLIMIT_AS, (size, resource.RLIM_INFINITY))
 
 def commit(sequence, examples):
-    opened.commit(store.JoinState(sequence=sequence), store.Changes(), examples, newest=0, full=(), oldest_us=0)
+    opened.commit(store.JoinState(sequence=sequence), store.PendingChanges(), examples, newest=0, full=(), oldest_us=0)
 
 store._serialize_rows, too_large = bytes, bytes(65 << 20)
 limit(100)

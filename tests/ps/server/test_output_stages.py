@@ -63,7 +63,7 @@ def halfway(shard):
 
 
 def wait_until_blocked(shard):
-    until(lambda: len(shard._lock.second._waiting) == 1, lambda: "a call that waits for the push")
+    until(lambda: len(shard._lock.second._waiters) == 1, lambda: "a call that waits for the push")
 
 
 @pytest.mark.system
@@ -93,7 +93,7 @@ def test_next_push_overlaps_output_stage_training_unless_it_changes_the_outputs(
 @pytest.mark.system
 def test_model_version_includes_the_whole_push(shard, halfway):
     threads, resume = halfway
-    before = shard.uncommitted.end
+    before = shard.uncommitted.newest_cursor
     seal = threads.submit(shard.seal, None, 0)
     wait_until_blocked(shard)
     resume.set()
