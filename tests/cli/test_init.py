@@ -225,7 +225,9 @@ def test_init_turns_an_item_list_into_a_recommender_catalog(text, options, featu
     assert [feature["name"] for feature in job["features"]] == features
     assert (job["label"], job["features"][0]["ttl"]) == ({"column": "click"}, "365d")
     source = resolve_plan(load_job("job.yaml"), follow=True).source
-    [history] = (name for name in source.partitions() if source.of([name]).stage == "history")
+    [history] = (
+        name for name in source.partitions() if source.source_for([name]).stage == "history"
+    )
     assert sum(len(chunk.offsets) for chunk in source.read(history, 0)) == 3
 
 

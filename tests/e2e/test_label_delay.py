@@ -230,7 +230,7 @@ def test_spilling_to_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatc
     for module in (waiting_folder, served_values, delayed_labels):
         monkeypatch.setattr(module, "SEGMENT_RECORDS", 1_000)
     plan = plan_of(tmp_path)
-    files = plan.train.waiting.of(*plan.source.partitions())
+    files = plan.train.waiting.partition_folder(*plan.source.partitions())
     run = Replay(plan, before_close=lambda: [int(path.stem) for path in files.glob("*.done")])
     assert run.served == expected.served
     assert min(run.last) >= 8

@@ -107,7 +107,7 @@ def test_guests_expire_with_their_own_ttl(tmp_path):
 
 
 def ranker(model):
-    return model._engine("test").client.pull_dense()[RANKER]
+    return model._require_engine("test").client.pull_dense()[RANKER]
 
 
 def test_init_from_copies_only_the_ranker_and_reports_it(tmp_path):
