@@ -21,9 +21,9 @@ PAGE = Path(__file__).parents[4] / "docs" / "guides" / "cluster.md"
 CONNECT = """
 import sys
 from trilith.cluster.errors import ClusterUnreachableError
-from trilith.cluster.fleet.ray.connect import connected
+from trilith.cluster.fleet.ray.connect import connect_to_cluster
 try:
-    with connected(sys.argv[1], deadline_s=60.0):
+    with connect_to_cluster(sys.argv[1], deadline_s=60.0):
         import ray
         print(ray.cluster_resources()["CPU"], "CPUs")
 except ClusterUnreachableError as error:
