@@ -142,7 +142,7 @@ def test_guard_sees_predictions_before_base_rate_shrinkage():
         model, found = fitted(table(100), train={"floor": floor}), []
 
         class Observer:
-            begin = reject = staticmethod(lambda *_: None)
+            reset = record_rejected = staticmethod(lambda *_: None)
             observe = staticmethod(lambda _, predictions, __: found.extend(predictions))
 
         model._fitted.engine.ledger._observer = Observer()

@@ -128,7 +128,7 @@ def test_catalog_updates_do_not_train_and_invalid_ones_are_quarantined(tmp_path)
     assert (progress.examples, progress.catalog_updates) == (100, 3)
     assert sorted(progress.quarantined.values()) == [1, 1, 1, 2]
     batch = predictor.build_batch(query(predictor, {}, [{"item": "i2"}]))
-    assert batch.dense[0, predictor.spec.layout.spans["look"]].tolist() == [0, 1, 0]
+    assert batch.dense[0, predictor.spec.layout.dense_slices["look"]].tolist() == [0, 1, 0]
 
 
 def test_list_attributes_are_filled_in_and_logged_with_their_served_values(tmp_path) -> None:

@@ -125,7 +125,7 @@ def test_several_workers_train_once_on_each_response_that_was_shown(tmp_path: Pa
         (2, 0): 162,
     }
     plan, manifest = resolve_plan(load_job(job)), newest(tmp_path)
-    assert manifest.positions == {name: plan.source.records(name) for name in owned}
+    assert manifest.positions == {name: plan.source.count_records(name) for name in owned}
     assert all(manifest.positions.values())
     assert read_worker_state(manifest).examples == used == len(examples)
     earned = restore_metrics(read_worker_state(manifest), plan.train.metrics).earnings.total()
