@@ -19,8 +19,8 @@ class Cycle:
 
 cycle = Cycle()
 alive = weakref.ref(cycle)
-from trilith.model.columns.computed import imported
-imported("logging_user:note", pathlib.Path(sys.argv[1]))("kept")
+from trilith.model.columns.computed import import_function
+import_function("logging_user:note", pathlib.Path(sys.argv[1]))("kept")
 del cycle
 gc.collect()
 assert alive() is None

@@ -108,10 +108,10 @@ def test_old_values_decay_according_to_the_horizon():
     rng = np.random.default_rng(5)
     old, new = rng.random(3_000), 10 + rng.random(50_000)
     # After one horizon, old values have a share of 1 / e.
-    found = quantiles_of(np.concatenate([old, new[:1_000]]), 8, horizon=1_000)
+    found = quantiles_of(np.concatenate([old, new[:1_000]]), 8, horizon=1_000.0)
     assert (found[SHARES < 0.33] < 1).all()
     assert (found[SHARES > 0.41] > 10).all()
-    found = quantiles_of(np.concatenate([old, new]), 100, horizon=1_000)
+    found = quantiles_of(np.concatenate([old, new]), 100, horizon=1_000.0)
     assert rank_error(found, new) < 0.1
 
 

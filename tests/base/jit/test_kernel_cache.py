@@ -171,7 +171,7 @@ def test_a_damaged_or_outdated_cache_file_is_replaced(release, tmp_path):
 def test_change_to_imported_kernels_in_a_subpackage_invalidates_the_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(decorators, "PACKAGE_ROOT", tmp_path)
     (nested := tmp_path / "ps/state/kernels").mkdir(parents=True)
-    (tmp_path / "user.py").write_text("from trilith.ps.table.kernels.keep import N")
+    (tmp_path / "user.py").write_text("from trilith.ps.state.kernels.keep import N")
     digests = set()
     for number in (1, 2):
         (nested / "keep.py").write_text(f"N = {number}")
