@@ -270,7 +270,7 @@ def test_stop_finishes_in_flight_calls_without_waiting_for_idle_clients(world, m
     ):
         web.send(idle, "/healthz")
         with blocked_predictions(world, monkeypatch) as begun:
-            response = threads.submit(web.unchecked, "/v1/predict", USUAL)
+            response = threads.submit(web.send_unchecked, "/v1/predict", USUAL)
             assert begun.wait(DEADLINE_S)
             stopped = threads.submit(server.stop)
             until(lambda: web.status("/healthz") is None)
@@ -281,7 +281,7 @@ def test_stop_finishes_in_flight_calls_without_waiting_for_idle_clients(world, m
 def test_calls_beyond_the_limit_are_rejected_but_health_checks_succeed(world, monkeypatch) -> None:
     with served(world, max_concurrent_requests=1) as (server, web), ThreadPoolExecutor() as threads:
         with blocked_predictions(world, monkeypatch) as begun:
-            first = threads.submit(web.unchecked, "/v1/predict", USUAL)
+            first = threads.submit(web.send_unchecked, "/v1/predict", USUAL)
             assert begun.wait(DEADLINE_S)
             second = web.ask("/v1/predict", USUAL)
             assert web.ask("/readyz").status == 200
