@@ -113,13 +113,13 @@ from trilith.base.clock import SystemClock
 from trilith.base.jit.decorators import KERNELS
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
-from trilith.job.planner import resolve
+from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 
 def loaded():
     return {name for name, kernel in KERNELS.items() if kernel.signatures}
 
-plan = resolve(parse_job(sys.argv[1]))
+plan = resolve_plan(parse_job(sys.argv[1]))
 warm_up(plan)
 before = loaded()
 with LocalRun(plan, clock=SystemClock(), serve=False) as run:
