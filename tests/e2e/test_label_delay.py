@@ -31,7 +31,7 @@ from trilith.job.recipe.delay import delayed_examples_folder as waiting_folder_o
 from trilith.job.warmup import ProcessRole, warm_up
 from trilith.ps.server.warmup import warm_up as warm_up_shard
 from trilith.serving.client import PredictClient
-from trilith.worker import delayed_labels, served_values, waiting_folder
+from trilith.worker import delayed_labels, enrichment, served_values, waiting_folder
 from trilith.worker.stream import delayed
 
 pytestmark = pytest.mark.system
@@ -208,7 +208,7 @@ def test_labels_whose_served_features_are_lost_are_quarantined(tmp_path):
     shutil.rmtree(tmp_path / "kept" / "waiting")
     rest = Replay(plan_of(tmp_path, store=store, train={"max_unusable": None}))
     assert sorted(rest.offsets) == list(range(1_000, 3_000))
-    assert rest.progress.quarantined == {delayed_labels.NOT_SERVED: 1_000 - len(first.offsets)}
+    assert rest.progress.quarantined == {enrichment.NOT_SERVED: 1_000 - len(first.offsets)}
 
 
 def test_served_features_are_retained_until_no_checkpoint_needs_them(tmp_path, monkeypatch):

@@ -87,7 +87,8 @@ def assert_latest(plan: Plan, stream: list[Click]) -> None:
     columns = {"user": IDS, "item": IDS, "brand": nothing, "picture": nothing, "clicked": [0] * 12}
     examples = stored.spec.examples
     requested = examples.assemble(pa.record_batch(columns), np.full(len(IDS), START_US)).batch
-    batch = stored.predictor(ManualClock()).enrich_batch(requested)
+    predictor = stored.predictor(ManualClock())
+    batch = predictor.enrich_batch(requested)
     assert batch.columns["brand"].fids.tolist() == [make_fid(3, brand) for brand in brands]
     assert batch.dense[:, examples.features.layout.dense_slices["picture"].start].tolist() == brands
     assert batch.columns["before"].fids.tolist() == [
@@ -96,7 +97,7 @@ def assert_latest(plan: Plan, stream: list[Click]) -> None:
 
     statistics = examples.features.statistics
     assert statistics is not None
-    rows = stored.replica.read({Statistics.table: batch.columns["user"].fids}).rows[
+    rows = predictor.replica.read({Statistics.table: batch.columns["user"].fids}).rows[
         Statistics.table
     ]
     marks = rows.view(np.uint32)[:, statistics.rule.layout.mark_at]
