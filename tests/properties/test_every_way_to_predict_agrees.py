@@ -280,7 +280,7 @@ def test_all_prediction_paths_give_the_same_results(tmp_path, number, form, coun
                     named.probabilities[at], abs=TOLERANCE
                 )
         ways = {way: np.concatenate(parts) for way, parts in found.items()}
-        answers = model.spec.examples.answers
+        answers = model.spec.examples.output_names
         ways["score"] = scored(job, records, answers)
         ways["score --target"] = scored(job, records, answers, "--target", target)
     assert np.ptp(ways["gRPC"][:, 0]) > 100 * TOLERANCE
