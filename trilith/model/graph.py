@@ -91,7 +91,7 @@ class Graph:
     def inline_model(self, model: bytes, inputs: Mapping[str, Any]) -> Value:
         """Inline another ONNX model of the same OPSET with the named inputs, and return its only output."""
         prefix = f"@{len(self._graph.node)}/"
-        other = self._onnx.compose.add_prefix(self._onnx.load_from_string(model), prefix).to_onnx
+        other = self._onnx.compose.add_prefix(self._onnx.load_from_string(model), prefix).graph
         for graph_input in other.input:
             self._add_node(
                 "Identity", [inputs[graph_input.name.removeprefix(prefix)]], graph_input.name
