@@ -127,7 +127,7 @@ def test_job_generated_by_init_learns_from_clicks_and_resumes(tmp_path):
         until(has_learned, "the only item that gets clicks comes first")
         slate = site.slate("ada", 30)
         site.click(slate, "i17")
-        until(lambda: "i17" not in site.everything("ada"), "the clicked item does not return")
+        until(lambda: "i17" not in site.eligible_items("ada"), "the clicked item does not return")
         # The job file's own examples add an item and send an outside event.
         calls = [
             shlex.split(line.partition("curl ")[2]) for line in job.read_text().splitlines()[1:5]
@@ -139,12 +139,12 @@ def test_job_generated_by_init_learns_from_clicks_and_resumes(tmp_path):
         until(lambda: "ITEM" in site.post(*ask)["items"], "the new item is shown")
         site.post(*click)
         site.post(*outside)
-        until(lambda: "ITEM" not in site.everything("USER"), "the outside event counts")
+        until(lambda: "ITEM" not in site.eligible_items("USER"), "the outside event counts")
         late = site.slate("bob")
     with served(job) as (site, _):
-        assert {*site.everything("ada")} == {*ITEMS, "ITEM"} - {"i17"}
+        assert {*site.eligible_items("ada")} == {*ITEMS, "ITEM"} - {"i17"}
         site.click(late, late["items"][-1])
-        until(lambda: late["items"][-1] not in site.everything("bob"), "the late click counts")
+        until(lambda: late["items"][-1] not in site.eligible_items("bob"), "the late click counts")
 
 
 def test_feedback_with_value_0_is_not_a_click(tmp_path, caplog):
@@ -155,7 +155,7 @@ def test_feedback_with_value_0_is_not_a_click(tmp_path, caplog):
         for item, value in zip(slate["items"], [{"value": 0}, {}, {"value": None}], strict=False):
             site.post("/v1/feedback", {"request_id": slate["request_id"], "item": item, **value})
         close_windows([site], page, 1)
-        assert slate["items"][0] in site.everything("ada")
+        assert slate["items"][0] in site.eligible_items("ada")
     labels = {example["item"]: example["click"] for example in examples(job)}
     assert [labels[item] for item in slate["items"]] == [0, 1, 1, 0]
     assert caplog.text.count("value of 0 or less") == 1
@@ -186,7 +186,7 @@ def test_a_client_of_the_released_recommender_keeps_working(tmp_path):
         slate = site.slate(5, 30)
         assert {"5", "6"}.isdisjoint(slate["items"]), "the users of the log have not expired"
         site.click(slate, 99)
-        until(lambda: "99" not in site.everything(5), "the click counts")
+        until(lambda: "99" not in site.eligible_items(5), "the click counts")
 
 
 def test_feed_supports_paging_reports_random_slates_and_the_status_page(tmp_path):
@@ -246,7 +246,7 @@ def test_feed_serves_two_challengers_and_promotes_the_recommender(tmp_path):
         site.wait_for_items(len(ITEMS))
         site.post(EVENTS, [{"item": "new"}, {"user": "ada", "item": "i3"}])
         site.click(site.slate("ada", 30), "i17")
-        until(lambda: {"i3", "i17"}.isdisjoint(site.everything("ada")), "the events count")
+        until(lambda: {"i3", "i17"}.isdisjoint(site.eligible_items("ada")), "the events count")
         for name, own in challengers.items():
             file = tmp_path / f"{name}.yaml"
             file.write_text(yaml.safe_dump(shared | own | {"job": name, "store": {"url": name}}))
@@ -256,7 +256,7 @@ def test_feed_serves_two_challengers_and_promotes_the_recommender(tmp_path):
             assert (outcome["quarantined"], outcome["passed_over"]) == (0, int(name == "fm"))
             command("models", "add", file, "--share", "30%", *target)
             site.wait_for_items(len(ITEMS) + 1, model=name)
-            assert "i17" not in site.everything("ada", model=name)
+            assert "i17" not in site.eligible_items("ada", model=name)
         for number in range(30):
             slate = site.slate(f"u{number}", request_id=f"r{number}")
             site.click(slate, slate["items"][0])
@@ -265,9 +265,11 @@ def test_feed_serves_two_challengers_and_promotes_the_recommender(tmp_path):
         slate = site.slate("eve")
         assert slate["model"] == "feed"
         site.click(slate, clicked := slate["items"][0])
-        until(lambda: clicked not in site.everything("eve", model=live["job"]), "the click counts")
+        until(
+            lambda: clicked not in site.eligible_items("eve", model=live["job"]), "the click counts"
+        )
         command("train", tmp_path / "feed.yaml")
-        until(lambda: clicked not in site.everything("eve"), "the promoted feed counts it too")
+        until(lambda: clicked not in site.eligible_items("eve"), "the promoted feed counts it too")
         assert close_windows([site], page, requests=32)["loop_clicks"] == 32
         assert page.send_unchecked("/status.json").body["quarantined"] == {}
     assert {example["model_name"] for example in examples(job)} == {live["job"], *challengers}
