@@ -73,7 +73,7 @@ FilterArrays = tuple["U8", "F64", "U8", "U16", "I64", "I64", "U64"]
 class AdmissionFilter:
     """The admission policies of one table, with a sketch that counts recent occurrences of feature IDs.
 
-    The kernel ps.kernels.admit.admits updates the arrays, which are part of the shard's state.
+    The kernel ps.kernels.admit.observe_and_admit updates the arrays, which are part of the shard's state.
 
     slots: The policy for each slot number. Other slots admit every ID.
     remembered_fids: The number of distinct IDs that the sketch counts before older counts age out. Each takes

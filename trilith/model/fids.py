@@ -83,7 +83,7 @@ def integer_fids(prefix: np.uint64, words: I64) -> U64:
 def column_fids(prefix: np.uint64, column: Column, missing: MissingStrings = USUAL_MISSING) -> U64:
     """Return the feature IDs (uint64[n]) of an integer, string, dictionary or null column.
 
-    prefix: The slot's prefix. Convert other column types with model.columns.values.identifiers first.
+    prefix: The slot's prefix. Convert other column types with model.columns.values.to_identifiers first.
     """
     kind = column.type
     if pt.is_integer(kind):
