@@ -48,7 +48,7 @@ def compile_stubs(out: Path) -> dict[str, bytes]:
     )
     # events.proto keeps its released path, but its stubs belong to trilith/ingest/.
     return {
-        str(path.relative_to(out)).replace("worker/events", "trilith/ingest/events"): re.sub(
+        str(path.relative_to(out)).replace("worker/events", "ingest/events"): re.sub(
             rb"trilith\.worker(?=( import |\.)events_pb2)",
             b"trilith.ingest",
             PROTOBUF_CHECK.sub(b"", path.read_bytes()),
