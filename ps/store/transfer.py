@@ -42,24 +42,24 @@ _ONLY_THE_RANKER = (
 class TransferDifferences:
     """The parts of a stored model that a warm start cannot copy unchanged, with the reasons.
 
-    left_out: Stored parts that the job does not have. afresh: Parts that the job resets, with the reasons.
+    left_out: Stored parts that the job does not have. restarted: Parts that the job resets, with the reasons.
     new_state: Tables and dense variables whose weights are copied, but whose optimizer differs.
     changed: Messages about slots whose rows are copied although their TTL or admission differs, and other notes.
     """
 
     left_out: tuple[str, ...] = ()
-    afresh: Mapping[str, str] = field(default_factory=dict)
+    restarted: Mapping[str, str] = field(default_factory=dict)
     new_state: Mapping[str, str] = field(default_factory=dict)
     changed: tuple[str, ...] = ()
 
     @property
     def reset_model_parts(self) -> frozenset[str]:
         """The names of the model parts that a warm start does not copy at all."""
-        return frozenset(self.left_out) | self.afresh.keys()
+        return frozenset(self.left_out) | self.restarted.keys()
 
     def messages(self) -> list[str]:
         """Return a message for each model part that a warm start cannot copy unchanged."""
-        lines = [f"reset: {name}: {how}" for name, how in sorted(self.afresh.items())]
+        lines = [f"reset: {name}: {how}" for name, how in sorted(self.restarted.items())]
         lines += [
             f"optimizer state reset: {name}: {how}" for name, how in sorted(self.new_state.items())
         ]
@@ -77,10 +77,10 @@ def transfer_differences(
 
     job: The job's description, with its features assigned to the store's slots.
     """
-    afresh: dict[str, str] = {}
+    restarted: dict[str, str] = {}
     left_out: list[str] = []
     if stored.features is not None and job.features is not None:
-        afresh |= feature_differences(stored.features, job.features, reset)
+        restarted |= feature_differences(stored.features, job.features, reset)
         in_job = {feature.name for feature in job.features if feature.in_use}
         in_job |= set(renamed_features(stored.features, job.features).values())
         rows = {feature.reset_name for feature in job.features if feature.in_use}
@@ -97,15 +97,17 @@ def transfer_differences(
         if now is None:
             left_out.append(name)
         elif now.width != table.width:
-            afresh[name] = f"a row has {now.width} weights in the job, {table.width} in the store"
+            restarted[name] = (
+                f"a row has {now.width} weights in the job, {table.width} in the store"
+            )
         else:
-            gone = expand_reset_names(stored, {*left_out, *afresh, *reset})
+            gone = expand_reset_names(stored, {*left_out, *restarted, *reset})
             left_out += [
                 f"{name}.{slot}"
                 for slot in sorted(table.slots.keys() - now.slots.keys())
                 if f"{name}.{slot}" not in gone
             ]
-    names = PartNames(stored.features, job.features, {*reset, *left_out, *afresh})
+    names = PartNames(stored.features, job.features, {*reset, *left_out, *restarted})
     for name, variable in stored.dense.items():
         if name not in job.dense:
             left_out.append(name)
@@ -113,12 +115,12 @@ def transfer_differences(
             shapes = (
                 f"{list(job.dense[name].shape)} in the job, {list(variable.shape)} in the store"
             )
-            afresh[name] = f"its inputs or its shape have changed: {shapes}"
-    done = {*reset, *left_out, *afresh}
+            restarted[name] = f"its inputs or its shape have changed: {shapes}"
+    done = {*reset, *left_out, *restarted}
     notes = (_ONLY_THE_RANKER,) if "@neighbors" in stored.state_tables else ()
     return TransferDifferences(
         tuple(name for name in dict.fromkeys(left_out) if name not in reset),
-        {name: how for name, how in afresh.items() if name not in reset},
+        {name: how for name, how in restarted.items() if name not in reset},
         _optimizer_changes(stored, job, done),
         _changed_slots(stored, job, expand_reset_names(stored, done)) + notes,
     )

@@ -188,7 +188,7 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, start, record
     assert [times for fid, times in weights.items() if fid >> 48 == ITEM_SLOT] == [len(once)]
     standstill_s = max(b - a for a, b in pairwise(callers.learned_s) if a >= began_s)
     print(f"{len(once):,} requests, {per_s:.0f}/s, retries {dict(callers.retries)}")
-    print(f"answers told of no newer event for {standstill_s:.1f} s at most")
+    print(f"responses reported no newer event for {standstill_s:.1f} s at most")
     record_property("deploys", DEPLOYS)
     if ALL:
         assert standstill_s <= LONGEST_STANDSTILL_S

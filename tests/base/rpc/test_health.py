@@ -87,7 +87,7 @@ def test_disconnected_watcher_gets_no_more_updates() -> None:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("what", ["comes", "is told", "is told of the end"])
+@pytest.mark.parametrize("what", ["comes", "is told", "is closed"])
 def test_in_flight_message_does_not_block_a_disconnecting_watcher(what: str) -> None:
     """gRPC says that a message is out in the thread in which it tells of those who leave."""
     health = Health(["a"])
@@ -98,7 +98,7 @@ def test_in_flight_message_does_not_block_a_disconnecting_watcher(what: str) -> 
         slow.begin()
         slow.sending.clear()
         slow.let_through.clear()
-        doing = health.close if what == "is told of the end" else announce_callback(health)
+        doing = health.close if what == "is closed" else announce_callback(health)
     thread = threading.Thread(target=doing)
     thread.start()
     assert slow.sending.wait(DEADLINE_S)

@@ -195,7 +195,7 @@ def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, serve, ports)
     print(f"{len(once):,} requests, {per_s:.0f}/s, retries {dict(callers.retries)}")
     print(f"{labelled:,.0f} of {len(clicked):,} clicks came within their window of 200 ms")
     print(
-        f"answers told of no newer event for {', '.join(f'{seconds:.1f}' for seconds in still_s)} s"
+        f"responses reported no newer event for {', '.join(f'{seconds:.1f}' for seconds in still_s)} s"
     )
 
 

@@ -1,4 +1,4 @@
-"""Metrics out of a checkpoint: they go on as the original, or say what begins afresh."""
+"""Metrics that are restored from a checkpoint continue unchanged, or report which parts are reset."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_saved_histogram_with_too_many_bins_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "afresh"),
+    ("spec", "reset"),
     [
         (MetricsSpec(window_s=30, group_by=("g",), frozen_s=None), []),
         (MetricsSpec(window_s=30, group_by=(), frozen_s=None), []),
@@ -83,16 +83,16 @@ def test_saved_histogram_with_too_many_bins_is_rejected() -> None:
     ],
 )
 def test_spec_change_keeps_unaffected_metrics_and_reports_the_reset_ones(
-    spec: MetricsSpec, afresh: list[str]
+    spec: MetricsSpec, reset: list[str]
 ) -> None:
     old = metrics_from_examples(
         MetricsSpec(window_s=30, group_by=("g",), frozen_s=None), 3, 200, []
     )
     metrics = ProgressiveMetrics(spec)
-    assert metrics.restore(old.to_dict()) == [f"metrics {name}" for name in afresh]
-    if not any("total" in name for name in afresh):
+    assert metrics.restore(old.to_dict()) == [f"metrics {name}" for name in reset]
+    if not any("total" in name for name in reset):
         assert metrics.totals() == old.totals()
-    if not any("window" in name for name in afresh) and spec.window_s is not None:
+    if not any("window" in name for name in reset) and spec.window_s is not None:
         assert metrics.windows() == old.windows()[-spec.keep_windows :]
     p, y, t, g = examples(4, 50)
     metrics.update(p, y, t + 200 * SECOND, {"g": g, "h": g})

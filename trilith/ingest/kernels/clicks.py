@@ -75,7 +75,7 @@ def make_clicks(
     population: float64[7]: users, user exponent, user lifetime (s), items, item exponent, item lifetime (s),
         and growth of both per record. effects: float64[11], in the order of ClickEffects. levels: int64[4]:
         segments, devices, categories, tags. integers: int64[7, n]: time, user, item, segment, device,
-        category, position. reals: float32[2, n]: age, price. tags, interests: int64[3 n]. *_stage_offsets: int32[n
+        category, position. reals: float32[2, n]: age, price. tags, interests: int64[3 n]. *_offsets: int32[n
         + 1]. noise: int64[k, n]. truth: float64[n]. malformed: bool[n].
     """
     n_tags = 0

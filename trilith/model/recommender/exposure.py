@@ -1,4 +1,4 @@
-"""What users were shown and what they clicked, which the selection rules of every kind of model read (docs/design/retrieval.md#feed).
+"""The impressions and clicks of each user, which the selection rules of all models read (docs/design/retrieval.md#feed).
 
 @views       the latest distinct items that a user was shown, in the layout of @users
 @outcomes    an item's decayed views and then its decayed clicks, each in the layout of @items
