@@ -45,8 +45,12 @@ class Forked:
         return self._process.pid
 
     def signal(self, number: signal.Signals) -> None:
-        """Where it has not ended."""
-        if self._process.exitcode is None:
+        """Send a signal, unless the process has ended. SIGSTOP has taken effect on return."""
+        if self._process.exitcode is not None:
+            return
+        if number == signal.SIGSTOP:
+            suspend(self.pid)
+        else:
             os.kill(self.pid, number)
 
     def end(self, timeout_s: float) -> int:
@@ -89,6 +93,23 @@ def is_running(pid: int) -> bool:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
+
+
+def suspend(pid: int) -> None:
+    """Send SIGSTOP, and wait until every thread of the process has stopped.
+
+    The kernel hands the signal to one thread, and the others keep running until that one is scheduled.
+    """
+
+    def is_stopped(thread_id: int) -> bool:
+        try:
+            return psutil.Process(thread_id).status() == psutil.STATUS_STOPPED
+        except psutil.NoSuchProcess:
+            return True
+
+    os.kill(pid, signal.SIGSTOP)
+    threads = psutil.Process(pid).threads
+    until(lambda: all(is_stopped(thread.id) for thread in threads()), f"process {pid} to stop")
 
 
 def wait_until_gone(pids: Iterable[int]) -> None:

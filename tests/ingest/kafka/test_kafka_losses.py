@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker_process, make_topic, produce
+from tests.processes import suspend
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
@@ -81,7 +82,7 @@ def test_unresponsive_broker_does_not_block_and_reading_resumes_later() -> None:
         read = KafkaTopicSource(KafkaTopic(servers, "clicks"), KafkaSettings(columns=("id",)))
         chunks = read.read("clicks/0", 0)
         assert next(chunks).columns.to_pylist() == [{"id": 1}]
-        process.send_signal(signal.SIGSTOP)
+        suspend(process.pid)
         for _ in range(3):
             assert next(chunks).is_idle_marker
         assert read.partitions() == ["clicks/0"]

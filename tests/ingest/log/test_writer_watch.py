@@ -15,6 +15,7 @@ import pyarrow as pa
 import pytest
 
 from tests.conditions import until
+from tests.processes import suspend
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import LogWriteError
 from trilith.ingest.events_service.server import EventsServer
@@ -59,7 +60,7 @@ def test_hung_or_killed_writer_is_distinguished_from_an_idle_one(
 
             (log,) = source.logs()
             until(lambda: log.writer_heartbeat()[1] > 0, "a sign of life")
-            process.send_signal(signal.SIGSTOP)
+            suspend(process.pid)
             # What it said just before still counts once.
             wait_until(is_silent=True)
             next(chunks)

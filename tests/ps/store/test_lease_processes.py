@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.processes import suspend
 from tests.ps.store.leases import take_lease
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import StoreInUseError
@@ -166,7 +166,7 @@ def years_later() -> ManualClock:
 def test_suspended_process_keeps_its_lease_until_it_dies(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), years_later()
     with lease_holder_process(location.url) as process:
-        os.kill(process.pid, signal.SIGSTOP)
+        suspend(process.pid)
         with pytest.raises(StoreInUseError, match="job a"):
             take_lease(location, clock)
         assert active_lease(location, clock.now_us()) is not None
@@ -179,7 +179,7 @@ def test_suspended_process_keeps_its_lease_until_it_dies(tmp_path: Path) -> None
 def test_suspended_process_in_another_container_keeps_its_lease(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), years_later()
     with lease_holder_process(location.url) as process:
-        os.kill(process.pid, signal.SIGSTOP)
+        suspend(process.pid)
         record = read_leases(location)[0]
         unseen = dataclasses.replace(record.holder, namespace="another")
         location.write(lease_name(1), [encode_lease(dataclasses.replace(record, holder=unseen))])

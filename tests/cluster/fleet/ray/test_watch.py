@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.conditions import until
+from tests.processes import suspend
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray import watch
 from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
@@ -90,7 +90,7 @@ def test_process_hung_before_watching_began_is_replaced_without_extra_delay(
         options = {"name": "stopped", "max_restarts": -1, "num_cpus": 0}
         actor: Any = ray.remote(SilentAtFirst).options(max_concurrency=4, **options).remote(marker)
         hung = int(ray.get(actor.hello.remote()).process)
-        os.kill(hung, signal.SIGSTOP)
+        suspend(hung)
         messages: list[str] = []
         watching = ActorWatcher(SystemClock(), messages.append, 5.0)
         member = WatchedActor("stopped", "stopped", lambda: actor)
