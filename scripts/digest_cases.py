@@ -6,6 +6,8 @@ from __future__ import annotations
 import re
 import shutil
 import socket
+import subprocess
+import sys
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -266,7 +268,7 @@ class Running:
 
 def compared_metrics(metrics: Mapping[str, Any]) -> End:
     """Select the metrics that are compared."""
-    return {name: metrics[name] for name in COMPARED}
+    return {name: metrics[name] for name in COMPARED if name in metrics}
 
 
 def _skip_reason(example: Path) -> str:
@@ -286,6 +288,8 @@ def _example(tree: Tree, folder: Path, *, file: Path) -> End:
     for module in file.parent.glob("*.py"):
         shutil.copy(module, folder)
     shutil.copytree(file.parent / "data", folder / "data")
+    if generator := re.search(r"^#\s+python examples/(\S+\.py) &&", text, re.MULTILINE):
+        subprocess.run([sys.executable, folder / generator[1]], check=True)  # noqa: S603  # our own script
     options = ["--digest", "--max-examples", str(EXAMPLE_POSITIONS)]
     if re.search(r"^store:", text, re.MULTILINE):
         options += ["--store", str(folder / "store")]
