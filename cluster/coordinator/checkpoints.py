@@ -120,7 +120,7 @@ class Checkpoints:
         self,
         *,
         whole: bool = False,
-        is_wanted: Callable[[], bool] = lambda: True,
+        is_wanted: Callable[[bool], bool] = lambda _: True,
         requested: WaitReporter = NO_REPORTER,
     ) -> Manifest | None:
         """Commit a checkpoint of the updates since the last checkpoint.
@@ -131,16 +131,16 @@ class Checkpoints:
         4. Commit under the store's lock. A crash or cancellation before this leaves only unreferenced files.
 
         A shard without a responsive leader keeps its stored state, or raises ShardUnavailableError if `whole`
-        is set. Returns None if nothing changed, or if `is_wanted()` is false after step 3. Raises
-        FencedError, StaleTermError, StoreError, OperationCancelledError and, if `whole` is set, the shard
-        servers' errors.
+        is set. `is_wanted` is called after step 3, with whether the metrics arrived in time. Returns None if it
+        is false or if nothing changed. Raises FencedError, StaleTermError, StoreError, OperationCancelledError
+        and, if `whole` is set, the shard servers' errors.
         """
         with self.block_checkpoints(requested), self._store.timed_call():
             saved = self._seal_and_save(whole=whole, requested=requested)
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
-            counted = self._worker_state_for(saved)
-            if not is_wanted():
+            counted, has_metrics = self._worker_state_for(saved)
+            if not is_wanted(has_metrics):
                 return None
             self._drop_replaced_blocks(saved, whole=whole)
             return self._commit(saved, counted, self._job.ownership.skips)  # 4
@@ -158,7 +158,7 @@ class Checkpoints:
         """
         with self.block_checkpoints(requested):
             saved, job = self._seal_and_save(whole=True, requested=requested), self._job
-            worker = self._worker_state_for(saved) if worker is None else worker
+            worker = self._worker_state_for(saved)[0] if worker is None else worker
             self._drop_replaced_blocks(saved, whole=True)
             return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
 
@@ -243,11 +243,12 @@ class Checkpoints:
                 return False
         return True
 
-    def _worker_state_for(self, saved: _SavedBlocks) -> bytes | None:
+    def _worker_state_for(self, saved: _SavedBlocks) -> tuple[bytes | None, bool]:
+        """Return the encoded worker state, and whether its metrics cover the saved blocks."""
         if saved.is_cut:
-            return None if saved.counted is None else saved.counted.encode()
-        self._wait_for_worker_state(saved.heads())  # 3
-        return self._current_worker_state()
+            return None if saved.counted is None else saved.counted.encode(), True
+        has_metrics = self._wait_for_worker_state(saved.heads())  # 3
+        return self._current_worker_state(), has_metrics
 
     def _current_worker_state(self) -> bytes | None:
         state = self._job.members.merged_state()
@@ -350,7 +351,7 @@ class Checkpoints:
             self._job.notify(f"shard {shard} was not saved: {error}")
         self._last_errors[shard] = fault
 
-    def _wait_for_worker_state(self, heads: Mapping[int, Block]) -> None:
+    def _wait_for_worker_state(self, heads: Mapping[int, Block]) -> bool:
         job = self._job
         live, owned = job.ownership.live_workers(), job.ownership.partition_owners()
         stored = {chain.shard: chain.positions for chain in self._store.chains}
@@ -373,9 +374,10 @@ class Checkpoints:
         between_s = (
             heartbeat_interval_s(job.fleet.workers) if is_throttled(job.fleet.workers) else 0.0
         )
-        if not job.members.wait_for_metrics(awaited, 2 * between_s):
-            self.state_request += 1
-            job.members.wait_for_metrics(awaited, _COUNTED_S + between_s)
+        if job.members.wait_for_metrics(awaited, 2 * between_s):
+            return True
+        self.state_request += 1
+        return job.members.wait_for_metrics(awaited, _COUNTED_S + between_s)
 
 
 def _sum_row_counts(parts: list[Mapping[str, int]]) -> dict[str, int]:

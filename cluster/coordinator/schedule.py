@@ -60,9 +60,12 @@ class Schedule:
     """
 
     def __init__(
-        self, job: CoordinatorContext, checkpoints: Checkpoints, is_worth_saving: Callable[[], bool]
+        self,
+        job: CoordinatorContext,
+        checkpoints: Checkpoints,
+        is_worth_saving: Callable[[bool], bool],
     ) -> None:
-        """Create the schedule. A checkpoint is skipped if `is_worth_saving` returns False."""
+        """Create the schedule. `is_worth_saving` is the `is_wanted` of Checkpoints.commit()."""
         self._job = job
         self._checkpoints = checkpoints
         self._is_worth_saving = is_worth_saving
@@ -108,7 +111,7 @@ class Schedule:
 
         def commit() -> None:
             is_wanted = self._is_worth_saving
-            if interval.is_due(job.clock.monotonic_s()) and is_wanted():
+            if interval.is_due(job.clock.monotonic_s()) and is_wanted(True):
                 self._checkpoints.commit(is_wanted=is_wanted)
 
         self._run_periodically(min(every_s, _RENEW_S), commit)

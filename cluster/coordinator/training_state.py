@@ -78,16 +78,19 @@ class TrainingState:
         failure = self.failed_heartbeat
         return failure is not None and isinstance(failure.error, UnusableDataError)
 
-    def has_enough_valid_records(self) -> bool:
+    def has_enough_valid_records(self, has_metrics: bool) -> bool:
         """Return False if too many of the records read so far were invalid.
 
-        Early progress is then not saved, so that a corrected job trains from the first record.
+        Early progress is then not saved, so that a corrected job trains from the first record. Nor is it saved
+        while the workers' first metrics are late, which is the case if `has_metrics` is false.
         """
         max_unusable = self._job.plan.train.max_unusable
         is_young = self._job.clock.monotonic_s() - self._began_s < _DOUBT_S
         if self.has_unusable_data or max_unusable is None or not is_young:
             return not self.has_unusable_data
         learned, unusable = map(operator.sub, self._example_counts(), self._initial_counts)
+        if not has_metrics and not learned + unusable:
+            return False
         return bool(unusable <= max_unusable * (learned + unusable))
 
     def _example_counts(self) -> tuple[int, int]:

@@ -195,6 +195,14 @@ def test_each_shard_error_is_handled_and_fails_only_a_full_checkpoint(
     assert (saving.store.record_failure.call_count, len(job.messages)) == (failures, messages)
 
 
+@pytest.mark.parametrize("has_metrics", [False, True])
+def test_commit_tells_its_caller_whether_the_metrics_arrived(scheduler, has_metrics):
+    job, is_wanted = Job(scheduler), Mock(return_value=False)
+    job.members.wait_for_metrics = lambda *_: has_metrics
+    assert Saving(job).checkpoints.commit(is_wanted=is_wanted) is None
+    is_wanted.assert_called_once_with(has_metrics)
+
+
 def test_full_checkpoint_needs_the_same_leaders_until_its_commit(scheduler):
     job = Job(scheduler, shards=2)
     checkpoints = Saving(job).checkpoints
@@ -205,9 +213,9 @@ def test_full_checkpoint_needs_the_same_leaders_until_its_commit(scheduler):
         b"state",
         {"p": ((1, 2),)},
     )
-    assert checkpoints.commit(is_wanted=lambda: False) is None
+    assert checkpoints.commit(is_wanted=lambda _: False) is None
     with pytest.raises(ShardUnavailableError, match="shard 1"):
-        checkpoints.commit(whole=True, is_wanted=lambda: job.lead(1) or True)
+        checkpoints.commit(whole=True, is_wanted=lambda _: job.lead(1) or True)
     job.members.wait_for_metrics = lambda *_: job.lead(1) or True
     with pytest.raises(ShardUnavailableError, match="shard 1"):
         checkpoints.commit_all()

@@ -27,7 +27,7 @@ def test_leader_death_between_save_and_commit(make_world: Callable[..., World]) 
     def is_replaced() -> bool:
         return coordinator.job.leaders.leader_of(0) not in (None, first)
 
-    def replace_leader() -> bool:
+    def replace_leader(_: bool) -> bool:
         world.restart(world.leader(0))
         world.until(is_replaced, "another process leads")
         return True

@@ -192,7 +192,17 @@ def test_a_run_with_too_many_invalid_records_is_not_saved_in_its_first_minute(
     training = TrainingState(job)
     state.examples, state.quarantine.records = 530, 500 + unusable
     job.clock.advance_s(seconds)
-    assert training.has_enough_valid_records() == is_saved
+    assert training.has_enough_valid_records(True) == is_saved
+    assert training.has_enough_valid_records(False) == is_saved
+
+
+def test_a_run_is_not_saved_while_its_first_metrics_are_late():
+    job = Job(ManualClock(5_000_000), max_unusable=0.25)
+    training = TrainingState(job)
+    assert training.has_enough_valid_records(True)
+    assert not training.has_enough_valid_records(False)
+    job.clock.advance_s(60)
+    assert training.has_enough_valid_records(False)
 
 
 def heartbeats_of(job):

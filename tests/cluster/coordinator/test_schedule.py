@@ -68,7 +68,7 @@ def test_task_runs_at_the_poll_closest_to_its_due_time(polls, due):
     assert due_polls(10.0, polls) == due
 
 
-def run_schedule_task(job, task, checkpoints, seconds, is_worth_saving=lambda: True):
+def run_schedule_task(job, task, checkpoints, seconds, is_worth_saving=lambda _: True):
     job.clock.spawn(task, getattr(Schedule(job, checkpoints, is_worth_saving), task))
     job.clock.sleep(seconds)
 
