@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith._moved import make_forwarding_getattr
 from trilith.base.errors import OperationalError, TemporaryError
+from trilith.base.formatting import limit_reasons
 from trilith.job.errors import ClusterError
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class UnfitNodesError(ClusterError, OperationalError):
 
     def __init__(self, faults: Sequence[NodeFault]) -> None:
         self.faults = tuple(faults)
-        listed = "\n".join(f"  - {fault}" for fault in self.faults)
+        listed = "\n".join(f"  - {fault}" for fault in limit_reasons(map(str, self.faults)))
         super().__init__(f"the cluster cannot run this job; nothing was started:\n{listed}")
 
 

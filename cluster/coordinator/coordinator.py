@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, StoreError
 from trilith.base.fingerprint import code_fingerprint
+from trilith.base.formatting import summarize_reasons
 from trilith.base.priority import deprioritize_below_training
 from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.checkpoints import Checkpoints
@@ -282,7 +283,9 @@ class Coordinator:
                 rejection = job.compatibility.rejection_reason(instance.name)
                 if rejection is not None:
                     raise rejection
-        why = "; ".join(self.leadership.errors.get(shard, f"shard {shard}") for shard in missing)
+        why = summarize_reasons(
+            self.leadership.errors.get(shard, f"shard {shard}") for shard in missing
+        )
         raise JobBusyError(f"not all shards were ready within {timeout_s:g} s: {why}")
 
     @property

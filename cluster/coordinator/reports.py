@@ -306,12 +306,6 @@ class ServedModel:
     trainer: Trainer | None = None
 
 
-def summarize_reasons(reasons: Sequence[str], separator: str = "; ") -> str:
-    """Join an alarm's first three reasons, followed by the number of the others."""
-    more = [f"and {len(reasons) - 3} more"] if len(reasons) > 3 else []
-    return separator.join([*reasons[:3], *more])
-
-
 def summarize_checkpoint(point: CheckpointInfo, name: str | None = None) -> Checkpoint:
     """Summarize a checkpoint. If `name` is given, it is the only snapshot name reported."""
     return Checkpoint(

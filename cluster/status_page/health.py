@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.memory import memory_problem
-from trilith.cluster.coordinator.reports import Problem, summarize_reasons
+from trilith.cluster.coordinator.reports import Problem
 from trilith.cluster.status_page.causes import sort_problems
 from trilith.cluster.status_page.learning_health import learning_problems
 from trilith.cluster.status_page.process_health import (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from trilith.base.formatting import summarize_reasons
 from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.reports import Problem
 from trilith.ingest.joiner.status import RECENT_MINUTES
@@ -66,7 +67,9 @@ def _dropped_record_problems(
     subject: str, counts: Mapping[str, int], total: int, lately: Mapping[str, int]
 ) -> Iterator[Problem]:
     if (lost := sum(counts.values())) > (0 if lately else _LOST_SHARE * total):
-        listed = ", ".join(f"{reason}: {n:,}" for reason, n in Counter(counts).most_common() if n)
+        listed = summarize_reasons(
+            (f"{reason}: {n:,}" for reason, n in Counter(counts).most_common() if n), ", "
+        )
         text = f"{subject} dropped {lost:,} of {total:,} impressions ({listed})"
         [(reason, _)] = Counter(lately or counts).most_common(1)
         yield Problem("bad" if lately else "warning", text, _REMEDIES[reason], "loop")
@@ -87,7 +90,7 @@ def stall_problems(
 def _source_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
     reasons = dict.fromkeys(worker.unread for worker in workers if worker.unread)
     if reasons:
-        text = f"The stream cannot be read: {'; '.join(reasons)}"
+        text = f"The stream cannot be read: {summarize_reasons(reasons)}"
         yield Problem(
             "bad", text, "readable partitions are still trained on, and no data is lost", "source"
         )

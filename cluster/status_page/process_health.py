@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.reports import Problem, summarize_reasons
+from trilith.base.formatting import summarize_reasons
+from trilith.cluster.coordinator.reports import Problem
 from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.worker.metrics.progress import CATCHING_UP
 

@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.live import Live
 
 from tests.cluster.run_progress import progress_at
-from trilith.base.units import RoutineMessage
+from trilith.base.units import AddressMessage, RoutineMessage
 from trilith.cli.reporter import LineReporter, PanelReporter, QuietReporter
 
 if TYPE_CHECKING:
@@ -36,16 +36,45 @@ def test_state_change_prints_a_line_and_an_unchanged_pause_does_not() -> None:
         reporter.show_progress(replace(progress_at(elapsed_s), state=state))
     lines = out.getvalue().splitlines()
     assert [float(line.split()[0]) for line in lines] == [0.0, 1.0, 21.0, 22.0]
-    assert lines[1].endswith("  paused")
-    assert lines[3].endswith("  end of stream")
+    assert "  1 examples  paused  " in lines[1]
+    assert "  1 examples  end of stream  " in lines[3]
 
 
 def test_stall_is_shown_on_each_line_and_on_the_panel() -> None:
     out, stall = io.StringIO(), "Nothing has been learned for 30 s, though the stream has more"
     progress = replace(progress_at(0.0), stall=stall)
-    LineReporter(Console(file=out, width=300)).show_progress(progress)
-    assert out.getvalue().endswith(f"  {stall}\n")
+    reporter = LineReporter(Console(file=out, width=300))
+    reporter.show_progress(progress)
+    reporter.show_progress(replace(progress, elapsed_s=5.0, stall=stall.replace("30", "35")))
+    reporter.show_progress(progress_at(6.0))
+    warning, *lines, end = out.getvalue().splitlines()
+    assert (warning, end) == (f"==> warning: {stall}", "==> resolved: stalled")
+    assert ["  stalled  " in line for line in lines] == [True, True]
     assert any(stall in line for line in render_screen(80, progress=progress))
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "variables", "start"),
+    [(True, {}, "\x1b[1;33m==> "), (True, {"NO_COLOR": "1"}, "\x1b[1m==> "), (False, {}, "==> ")],
+)
+def test_only_events_are_marked_and_only_terminals_get_color(is_terminal, variables, start) -> None:
+    out = io.StringIO()
+    console = Console(
+        file=out,
+        width=80,
+        force_terminal=is_terminal,
+        highlight=False,
+        _environ={"TERM": "xterm", **variables},
+    )
+    reporter = LineReporter(console)
+    reporter.notify(AddressMessage("serving a on b"))
+    reporter.notify(RoutineMessage("resumed"))
+    reporter.notify("warning: " + "word " * 30)
+    address, routine, *event = out.getvalue().splitlines()
+    assert (address, routine) == ("serving a on b", "resumed")
+    assert event[0].startswith(f"{start}warning: word")
+    assert len(event) == (3 if is_terminal else 1)
+    assert out.getvalue().count("word") == 30
 
 
 def test_quiet_command_reports_only_problems() -> None:
@@ -81,7 +110,7 @@ def render_screen(width: int, *said: str, progress: RunProgress) -> list[str]:
 def test_the_panel_shows_the_state_in_80_columns(width: int, state: str, shown: str) -> None:
     lines = render_screen(width, "operator: [dim]x[/]", progress=replace(LARGE, state=state))
     assert any(f"clicks · {shown} ─" in line for line in lines)
-    assert "operator: [dim]x[/]" in lines
+    assert "==> operator: [dim]x[/]" in lines
     panel = [line for line in lines if line.startswith("│")]
     assert "".join(panel).count("[") == 0
     # Ctrl-C is echoed behind the panel, and must not begin a new line.

@@ -16,7 +16,8 @@ from tests.worker.test_served import plan_of
 from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
 from trilith.cli.admin.status_screen import status_panel
-from trilith.cli.reporter import progress_line, progress_panel
+from trilith.cli.progress_line import progress_line
+from trilith.cli.reporter import progress_panel
 from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_metrics
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.arrow import concat_batches, filter_rows

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -19,6 +20,7 @@ from trilith.api.progress_line import progress_line
 from trilith.api.table_data import FEW_ROWS, TableData, stream_offset_count
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError, TrilithError
+from trilith.base.formatting import limit_reason_counts
 from trilith.base.interrupts import deferred_interrupts
 from trilith.engine.engine import Engine
 from trilith.ingest.errors import RecordsError
@@ -332,9 +334,9 @@ class Fitted:
                 show()
 
             engine.train(source, between_batches, passes=passes, checks_first=not is_first)
-        for reason, count in ledger.quarantine.reasons.items():
-            if new := count - reasons.get(reason, 0):
-                warn(f"{new:,} records were skipped: {reason}")
+        skipped = Counter(ledger.quarantine.reasons) - Counter(reasons)
+        for reason, count in limit_reason_counts(skipped):
+            warn(f"{count:,} records were skipped: {reason}")
         delay_us = (spec.train.delay and spec.train.delay.delay_us) or 0
         is_short = 0 < engine.event_ts_us - began_us < delay_us
         self.check_metrics(ignores_delay=is_short and not is_resumed)

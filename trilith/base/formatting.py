@@ -1,10 +1,18 @@
-"""Format numbers, durations, sizes and timestamps for display."""
+"""Format numbers, durations, sizes, timestamps and lists for display."""
 
 from __future__ import annotations
 
+from collections import Counter
 from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
 
 UNKNOWN = "–"
+# The most characters in a progress line.
+LINE_COLUMNS = 100
+REASONS_SHOWN = 3
 
 
 def format_number(value: float | None, digits: int = 0) -> str:
@@ -15,6 +23,17 @@ def format_number(value: float | None, digits: int = 0) -> str:
 def format_count(n: int, noun: str) -> str:
     """Format a count with its noun: 1 file, 2 files."""
     return f"{n:,} {noun}{'' if n == 1 else 's'}"
+
+
+def format_compact(value: float) -> str:
+    """Format a count of any size in a few characters: 9,999, 12.3k, 1.23M, 456B."""
+    if value < 10_000:
+        return f"{value:,.0f}"
+    rounded = float(f"{value:.3g}")
+    for power, unit in enumerate("kMBT", start=1):
+        if rounded < 1_000 ** (power + 1):
+            return f"{rounded / 1_000**power:g}{unit}"
+    return f"{rounded:.3g}"
 
 
 def format_metric(value: float | None, digits: int = 4) -> str:
@@ -70,3 +89,47 @@ def format_bytes(n_bytes: float) -> str:
             return f"{n_bytes:,.0f} {unit}"
         n_bytes /= 1024
     return f"{n_bytes:,.1f} GiB"
+
+
+def shorten(text: str, width: int = LINE_COLUMNS) -> str:
+    """Return the text as one line of at most `width` characters, with dots in place of the rest."""
+    line = text.replace("\n", " ")
+    return line if len(line) <= width else f"{line[: max(width - 3, 0)]}..."[:width]
+
+
+def pack_lines(
+    fields: Iterable[str], width: int = LINE_COLUMNS, separator: str = "  "
+) -> list[str]:
+    """Join fields, in order, into lines of at most `width` characters. Only a longer field is cut."""
+    lines: list[str] = []
+    for field in fields:
+        if lines and len(lines[-1]) + len(separator) + len(field) <= width:
+            lines[-1] += separator + field
+        else:
+            lines.append(shorten(field, width))
+    return lines
+
+
+def limit_reasons(reasons: Iterable[str]) -> list[str]:
+    """Return the first three reasons of a problem, followed by the number of the others."""
+    found = list(reasons)
+    more = len(found) - REASONS_SHOWN
+    return [*found[:REASONS_SHOWN], f"and {more:,} more"] if more > 0 else found
+
+
+def summarize_reasons(reasons: Iterable[str], separator: str = "; ") -> str:
+    """Join the result of limit_reasons()."""
+    return separator.join(limit_reasons(reasons))
+
+
+def limit_reason_counts(counts: Mapping[str, int]) -> list[tuple[str, int]]:
+    """Return the three most frequent reasons with their counts, followed by the total of the others."""
+    ranked = Counter(counts).most_common()
+    if others := [count for _, count in ranked[REASONS_SHOWN:]]:
+        ranked[REASONS_SHOWN:] = [(f"other reasons ({len(others):,})", sum(others))]
+    return ranked
+
+
+def summarize_reason_counts(counts: Mapping[str, int], separator: str) -> str:
+    """Join the result of limit_reason_counts(), each written as "12 × no label"."""
+    return separator.join(f"{count:,} × {reason}" for reason, count in limit_reason_counts(counts))

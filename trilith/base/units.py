@@ -1,4 +1,4 @@
-"""Parse and format durations, times and sizes. Also defines Routine, a marker for progress messages."""
+"""Parse and format durations, times and sizes. Also defines the markers of messages that are not events."""
 
 from __future__ import annotations
 
@@ -23,6 +23,12 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 class RoutineMessage(str):
     """A routine progress message, which commands omit in quiet mode."""
+
+    __slots__ = ()
+
+
+class AddressMessage(str):
+    """The address of a service. Commands print it without an event's marker, also in quiet mode."""
 
     __slots__ = ()
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from trilith.base import formatting
 from trilith.cli.exit_codes import Exit, exit_on_error
 from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
 
@@ -27,7 +28,7 @@ Examples:
   trilith events tail events/clicks
 """
 _LISTEN = "127.0.0.1:8600"
-_EXAMPLES_SHOWN, _SHOWN_CHARS = 3, 200
+_SHOWN_CHARS = 200
 _REPORTED_EVERY = 1_000
 # Print a notice if the service does not respond within this time.
 _CALL_TIMEOUT_S = 2.0
@@ -79,9 +80,9 @@ def append(
         from trilith.ingest.events_service.client import EventsClient
 
         left_out = _SkippedRecords()
-        appended = 0
+        appended, step = 0, f"appending to {formatting.shorten(stream, 40)}"
         with (
-            make_console(stderr=True).status(f"appending to {stream}", spinner="line") as line,
+            make_console(stderr=True).status(step, spinner="line") as line,
             EventsClient(target, token=access.token, tls=access.tls) as client,
         ):
             if not client.answers(_CALL_TIMEOUT_S):
@@ -96,7 +97,7 @@ def append(
                 client.append(stream, item)
                 appended += 1 if isinstance(item, dict) else item.num_rows
                 if not isinstance(item, dict) or appended % _REPORTED_EVERY == 0:
-                    line.update(f"appending to {stream}: {appended:,} records")
+                    line.update(f"{step}: {appended:,} records")
     typer.echo(f"{stream}: {appended:,} records appended", err=True)
     if left_out.count:
         typer.echo("\n".join([*left_out.examples, f"{left_out.count:,} left out"]), err=True)
@@ -112,7 +113,7 @@ class _SkippedRecords:
 
     def add(self, number: int, reason: str, record: str) -> None:
         self.count += 1
-        if self.count <= _EXAMPLES_SHOWN:
+        if self.count <= formatting.REASONS_SHOWN:
             self.examples.append(f"record {number:,}: {reason}: {record[:_SHOWN_CHARS]}")
 
 

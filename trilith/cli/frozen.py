@@ -81,7 +81,7 @@ def serve_frozen(
 
 def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool) -> None:
     from trilith.base.clock import SystemClock
-    from trilith.base.units import RoutineMessage
+    from trilith.base.units import AddressMessage, RoutineMessage
     from trilith.cli.predict import describe_freshness
     from trilith.cli.reporter import open_reporter
     from trilith.cli.run_setup import exit_if_compiling, run_unless_stopped
@@ -144,13 +144,15 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
                     run_unless_stopped(predictor.warm_up_model, signals.stop)
                 server = _start_server(predictor, config, options.listen)
                 if url := http_url(server):
-                    reporter.notify(f"serving HTTP at {url}")
+                    reporter.notify(AddressMessage(f"serving HTTP at {url}"))
                 what = f"serving {plan.name}"
             ends.callback(server.stop)
             version = replica.version()
             fresh = describe_freshness(version, version.staleness_s(clock.now_us()))
             reporter.notify(
-                f"{what} on {server.target}, frozen at epoch {checkpoint.manifest.at.epoch}, {fresh}; Ctrl-C stops"
+                AddressMessage(
+                    f"{what} on {server.target}, frozen at epoch {checkpoint.manifest.at.epoch}, {fresh}; Ctrl-C stops"
+                )
             )
             signals.stop.wait()
             reporter.notify(

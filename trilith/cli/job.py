@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from trilith.job.plan import JobConfig
     from trilith.model.models.options import ModelOptions
 
-_REASONS_SHOWN = 5
 
 _HELP = """Check a job file, or look up its keys.
 
@@ -242,12 +241,11 @@ def _print_data_summary(screen: Console, found: DataFacts) -> None:
     for note in found.notes:
         print_line(f"  {note}")
     _print_columns(screen, found.columns)
-    for reason in found.reasons[:_REASONS_SHOWN]:
-        mostly = "" if reason.value is None else f", mostly {reason.value!r}"
-        print_line(f"  quarantined: {reason.records:,} × {reason.reason}{mostly}")
-    rest = sum(reason.records for reason in found.reasons[_REASONS_SHOWN:])
-    if rest:
-        print_line(f"  quarantined: {rest:,} for other reasons")
+    values = {reason.reason: reason.value for reason in found.reasons}
+    counts = {reason.reason: reason.records for reason in found.reasons}
+    for reason, records in formatting.limit_reason_counts(counts):
+        mostly = "" if values.get(reason) is None else f", mostly {values[reason]!r}"
+        print_line(f"  quarantined: {records:,} × {reason}{mostly}")
 
 
 def _print_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:

@@ -73,10 +73,13 @@ def join(
 
         process.run(signals.stop, report_progress)
         if not quiet:
-            typer.echo(f"{job_file}: stopped; {_format_progress(process)}", err=True)
+            typer.echo(f"{job_file}: stopped\n{_format_progress(process)}", err=True)
 
 
 def _format_progress(process: JoinerProcess) -> str:
+    """Format the joiner's counts. They continue on further lines, because no other report has them."""
+    from trilith.base.formatting import pack_lines
+
     counts = process.counts
     reported = {
         "impressions": counts.impressions,
@@ -95,4 +98,5 @@ def _format_progress(process: JoinerProcess) -> str:
         "reports unmatched": counts.reports_unmatched,
     }
     always = {"impressions", "examples", "waiting", "actions"}
-    return ", ".join(f"{n:,} {what}" for what, n in reported.items() if n or what in always)
+    fields = [f"{n:,} {what}" for what, n in reported.items() if n or what in always]
+    return "\n".join(pack_lines(fields, separator=", "))

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 
-_REASONS_SHOWN = 5
 # The metrics shown for regression labels.
 _NUMBER_METRICS = (
     ("progressive RMSE", "rmse"),
@@ -98,12 +97,8 @@ def outcome_table(found: dict[str, Any]) -> Table:
     table.add_row("rows admitted", f"{found['rows_admitted']:,}")
     table.add_row("rows expired", f"{found['rows_expired']:,}")
     table.add_row("records quarantined", f"{found['quarantined']:,}")
-    reasons = list(found["quarantined_by_reason"].items())
-    for reason, count in reasons[:_REASONS_SHOWN]:
+    for reason, count in formatting.limit_reason_counts(found["quarantined_by_reason"]):
         table.add_row(f"  {reason}", f"{count:,}")
-    if len(reasons) > _REASONS_SHOWN:
-        rest = sum(count for _, count in reasons[_REASONS_SHOWN:])
-        table.add_row(f"  {len(reasons) - _REASONS_SHOWN} other reasons", f"{rest:,}")
     for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).display_rows():
         table.add_row(*cells)
     for name, spec in declared_metrics(TrainingCounters).items():

@@ -93,7 +93,9 @@ class PredictionsFile:
             return
         from trilith.cli.terminal.console import make_console
 
-        with make_console(stderr=True).status(f"writing {self._file}", spinner="line"):
+        with make_console(stderr=True).status(
+            f"writing {formatting.shorten(str(self._file), 60)}", spinner="line"
+        ):
             counts = self._collected.write(str(self._file))
         typer.echo(
             f"predictions: {self._file} ({formatting.format_count(counts.predictions, 'prediction')} of "

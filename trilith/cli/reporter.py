@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+import textwrap
 from contextlib import contextmanager
 from dataclasses import asdict
 from itertools import zip_longest
@@ -20,10 +21,16 @@ from trilith.base import formatting
 from trilith.base.clock import SystemClock
 from trilith.base.jit.compilation import on_compile, task_progress
 from trilith.base.log_format import configure_logging, format_json_line, is_json_logging
-from trilith.base.metrics import declared_metrics
-from trilith.base.units import RoutineMessage
-from trilith.cli.terminal.console import make_console
-from trilith.worker.counters import TrainingCounters
+from trilith.base.units import AddressMessage, RoutineMessage
+from trilith.cli.progress_line import (
+    TRAINING,
+    ProgressEvents,
+    current_conditions,
+    format_nonzero_counts,
+    format_run_state,
+    progress_line,
+)
+from trilith.cli.terminal.console import line_width, make_console
 from trilith.worker.metrics.loop_figures import format_loop_metrics
 from trilith.worker.metrics.progress import LABEL_METRICS
 
@@ -40,16 +47,16 @@ _LINE_EVERY_S = 5.0
 # The width of a small terminal, minus room for the echoed ^C, which would otherwise wrap and move the panel.
 _PANEL_COLUMNS = 80 - len("^C")
 _BAR_COLUMNS = 16
-_TRAINING = "training"
+_EVENT_MARKER = "==> "
 _OF_LABELS = (*LABEL_METRICS, "ranking")
-_STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
+_STYLES = {TRAINING: "green", "finished": "green", "failed": "red"}
 
 
 class Reporter(Protocol):
     """Prints a run's progress. notify() and show_step() are thread-safe; call show_progress() from the run's thread."""
 
     def notify(self, message: str) -> None:
-        """Print a message that stays on the screen, such as a server's address."""
+        """Print a message that stays on the screen. It is an event, unless it is routine or an address."""
         ...
 
     def show_step(self, message: str) -> None:
@@ -108,6 +115,27 @@ def _choose_reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporte
         yield PanelReporter(name, live)
 
 
+def _print_message(console: Console, message: str) -> None:
+    """Print a message. An event gets a marker, so that it stands out from progress even without color."""
+    if isinstance(message, RoutineMessage | AddressMessage):
+        console.print(message, soft_wrap=True)
+        return
+    lines = message.splitlines()
+    # A log's lines are not wrapped, so that grep finds whole sentences.
+    if console.is_terminal:
+        width = max(line_width(console) - len(_EVENT_MARKER), 1)
+        wrapper = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False)
+        lines = [part for line in lines for part in wrapper.wrap(line)]
+    text = _EVENT_MARKER + ("\n" + " " * len(_EVENT_MARKER)).join(lines)
+    style = "bold yellow" if message.startswith(("warning:", "guard:")) else "bold"
+    console.print(Text(text, style), soft_wrap=True)
+
+
+def _format_step(message: str, width: int) -> str:
+    # Without Unicode, the ellipsis becomes three dots.
+    return f"{formatting.shorten(message, width - len(' ...'))} …".replace("... …", "...")
+
+
 class QuietReporter:
     """Prints important messages only, without progress."""
 
@@ -131,23 +159,27 @@ class LineReporter:
     def __init__(self, console: Console) -> None:
         self._console = console
         self._next_report_s = 0.0
-        self._state = _TRAINING
+        self._state = TRAINING
+        self._events = ProgressEvents()
 
     def notify(self, message: str) -> None:
-        self._console.print(message, soft_wrap=True)
+        _print_message(self._console, message)
 
     def show_step(self, message: str) -> None:
-        self.notify(f"{message} …")
+        self._console.print(_format_step(message, line_width(self._console)), soft_wrap=True)
 
     def show_progress(self, progress: RunProgress) -> None:
-        """Print a progress line if the state changed, a line is due, or the run's timer restarted."""
+        """Print new warnings, and a progress line if the state changed, a line is due, or the timer restarted."""
+        line = progress_line(progress, line_width(self._console))
+        for event in self._events.update(progress, line):
+            self.notify(event)
         before = self._state
-        self._state = _TRAINING if progress.history is not None else format_run_state(progress)
+        self._state = TRAINING if progress.history is not None else format_run_state(progress)
         went_back = progress.elapsed_s < self._next_report_s - _LINE_EVERY_S
         is_due = went_back or progress.elapsed_s >= self._next_report_s
-        if self._state != before or (is_due and progress.state == _TRAINING):
+        if self._state != before or (is_due and progress.state == TRAINING):
             self._next_report_s = progress.elapsed_s + _LINE_EVERY_S
-            self.notify(progress_line(progress))
+            self._console.print(line, soft_wrap=True)
 
 
 class PanelReporter:
@@ -156,10 +188,11 @@ class PanelReporter:
         self._live = live
 
     def notify(self, message: str) -> None:
-        self._live.console.print(message, soft_wrap=True)
+        _print_message(self._live.console, message)
 
     def show_step(self, message: str) -> None:
-        self._live.update(Spinner("line", Text(f"{message} …")))
+        width = line_width(self._live.console) - len("- ")
+        self._live.update(Spinner("line", Text(_format_step(message, width))))
 
     def show_progress(self, progress: RunProgress) -> None:
         self._live.update(progress_panel(self._name, progress))
@@ -199,45 +232,6 @@ class JsonReporter:
         line = format_json_line("info", message, at_s=self._clock.now_us() / 1e6, **more)
         sys.stderr.write(f"{line}\n")
         sys.stderr.flush()
-
-
-def progress_line(progress: RunProgress) -> str:
-    figures = format_loop_metrics(progress.loop)
-    parts = [f"{progress.elapsed_s:7.1f} s", f"{progress.examples:,} examples"]
-    if progress.state == _TRAINING:
-        parts.append(formatting.format_rate(progress.examples_per_s))
-    parts += [
-        f"{name} {value} ({note})" for name, value, note in figures if value != formatting.UNKNOWN
-    ]
-    if progress.rmse is not None:
-        parts.append(f"rmse {formatting.format_amount(progress.rmse)}")
-    elif progress.has_labels:
-        parts.append(f"auc {formatting.format_metric(progress.auc)}")
-        parts.append(f"log loss {formatting.format_metric(progress.log_loss)}")
-    if (top := progress.retrieval) is not None:
-        own, popular = (
-            formatting.format_metric(rate, 3) for rate in (top.hit_rate, top.popular_hit_rate)
-        )
-        parts.append(f"hr@{top.k} {own} (popular {popular})")
-    parts += [
-        *(f"{name} {formatting.format_metric(value)}" for name, value in progress.ranking.items()),
-        f"rows {progress.rows:,} (+{progress.rows_admitted:,} -{progress.rows_expired:,})",
-    ]
-    if progress.staleness_p99_s is not None:
-        parts.append(f"staleness p99 {formatting.format_seconds(progress.staleness_p99_s)}")
-    parts.append(f"quarantined {sum(progress.quarantined.values()):,}")
-    if progress.store is not None:
-        parts.append(f"store {_format_store_status(progress)}")
-    parts += _format_nonzero_counts(progress)
-    if format_run_state(progress) != _TRAINING:
-        parts.append(format_run_state(progress))
-    if progress.stall:
-        parts.append(progress.stall)
-    if progress.underperformance is not None:
-        parts.append("{}; likely cause: {}".format(*progress.underperformance))
-    if progress.loop_problem is not None:
-        parts.append(progress.loop_problem.text)
-    return "  ".join(parts)
 
 
 def progress_panel(name: str, progress: RunProgress) -> RenderableType:
@@ -286,7 +280,7 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         grid.add_row(*(text for pair in row for text in (*pair, "")))
     foot = [
         f"quarantined {sum(progress.quarantined.values()):,}",
-        *_format_nonzero_counts(progress),
+        *format_nonzero_counts(progress),
     ]
     if progress.store is not None:
         foot.append(f"store {_format_store_status(progress)}")
@@ -294,12 +288,10 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         name, " · ", (format_run_state(progress), _STYLES.get(progress.state, "yellow"))
     )
     lines = [Text("   ".join(foot))]
-    if progress.stall:
-        lines.append(Text(progress.stall, "red"))
-    if progress.underperformance is not None:
-        lines.append(Text("{}; likely cause: {}".format(*progress.underperformance), "yellow"))
-    if progress.loop_problem is not None:
-        lines.append(Text(str(progress.loop_problem), "yellow"))
+    lines += [
+        Text(condition.text, "red" if condition.flag == "stalled" else "yellow")
+        for condition in current_conditions(progress)
+    ]
     panel = Panel(
         Group(*render_reward_lines(progress.loop), grid, *lines),
         title=title,
@@ -314,24 +306,6 @@ def render_reward_lines(metrics: Mapping[str, float | None]) -> list[Text]:
     return [
         Text.assemble((f"{name:<19}", "dim"), (f"{value:>6} ", "bold"), (note, "dim"))
         for name, value, note in format_loop_metrics(metrics)
-    ]
-
-
-def format_run_state(progress: RunProgress) -> str:
-    state = "end of stream" if progress.state == "finished" else progress.state
-    if progress.history is not None:
-        state = str(progress.history)
-    if progress.held:
-        return f"{state}, publishing held: {progress.held[0]}"
-    return state if progress.is_publishing else f"{state}, publishing paused"
-
-
-def _format_nonzero_counts(progress: RunProgress) -> list[str]:
-    """Format the nonzero counts that are monitored during a run, which are those that Prometheus gets."""
-    return [
-        f"{name.replace('_', ' ')} {count:,}"
-        for name, spec in declared_metrics(TrainingCounters).items()
-        if spec.series and (count := getattr(progress, name))
     ]
 
 

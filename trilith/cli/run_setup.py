@@ -201,15 +201,15 @@ def create_local_run(
 @contextmanager
 def start_run(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
     """Start the run's servers, print their addresses, and close the run on exit."""
-    from trilith.base.units import RoutineMessage
+    from trilith.base.units import AddressMessage, RoutineMessage
 
     with run:
         run.start_servers()
-        reported = str if run.fleet.replicas else RoutineMessage
+        reported = AddressMessage if run.fleet.replicas else RoutineMessage
         if run.admin_address is not None:
             reporter.notify(reported(f"ps-admin reaches this job at {run.admin_address}"))
         if run.page_url is not None:
             reporter.notify(reported(f"status page: {run.page_url}"))
         if run.events_address is not None:
-            reporter.notify(f"accepting events on {run.events_address}")
+            reporter.notify(AddressMessage(f"accepting events on {run.events_address}"))
         yield run

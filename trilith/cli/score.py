@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from trilith.tools.scoring.score import ScoreCounts
     from trilith.tools.scoring.scorers import Scorer
 
-_REASONS_SHOWN = 3
 _NO_VERSION = {"model": None, "epochs": (), "staleness_s": None, "newest_event_ts_us": None}
 
 
@@ -256,5 +255,5 @@ def _print_summary(
         f"{formatting.format_count(counts.records, 'record')}{of_model}",
         err=True,
     )
-    for reason, n in counts.rejected.most_common(_REASONS_SHOWN):
+    for reason, n in formatting.limit_reason_counts(counts.rejected):
         typer.echo(f"  {n:,} × {reason}", err=True)

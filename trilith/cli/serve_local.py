@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from trilith.base.clock import SystemClock
 from trilith.base.priority import renice_process_below_serving
 from trilith.base.rpc.tracing import start_tracing
-from trilith.base.units import RoutineMessage
+from trilith.base.units import AddressMessage, RoutineMessage
 from trilith.cli.reporter import open_reporter
 from trilith.cli.run_setup import compile_kernels, create_local_run, exit_if_compiling, start_run
 from trilith.cli.signals import StopOnSignal
@@ -110,9 +110,9 @@ def _report_addresses(
     plan: Plan, replicas: Sequence[ReplicaProcess], reporter: Reporter, how: str = ""
 ) -> None:
     if urls := [replica.http_url for replica in replicas if replica.http_url]:
-        reporter.notify(f"serving HTTP at {', '.join(urls)}")
+        reporter.notify(AddressMessage(f"serving HTTP at {', '.join(urls)}"))
     addresses = ", ".join(replica.address for replica in replicas)
-    reporter.notify(f"serving {plan.name} on {addresses}{how}; Ctrl-C stops")
+    reporter.notify(AddressMessage(f"serving {plan.name} on {addresses}{how}; Ctrl-C stops"))
 
 
 def _report_stopped(signals: StopOnSignal, reporter: Reporter) -> None:

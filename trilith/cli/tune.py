@@ -153,10 +153,12 @@ def _make_job_variant(
 
 
 def _report_best_trial(reporter: Reporter, found: Sequence[SearchTrial]) -> None:
+    from trilith.base.formatting import shorten
+    from trilith.base.units import RoutineMessage
+
     best = found[0]
-    reporter.notify(
-        f"{len(found)} settings tried; the best so far: {best.trial.name} ({best.loss:.4f})"
-    )
+    line = f"{len(found)} settings tried; best loss so far {best.loss:.4f}: {best.trial.name}"
+    reporter.notify(RoutineMessage(shorten(line)))
 
 
 def _print_trials(found: Sequence[SearchTrial], title: str) -> None:

@@ -26,6 +26,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, NoCheckpointError, PsError, error_signature
+from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
@@ -37,7 +38,7 @@ from trilith.cluster.coordinator.operations.snapshot import (
 )
 from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
-from trilith.cluster.coordinator.reports import GuardStatus, summarize_reasons
+from trilith.cluster.coordinator.reports import GuardStatus
 from trilith.cluster.coordinator.skip_ranges import skip_ranges_since
 from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD, LAST_GOOD

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from ray.exceptions import RayError
 
 from trilith.base.errors import PsError, ShardUnavailableError
+from trilith.base.units import AddressMessage
 from trilith.cluster.errors import ReplacedError, RunError, UnsavedError
 from trilith.cluster.fleet.ray.actors import find_coordinator
 from trilith.cluster.fleet.ray.calls import call_actor
@@ -267,4 +268,4 @@ class ClusterRun:
         known = [address for address in addresses if address]
         if known and set(known) != self._announced.get(text):
             self._announced[text] = set(known)
-            self._notify(f"{text} {', '.join(known)}")
+            self._notify(AddressMessage(f"{text} {', '.join(known)}"))

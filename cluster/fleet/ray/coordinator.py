@@ -396,6 +396,8 @@ class CoordinatorActor:
         self._incidents.record(message)
         if self._messages[-1:] != [message] and len(self._messages) < _MOST_SAID:
             self._messages.append(message)
+        elif len(self._messages) == _MOST_SAID:
+            self._messages.append("warning: further events appear only on the status page")
 
 
 def _job_failure(coordinator: Coordinator) -> Exception | None:

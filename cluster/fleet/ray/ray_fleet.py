@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
+from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import is_throttled
 from trilith.cluster.errors import ClusterTooSmallError
@@ -434,7 +435,7 @@ def _reserved_shard_count(job: str) -> int:
 
 
 def _describe_unstarted(missing: Sequence[WatchedActor]) -> str:
-    return "; ".join(
+    return summarize_reasons(
         f"{member.name} did not start" + (f" ({member.fault})" if member.fault else "")
         for member in missing
     )

@@ -8,13 +8,15 @@ import pty
 import subprocess
 import sys
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
 import pytest
 
 from tests.cli.admin.commands import as_json, run
 from tests.cluster.admin.job import BARE, CHECKPOINTS, DEADLINE_S, FID, STATUS, TABLES, RecordingJob
 from trilith.cli.admin.inspection import parse_fid
+from trilith.cli.admin.verdict import NEXT_STEPS
+from trilith.cluster.coordinator.reports import Kind, Problem
 from trilith.model.fids import make_fid
 
 if TYPE_CHECKING:
@@ -46,9 +48,34 @@ def test_status_prints_human_readable_output(server: AdminServer) -> None:
         "replicas serve the checkpoint of epoch 1,100",
         "positive labels: 93.0%, usually 5.1%",
         "skipped after rollbacks: clicks/0:100-200, clicks/0:300-400",
-        "quarantined: 15 (12 × not a number; 3 × no label)",
+        "quarantined: 15\n  12 × not a number\n  3 × no label",
     ):
         assert part in result.output
+
+
+def test_status_starts_with_a_verdict(server: AdminServer, job: RecordingJob) -> None:
+    def first_lines(**changes) -> list[str]:
+        job.state = replace(BARE, **changes)
+        result = run("status", "-t", server.address, COLUMNS="100")
+        assert result.exit_code == 0, result.output
+        return [" ".join(line.split()) for line in result.output.partition("\n\n")[0].splitlines()]
+
+    assert first_lines() == ["HEALTHY: clicks has no problems"]
+    assert first_lines(state="stopped") == ["STOPPED: clicks no longer trains"]
+    problems = (
+        Problem("bad", "Checkpoints are not being saved", "training continues", "store"),
+        Problem("bad", "1 shard without a leader", "", "leader", "Checkpoints are not being saved"),
+        Problem("warning", "Publishing is paused", "ps-admin resume publishing", "paused"),
+    )
+    assert first_lines(problems=problems) == [
+        "UNHEALTHY: Checkpoints are not being saved",
+        "training continues",
+        f"to do: {NEXT_STEPS['store']}",
+        "effect: 1 shard without a leader",
+        "WARNING: Publishing is paused",
+        "to do: ps-admin resume publishing",
+    ]
+    assert set(NEXT_STEPS) == set(get_args(Kind))
 
 
 def test_status_lists_each_paused_activity_once(server: AdminServer, job: RecordingJob) -> None:

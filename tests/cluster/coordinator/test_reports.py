@@ -9,8 +9,9 @@ from tests.cluster.coordinator.world import NEVER_S
 from tests.ps.store.manifests import make_manifest
 from tests.simulation.stream import TABLE, expected_counts
 from trilith.base.errors import NoCheckpointError, ShardUnavailableError, SpecError
+from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operations import snapshot
-from trilith.cluster.coordinator.reports import ScaleReport, summarize_reasons
+from trilith.cluster.coordinator.reports import ScaleReport
 from trilith.cluster.coordinator.status import standby_faults, unusable_processes
 from trilith.cluster.coordinator.stream_state import (
     describe_metric_resets,

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
+from trilith.base.formatting import LINE_COLUMNS, shorten
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,7 +67,11 @@ def _print_progress(step: ProgressText, done: threading.Event) -> None:
     began_s = clock.monotonic_s()
     wait_s, longest = _QUIET_S, 0
     while not done.wait(wait_s):
-        line = f"{step.what} … {clock.monotonic_s() - began_s:.0f} s"
+        elapsed = f"{clock.monotonic_s() - began_s:.0f} s"
+        # A line that wraps cannot be overwritten. Without Unicode, the ellipsis becomes three dots.
+        columns = is_screen and os.get_terminal_size(sys.stderr.fileno()).columns
+        width = min(columns or LINE_COLUMNS, LINE_COLUMNS) - len(f" ... {elapsed}")
+        line = f"{shorten(step.what, width).removesuffix('...')} … {elapsed}"
         longest = max(longest, len(line))
         sys.stderr.write(f"\r{line:<{longest}}" if is_screen else f"{line}\n")
         sys.stderr.flush()

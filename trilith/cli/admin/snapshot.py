@@ -38,7 +38,6 @@ Examples:
 snapshot_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
 # The number of damaged files to list. --json lists all of them.
-_FILES_SHOWN = 20
 
 
 class ExportFormat(StrEnum):
@@ -319,10 +318,10 @@ def _format_verify_result(report: VerifyReport) -> str:
     )
     if report.newest_restorable_epoch is not None and restorable < len(checkpoints):
         summary += f", the newest of them epoch {report.newest_restorable_epoch}"
-    shown = report.damaged[:_FILES_SHOWN]
-    lines = [summary, *(f"  {file.name}: {file.fault}" for file in shown)]
-    if len(report.damaged) > _FILES_SHOWN:
-        lines.append(f"  and {len(report.damaged) - _FILES_SHOWN} more; --json lists them all")
+    faults = formatting.limit_reasons(f"{file.name}: {file.fault}" for file in report.damaged)
+    lines = [summary, *(f"  {fault}" for fault in faults)]
+    if len(report.damaged) > formatting.REASONS_SHOWN:
+        lines[-1] += "; --json lists them all"
     if report.unneeded:
         n = len(report.unneeded)
         lines.append(

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @session_command
 def status(session: Session) -> None:
-    """Show a job's progress, metrics, shards, replicas and checkpoint store.
+    """Show a job's health, progress, metrics, shards, replicas and checkpoint store.
 
     If no job is running on the store, the command reports the last job that used it and exits with code 3.
 

@@ -17,10 +17,10 @@ from rich.text import Text
 
 from trilith.base import formatting
 from trilith.cli.admin import screen
+from trilith.cli.admin.verdict import render_verdict
 from trilith.cli.reporter import render_reward_lines
 from trilith.cli.terminal.console import make_console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
-from trilith.cluster.coordinator.reports import summarize_reasons
 from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, candidate_source_rows
 from trilith.worker.metrics.worker_skew import WorkerSkew
@@ -36,12 +36,10 @@ if TYPE_CHECKING:
         GuardStatus,
         JobStatus,
         Operation,
-        Problem,
         ServedModel,
     )
     from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus
 
-_REASONS_SHOWN = 5
 _METRICS_COLUMNS = 80
 _KEYS = "q to quit"
 
@@ -69,7 +67,7 @@ def watch_status(job: AdminClient, first: JobStatus, interval_s: float) -> None:
 
 
 def status_panel(status: JobStatus) -> RenderableType:
-    parts: list[RenderableType] = [_render_title(status), *_render_problems(status.problems)]
+    parts: list[RenderableType] = [render_verdict(status), Text(), _render_title(status)]
     parts += [*render_reward_lines(status.metrics), _render_metrics(status)]
     if status.active_workers > 1 or status.idle_workers_reason:
         reason = status.idle_workers_reason and f" ({status.idle_workers_reason})"
@@ -140,15 +138,6 @@ def _render_title(status: JobStatus) -> Text:
         "dim",
     )
     return title
-
-
-def _render_problems(problems: Sequence[Problem]) -> list[Text]:
-    lines = []
-    for problem in problems:
-        color = "red" if problem.level == "bad" else "yellow"
-        line = Text.assemble(("  ↳ " if problem.cause else "! ", color), (problem.text, color))
-        lines.append(line.append(f" ({problem.advice})" if problem.advice else "", "dim"))
-    return lines
 
 
 def _render_metrics(status: JobStatus) -> RenderableType:
@@ -249,9 +238,8 @@ def _render_notes(status: JobStatus) -> list[RenderableType]:
         )
     if status.quarantined:
         total = sum(status.quarantined.values())
-        most = sorted(status.quarantined.items(), key=lambda item: -item[1])[:_REASONS_SHOWN]
-        reasons = "; ".join(f"{count:,} × {reason}" for reason, count in most)
-        notes.append(Text(f"quarantined: {total:,} ({reasons})"))
+        reasons = formatting.summarize_reason_counts(status.quarantined, "\n  ")
+        notes.append(Text(f"quarantined: {total:,}\n  {reasons}"))
     return list(notes)
 
 
@@ -276,7 +264,7 @@ def _render_guard_status(guard: GuardStatus, now_us: int, *, is_own_live: bool) 
     note.append(f"publishing is held, for {formatting.format_elapsed(since_s)}", "bold yellow")
     if guard.epoch and is_own_live:
         note.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
-    note.append("\n  " + summarize_reasons(guard.reasons, "\n  "), "yellow")
+    note.append("\n  " + formatting.summarize_reasons(guard.reasons, "\n  "), "yellow")
     return note.append("\n  to publish anyway, run ps-admin resume publishing")
 
 

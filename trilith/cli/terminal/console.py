@@ -6,6 +6,8 @@ import os
 
 from rich.console import Console
 
+from trilith.base.formatting import LINE_COLUMNS
+
 # A pipe has no width; tables wrapped to rich's 80 columns are unreadable in a log.
 _PIPE_COLUMNS = 160
 
@@ -16,3 +18,8 @@ def make_console(*, stderr: bool = False, quiet: bool = False) -> Console:
     if not found.is_terminal and "COLUMNS" not in os.environ:
         found.width = _PIPE_COLUMNS
     return found
+
+
+def line_width(console: Console) -> int:
+    """Return the most characters in a progress line: 100, or fewer on a narrower terminal."""
+    return min(LINE_COLUMNS, console.width) if console.is_terminal else LINE_COLUMNS

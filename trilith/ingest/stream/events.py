@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.base.formatting import summarize_reasons
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import CutShortError
 from trilith.model.columns.values import python_value
@@ -207,7 +208,7 @@ class ReadFailures:
 
     def __call__(self) -> str | None:
         """Return why some records cannot be read, or None if all can."""
-        return outage_reason(self._source) or "; ".join(self._errors.values()) or None
+        return outage_reason(self._source) or summarize_reasons(self._errors.values()) or None
 
 
 @runtime_checkable

@@ -58,5 +58,5 @@ def progress_line(trials: Sequence[TrialProgress], elapsed_s: float) -> str:
     known = [(trial.loss, trial.name) for trial in learning if trial.loss is not None]
     if known:
         loss, name = min(known)
-        parts.append(f"ahead: {name} ({formatting.format_metric(loss)})")
+        parts.append(f"best loss {formatting.format_metric(loss)}: {name}")
     return "  ".join(parts)

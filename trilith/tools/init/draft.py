@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow.types as pt
 
+from trilith.base.formatting import limit_reasons
 from trilith.job.recipe.intercept import intercept_feature
 from trilith.model.columns.missing import USUAL
 from trilith.model.loss import LOSSES
@@ -173,7 +174,8 @@ class _LabelDrafter(Drafter):
                         f"request time, give --drop {name}"
                     )
         if not features:
-            reasons = "".join(f"; {entry.column}: {entry.reason}" for entry in self._excluded)
+            excluded = (f"{entry.column}: {entry.reason}" for entry in self._excluded)
+            reasons = "".join(f"; {reason}" for reason in limit_reasons(excluded))
             raise InitError(f"no column is usable as a feature{reasons}. Give --keep COLUMN")
         if blanks:
             self._sections["missing"] = [*sorted(blanks), *USUAL]

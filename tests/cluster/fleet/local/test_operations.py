@@ -21,7 +21,7 @@ from tests.cluster.fleet.local.operated import (
 from tests.conditions import until
 from tests.e2e.plans import TABLE, Job
 from trilith.base.errors import JobBusyError, NoStoreError, NotLeadingError, SpecError
-from trilith.cli.reporter import format_run_state
+from trilith.cli.progress_line import format_run_state
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.store.resume import ResumeSpec
 

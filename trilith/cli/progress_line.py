@@ -1,0 +1,143 @@
+"""The progress line of a run, and the warnings that go with it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.base import formatting
+from trilith.base.errors import error_signature
+from trilith.base.metrics import declared_metrics
+from trilith.worker.counters import TrainingCounters
+from trilith.worker.metrics.progress import CATCHING_UP
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.worker.metrics.progress import RunProgress
+
+TRAINING = "training"
+# Above this count, the digits would crowd out the other fields.
+_MOST_EXACT_EXAMPLES = 10**10
+
+
+class Condition(NamedTuple):
+    """A current problem of a run, as a flag on the progress line and as a full sentence.
+
+    `is_logged` is true if the job itself reports the start of the problem.
+    """
+
+    flag: str
+    text: str
+    is_logged: bool = False
+
+
+def progress_line(progress: RunProgress, width: int = formatting.LINE_COLUMNS) -> str:
+    """Format the most useful fields of a run's progress that fit into `width` characters."""
+    examples = progress.examples
+    count = (
+        f"{examples:,}" if examples < _MOST_EXACT_EXAMPLES else formatting.format_compact(examples)
+    )
+    fields = [f"{progress.elapsed_s:7.1f} s", f"{count} examples"]
+    if (state := format_run_state(progress)) != TRAINING:
+        fields.append(state.replace(CATCHING_UP, "catching up"))
+    fields += [condition.flag for condition in current_conditions(progress)]
+    if progress.state == TRAINING and progress.examples_per_s is not None:
+        fields.append(f"{formatting.format_compact(progress.examples_per_s)}/s")
+    quality = list(_quality_fields(progress))
+    fields += [*quality[:2], f"{formatting.format_compact(progress.rows)} rows"]
+    if progress.staleness_p99_s is not None:
+        fields.append(f"staleness {formatting.format_seconds(progress.staleness_p99_s)}")
+    if quarantined := sum(progress.quarantined.values()):
+        fields.append(f"quarantined {formatting.format_compact(quarantined)}")
+    fields += [*quality[2:], *format_nonzero_counts(progress)]
+    return formatting.pack_lines(fields, width)[0]
+
+
+def _quality_fields(progress: RunProgress) -> Iterator[str]:
+    """Yield the model's metrics, starting with those that are closest to the job's purpose."""
+    if (clicks := progress.loop.get("loop_recent_clicks_per_request")) is not None:
+        yield f"clicks/request {clicks:#.3g}"
+    if (lift := progress.loop.get("loop_lift")) is not None:
+        yield f"lift {lift:+.0%}"
+    if (top := progress.retrieval) is not None:
+        own, popular = (
+            formatting.format_metric(rate, 3) for rate in (top.hit_rate, top.popular_hit_rate)
+        )
+        yield f"hr@{top.k} {own} (popular {popular})"
+    ranking = [
+        f"{name} {formatting.format_metric(value)}" for name, value in progress.ranking.items()
+    ]
+    yield from ranking[:1]
+    if progress.rmse is not None:
+        yield f"rmse {formatting.format_amount(progress.rmse)}"
+    elif progress.has_labels:
+        yield f"auc {formatting.format_metric(progress.auc)}"
+        yield f"log loss {formatting.format_metric(progress.log_loss)}"
+    yield from ranking[1:]
+
+
+def format_run_state(progress: RunProgress) -> str:
+    state = "end of stream" if progress.state == "finished" else progress.state
+    if progress.history is not None:
+        state = str(progress.history)
+    return state if progress.is_publishing or progress.held else f"{state}, publishing paused"
+
+
+def format_nonzero_counts(progress: RunProgress) -> list[str]:
+    """Format the nonzero counts that are monitored during a run, which are those that Prometheus gets."""
+    return [
+        f"{name.replace('_', ' ')} {count:,}"
+        for name, spec in declared_metrics(TrainingCounters).items()
+        if spec.series and (count := getattr(progress, name))
+    ]
+
+
+def current_conditions(progress: RunProgress) -> Iterator[Condition]:
+    """Yield the run's current problems, worst first."""
+    if progress.stall:
+        yield Condition("stalled", progress.stall)
+    if progress.held:
+        text = f"Publishing is held: {formatting.summarize_reasons(progress.held)}"
+        yield Condition("publishing held", text, is_logged=True)
+    if progress.store == "failing":
+        yield Condition("store failing", "Checkpoints are not being saved", is_logged=True)
+    if progress.loop_problem is not None:
+        yield Condition("loop problem", str(progress.loop_problem), is_logged=True)
+    if progress.underperformance is not None:
+        text = "{}; likely cause: {}".format(*progress.underperformance)
+        yield Condition("worse than baseline", text)
+
+
+class ProgressEvents:
+    """Turns the warnings in a run's progress into events, because a progress line has no space for them."""
+
+    def __init__(self) -> None:
+        # The signature of each condition that was reported, by flag.
+        self._reported: dict[str, str] = {}
+        self._digits: dict[str, int] = {}
+
+    def update(self, progress: RunProgress, line: str) -> Iterator[str]:
+        """Yield an event for each condition that has begun, changed or ended, and each count that gained a digit.
+
+        A condition that the job logs itself is reported only if its flag did not fit into `line`.
+        """
+        conditions = {condition.flag: condition for condition in current_conditions(progress)}
+        for flag in [flag for flag in self._reported if flag not in conditions]:
+            del self._reported[flag]
+            if not progress.finished:
+                yield f"resolved: {flag}"
+        for flag, text, is_logged in conditions.values():
+            signature = error_signature(text)
+            if self._reported.get(flag) != signature and not (is_logged and flag in line):
+                self._reported[flag] = signature
+                yield f"warning: {text}"
+        counts = {
+            "records quarantined": sum(progress.quarantined.values()),
+            "examples later than source.lateness allows": progress.late,
+            "batches dropped because their gradient was not finite": progress.batches_dropped,
+        }
+        reasons = formatting.summarize_reason_counts(progress.quarantined, "\n")
+        for (what, count), details in zip(counts.items(), (f"\n{reasons}", "", ""), strict=True):
+            if count and len(str(count)) > self._digits.get(what, 0):
+                self._digits[what] = len(str(count))
+                yield f"warning: {what}: {count:,}{details}"
