@@ -11,7 +11,8 @@ The window holds 2 million impressions (short_*) or 100 million (long_*).
 
 *_event_us: CPU time per event, once the window is full. long_vs_short is their ratio.
 *_peak_mb: Peak resident memory of the process, including a restart.
-*_restart_us, *_disk_bytes: CPU time of that restart, and disk space, per waiting impression.
+*_restart_us, *_disk_bytes: CPU time to open the joiner again, and disk space, per waiting impression.
+The joiner reloads its impressions after it opens, which only --restart measures.
 
 With --restart, it instead fills a window with 20 million impressions (2 GB), evicts its files from the page cache,
 and opens the job in a new process, as `trilith join` does. Times run from the start of that process.
