@@ -40,7 +40,7 @@ help:
 	@echo "make format       Format the code and apply ruff's automatic fixes"
 	@echo "make stubs        Regenerate the committed gRPC stubs from proto/"
 	@echo "make reference    Regenerate the job file, compatibility and command references, and the Grafana dashboard"
-	@echo "make wheel        Build dist/*.whl for installation on cluster machines"
+	@echo "make wheel        Build dist/*.whl with compiled kernels, for other machines and images"
 	@echo "make recipes      Test cluster/deploy/ as root: build and run the image, and apply the Kubernetes manifests"
 	@echo "make smoke        Test the wheel with its oldest dependencies, and with its newest on a second Python"
 	@echo "make clean        Remove .venv, caches and builds"
@@ -143,10 +143,13 @@ bench: $(INSTALLED_BENCH)
 peers: $(INSTALLED)
 	PYTHON=$(PYTHON) scripts/install_peers.sh $(VENV)/peers
 
+# The kernels are kept, and compile again only if their sources or libraries change.
 # A stale build/ folder would add deleted modules to the wheel.
 wheel: $(INSTALLED)
 	rm -rf build dist
+	$(BIN)/trilith warm-up --out $(VENV)/kernels >/dev/null
 	$(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
+	$(BIN)/python scripts/add_kernels.py dist/*.whl $(VENV)/kernels
 	rm -rf build
 	@ls dist
 

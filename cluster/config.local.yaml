@@ -8,6 +8,7 @@
 #
 # Your machine needs ssh, rsync, and the Ray version that the wheel uses (.venv/bin/ray).
 # The cluster's machines need an SSH server, rsync, and the same Python version, 3.11 or newer.
+# They compile no kernels if you build the wheel on their platform and with their Python version.
 
 cluster_name: trilith
 

@@ -1,6 +1,6 @@
 # An autoscaling Ray cluster for Trilith on AWS. Edit the lines marked CHANGE.
 #
-#   make wheel                              repeat after every code change
+#   make wheel                              repeat after every code change; see ImageId for the Python to use
 #   pip install boto3                       in the environment where you run `ray up`
 #   ray get-auth-token --generate           once; Ray rejects clients without this token
 #   ray up cluster/config.yaml              run from the root of the repository
@@ -48,7 +48,8 @@ available_node_types:
         node_config: &machine
             InstanceType: m7i.xlarge
             # Ubuntu 24.04, with Python 3.12. Use the same image everywhere, because a job rejects nodes
-            # with a different Python or Trilith version.
+            # with a different Python or Trilith version. The nodes compile no kernels if you build the wheel
+            # on x86-64 Linux with their Python: make wheel PYTHON=python3.12 VENV=.venv/3.12
             ImageId: resolve:ssm:/aws/service/canonical/ubuntu/server/24.04/stable/current/amd64/hvm/ebs-gp3/ami-id
             BlockDeviceMappings:
                 - DeviceName: /dev/sda1

@@ -56,7 +56,7 @@ else
 fi
 # Tests find the wheel there, and not these sources.
 mkdir "$work/tests"
-tar -c --exclude __pycache__ tests examples docs cluster/ray.env pyproject.toml | tar -x -C "$work/tests"
+tar -c --exclude __pycache__ tests scripts examples docs cluster/ray.env pyproject.toml | tar -x -C "$work/tests"
 
 for resolution; do
     [ "$resolution" = highest ] && tried=$second || tried=$python

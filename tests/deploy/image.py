@@ -7,7 +7,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -57,16 +56,13 @@ def build_image() -> Image:
 
 
 def _wheel() -> Path:
-    """As `make wheel` does."""
-    for folder in (KEPT / "dist", ROOT / "build"):
-        shutil.rmtree(folder, ignore_errors=True)
-    output(sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", KEPT / "dist", ROOT)
-    shutil.rmtree(ROOT / "build", ignore_errors=True)
-    return next((KEPT / "dist").glob("*.whl"))
+    output("make", "wheel", cwd=ROOT)
+    return next((ROOT / "dist").glob("*.whl"))
 
 
 def _make_base() -> None:
     """Debian with its Python, in place of the image that a registry has."""
+    KEPT.mkdir(parents=True, exist_ok=True)
     if _BASE in output(*_BUILDAH, "images"):
         return
     container = output(*_BUILDAH, "from", "scratch")

@@ -62,8 +62,9 @@ def clear_winner(response: dict) -> str | None:
 
 
 def assert_kernels_precompiled(container) -> None:
-    """The log names the variable where a kernel is not in its folder."""
-    assert "TRILITH_KERNELS" not in container.said, container.said
+    """The log recommends the command if a precompiled kernel cannot be used."""
+    assert "trilith warm-up" not in container.said, container.said
+    assert "compiled kernels" not in container.said, container.said  # about a cache, on a miss
 
 
 def test_compose_trains_a_model_from_scratch_that_outlives_the_container(site, tmp_path) -> None:
@@ -185,7 +186,7 @@ def test_ray_cluster_pods_train_and_serve(site) -> None:
             click_until_first(head, "lamp", machine, port["port"])
     assert "shop" in head.run("ps-admin", "status").stdout
     for pod in pods:
-        missed = pod.run("sh", "-c", "grep -rh TRILITH_KERNELS= /tmp/ray/session_latest/logs/")
+        missed = pod.run("sh", "-c", "grep -rh 'trilith warm-up' /tmp/ray/session_latest/logs/")
         assert (missed.returncode, missed.stdout) == (1, "")
     assert head.stop() == 0, head.said
 

@@ -22,8 +22,8 @@ import yaml
 from tests.e2e.ray_up.cluster import (
     ROOT,
     Cluster,
+    add_kernels_of_job,
     build_wheel,
-    copy_compiled_kernels,
     install_requirements,
 )
 from tests.e2e.ray_up.machines import CannotIsolateError
@@ -80,6 +80,7 @@ def inputs_digest() -> str:
     digest = blake2b(json.dumps([packed, version("ray")]).encode(), digest_size=16)
     own = [
         Path(__file__),
+        ROOT / "scripts" / "add_kernels.py",
         *(file for file in PASSED.parent.iterdir() if file.suffix in {".py", ".sh"}),
     ]
     for file in sorted([*(ROOT / "cluster").glob("config*.yaml"), SETTINGS, *own]):
@@ -91,7 +92,11 @@ def inputs_digest() -> str:
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if why := install_requirements():
         pytest.skip(why)
-    return build_wheel(tmp_path_factory.mktemp("wheel"))
+    folder = tmp_path_factory.mktemp("wheel")
+    (folder / "job.yaml").write_text(json.dumps({**JOB, "store": {"url": "store"}}))
+    built = build_wheel(folder)
+    add_kernels_of_job(built, folder / "job.yaml")
+    return built
 
 
 @pytest.fixture
@@ -142,7 +147,6 @@ def test_cluster_starts_trains_and_shuts_down(begin: Callable[..., Cluster]) -> 
     up = cluster.ray("up", "--yes", deadline_s=400.0)
     assert up.code == 0, up.output
     assert "trilith 0." in up.output
-    copy_compiled_kernels(head.home / "trilith/venv")
 
     trained = cluster.ray(
         "submit", script, "train", ON_HEAD, "--cluster", "auto", "--plain", deadline_s=400.0
@@ -167,6 +171,8 @@ def test_cluster_starts_trains_and_shuts_down(begin: Callable[..., Cluster]) -> 
     down = cluster.ray("down", "--yes", deadline_s=200.0)
     assert down.code == 0, down.output
     assert head.processes() == []
+    # All kernels came from the wheel, or numba would have cached them.
+    assert not list(head.home.rglob("*.nbc"))
     PASSED.write_text(f"{inputs_digest()}\n")
 
 

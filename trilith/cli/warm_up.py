@@ -71,7 +71,8 @@ def warm_up(
     clock = SystemClock()
     began_s = clock.monotonic_s()
     # Otherwise kernels found in that folder would not be compiled.
-    os.environ.pop(VARIABLE, None)
+    if os.environ.get(VARIABLE):
+        del os.environ[VARIABLE]
     with (
         exit_on_error(_NAME, as_json=as_json),
         StopOnSignal() as signals,
@@ -87,9 +88,11 @@ def warm_up(
 
 def _prepare_kernel_folder(out: Path, stack: ExitStack, *, native: bool) -> WritableKernelFolder:
     """Prepare the output folder and set numba's target CPU. Call this before importing numba."""
-    from trilith.base.jit.kernel_folder import WritableKernelFolder, use_writable_folder
+    from trilith.base.jit.kernel_folder import VARIABLE, WritableKernelFolder, use_writable_folder
     from trilith.base.jit.kernel_target import native_target, portable_target
 
+    # Child processes must compile each kernel, and not load it from the wheel.
+    os.environ[VARIABLE] = ""
     target = native_target() if native else portable_target()
     if native:
         for name in ("NUMBA_CPU_NAME", "NUMBA_CPU_FEATURES"):
@@ -109,17 +112,24 @@ def _prepare_kernel_folder(out: Path, stack: ExitStack, *, native: bool) -> Writ
 
 
 def _compile_kernels(job_file: Path | None, folder: WritableKernelFolder | None) -> None:
+    from trilith.base.jit.avx512 import add_avx512_kernels
+    from trilith.base.jit.kernel_target import AVX2
     from trilith.job.ahead.compiling import precompile_kernels
     from trilith.job.ahead.standalone_plan import load_standalone_plan
 
     precompile_kernels(None if job_file is None else load_standalone_plan(job_file))
     if folder is not None:
         folder.save()
+        if folder.target == AVX2:
+            add_avx512_kernels(folder)
 
 
 def _print_summary(folder: WritableKernelFolder | None, took_s: float, *, as_json: bool) -> None:
+    from trilith.base.jit.kernel_folder import WHEEL_KERNELS, active_kernel_folder
+
     found: dict[str, object] = dict.fromkeys(("folder", "target", "kernels", "added", "bytes"))
-    reported = f"kernels are in this machine's cache, after {took_s:.0f} s"
+    place = "this machine's cache" if active_kernel_folder() is None else "the installed wheel"
+    reported = f"kernels are in {place}, after {took_s:.0f} s"
     if folder is not None:
         files = folder.files()
         size = sum(file.stat().st_size for file in files)
@@ -130,8 +140,7 @@ def _print_summary(folder: WritableKernelFolder | None, took_s: float, *, as_jso
             added=folder.added,
             bytes=size,
         )
-        reported = (
-            f"{len(files)} kernels for {folder.target.cpu} ({folder.added} new, {size / 1e6:.1f} MB) after {took_s:.0f} s; "
-            f"set TRILITH_KERNELS={folder.path}"
-        )
+        reported = f"{len(files)} kernels for {folder.target.cpu} ({folder.added} new, {size / 1e6:.1f} MB) after {took_s:.0f} s"
+        if folder.path.resolve() != WHEEL_KERNELS.resolve():
+            reported += f"; set TRILITH_KERNELS={folder.path}"
     typer.echo(json.dumps({**found, "took_s": round(took_s, 3)}) if as_json else reported)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from scripts.add_kernels import add_kernels
 from tests.e2e.ray_up.machines import Command, Machine, Said, make_key
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def install_requirements() -> str | None:
 
 
 def build_wheel(folder: Path) -> Path:
-    """The wheel that `make wheel` builds, from a copy: builds leave things where they are done."""
+    """Build the wheel without kernels. This uses a copy, because a build leaves files in its sources."""
     source = folder / "source"
     ignored = shutil.ignore_patterns("__pycache__")
     shutil.copytree(ROOT / _PACKAGE, source / _PACKAGE, ignore=ignored)  # links become folders
@@ -62,6 +62,14 @@ def build_wheel(folder: Path) -> Path:
     )
     [wheel] = dist.iterdir()
     return wheel
+
+
+def add_kernels_of_job(wheel: Path, job: Path) -> None:
+    """Add kernels as `make wheel` does, but for one job and this CPU, so that the tests' cache supplies them."""
+    kernels = job.with_name("kernels")
+    warm_up = [sys.executable, "-m", "trilith", "warm-up", job, "--native", "--out", kernels]
+    subprocess.run(warm_up, cwd=ROOT, check=True)
+    add_kernels(wheel, kernels)
 
 
 class Cluster:
@@ -122,24 +130,6 @@ class Cluster:
         for name in ("~/trilith/ray.env", "~/trilith/constraints.txt"):
             mounts[name] = str(ROOT / mounts[name])
         return config
-
-
-def copy_compiled_kernels(venv: Path) -> None:
-    """Give an installed Trilith what this checkout has compiled: each machine takes a minute otherwise.
-
-    The sources are the same; numba looks at their time stamps, and where they stand does not matter.
-    """
-    [site] = (venv / "lib").glob("python*/site-packages")
-    for package in (ROOT / _PACKAGE).iterdir():
-        for compiled in package.rglob("__pycache__/*.nb[ci]"):
-            to = site / compiled.relative_to(ROOT)
-            to.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(compiled, to)
-        for source in package.rglob("kernels/*.py"):
-            installed = site / source.relative_to(ROOT)
-            if installed.exists() and installed.read_bytes() == source.read_bytes():
-                stamp = source.stat()
-                os.utime(installed, ns=(stamp.st_atime_ns, stamp.st_mtime_ns))
 
 
 def install_libraries(venv: Path) -> None:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base import PACKAGE_ROOT
 from trilith.base.errors import OperationalError, PsError
-from trilith.base.jit.kernel_target import Target
+from trilith.base.jit.kernel_target import AVX2, AVX512, AVX512_KERNELS, Target
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 VARIABLE = "TRILITH_KERNELS"
+# The folder that `make wheel` adds to the package. A source installation has none.
+WHEEL_KERNELS = PACKAGE_ROOT / "precompiled"
 _CONTENTS = "kernels.json"
 _SUFFIX = ".kernel"
 _CHECKSUM_BYTES = 16
@@ -66,27 +68,32 @@ class KernelFolder:
     def record_miss(self, kernel: str, types: str, why: str) -> None:
         """Log that a kernel could not be loaded from this folder. Only the first miss is a warning."""
         logger.debug("kernel %s(%s) %s", kernel, types, why)
-        if not self._has_reported:
+        # No folder has the kernels of trilith.torch (see base.jit.signatures).
+        if not self._has_reported and not kernel.startswith("torch."):
             self._has_reported = True
-            logger.warning(
-                "%s=%s: kernel %s %s. Missing kernels are compiled at run time, which can take a "
-                "minute. Add them with `trilith warm-up JOB.yaml --out %s`",
-                *(VARIABLE, self.path, kernel, why, self.path),
-            )
+            _warn(self.path, f"kernel {kernel} {why}")
 
     def _kernel_path(self, kernel: str, types: str) -> Path:
         """Return a kernel's file path, which includes a hash of the library versions and target CPU."""
         key = _digest(json.dumps([self._contents, types], sort_keys=True).encode())
-        return self.path / f"{kernel}-{key.hex()}{_SUFFIX}"
+        variant = "-avx512" if self._uses_avx512(kernel) else ""
+        return self.path / f"{kernel}{variant}-{key.hex()}{_SUFFIX}"
+
+    def _uses_avx512(self, kernel: str) -> bool:
+        return kernel in AVX512_KERNELS and self.target == AVX2 and not AVX512.missing_features()
 
 
 class WritableKernelFolder(KernelFolder):
     """A cache folder of compiled numba kernels, to which this process adds the kernels that it compiles."""
 
-    def __init__(self, path: Path, target: Target) -> None:
-        """Create the folder, and delete kernels of other versions or targets. Raises KernelFolderError."""
+    def __init__(self, path: Path, target: Target, *, writes_avx512: bool = False) -> None:
+        """Create the folder, and delete kernels of other versions or targets. Raises KernelFolderError.
+
+        writes_avx512: Whether this process compiles the kernels' AVX-512 versions (see base.jit.avx512).
+        """
         super().__init__(path, target)
         self.added = 0
+        self._writes_avx512 = writes_avx512
         self._cache_misses: set[tuple[str, str]] = set()
         self._offered_code: dict[tuple[str, str], bytes] = {}
         contents = json.dumps(self._contents, indent=2).encode()
@@ -116,7 +123,7 @@ class WritableKernelFolder(KernelFolder):
 
     def add_kernel(self, kernel: str, types: str, code: bytes, cpu: str) -> None:
         """Buffer a newly compiled kernel for save(), if it targets the folder's CPU."""
-        if cpu == self.target.cpu:
+        if cpu == (AVX512 if self._writes_avx512 else self.target).cpu:
             self._offered_code[kernel, types] = code
 
     def save(self) -> None:
@@ -134,6 +141,10 @@ class WritableKernelFolder(KernelFolder):
             raise self._write_error(error) from error
         self.added += len(self._cache_misses)
         self._cache_misses, self._offered_code = set(), {}
+
+    def _uses_avx512(self, kernel: str) -> bool:
+        del kernel
+        return self._writes_avx512
 
     def _write_error(self, error: OSError) -> KernelFolderError:
         return KernelFolderError(
@@ -175,24 +186,43 @@ def use_writable_folder(folder: WritableKernelFolder) -> None:
 
 @cache
 def active_kernel_folder() -> KernelFolder | None:
-    """Return this process's kernel folder, or None if there is none or it is unusable (which is logged)."""
+    """Return the first usable folder of TRILITH_KERNELS and the wheel, or None. Log each unusable one.
+
+    If the variable is set but empty, no folder is used.
+    """
     if _filling:
         return _filling[0]
-    named = os.environ.get(VARIABLE)
-    if not named:
-        return None
-    try:
-        return open_kernel_folder(Path(named).absolute())
-    except KernelFolderError as error:
-        logger.warning(
-            "%s=%s cannot be used: %s. Kernels are compiled at run time, which can take a minute. "
-            "Rebuild the folder with this installation by running `trilith warm-up JOB.yaml --out %s` "
-            "on a similar machine",
-            *(VARIABLE, named, error, named),
-        )
-        # Keep child processes from repeating the warning.
+    # After a warning, the changed variable keeps child processes from repeating it.
+    if named := os.environ.get(VARIABLE):
+        if folder := _open_or_warn(Path(named).absolute()):
+            return folder
         del os.environ[VARIABLE]
+    if VARIABLE not in os.environ and WHEEL_KERNELS.is_dir():
+        if folder := _open_or_warn(WHEEL_KERNELS):
+            return folder
+        os.environ[VARIABLE] = ""
+    return None
+
+
+def _open_or_warn(path: Path) -> KernelFolder | None:
+    try:
+        return open_kernel_folder(path)
+    except KernelFolderError as error:
+        _warn(path, str(error))
         return None
+
+
+def _warn(path: Path, problem: str) -> None:
+    if path == WHEEL_KERNELS:
+        source = "the wheel"
+        remedy = f"Install a wheel that was built for this machine, or run `trilith warm-up --out {path}`"
+    else:
+        source = f"{VARIABLE}={path}"
+        remedy = f"Run `trilith warm-up JOB.yaml --out {path}` with this installation, on a similar machine"
+    logger.warning(
+        "cannot load kernels from %s: %s. Compiling them instead can take a minute. %s",
+        *(source, problem, remedy),
+    )
 
 
 @cache
@@ -203,7 +233,7 @@ def _build_environment() -> dict[str, str]:
     sources = [
         *sorted(PACKAGE_ROOT.glob("*/kernels/*.py")),
         *sorted(PACKAGE_ROOT.glob("*/*/kernels/*.py")),
-        *(Path(__file__).with_name(name) for name in ("decorators.py", "numba_private.py")),
+        *sorted(Path(__file__).parent.glob("*.py")),
     ]
     return {
         "system": f"{sys.platform} {platform.machine()}",

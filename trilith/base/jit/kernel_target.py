@@ -26,14 +26,18 @@ class Target:
         return sorted({*self.needs} - {*_host_cpu_features()})
 
 
+AVX2 = Target("x86-64-v3", _X86_64_V3)
+AVX512 = Target(
+    "x86-64-v4", (*_X86_64_V3, "avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl")
+)
+# These matrix products are faster with AVX-512, so a folder for AVX2 has a second version of them.
+AVX512_KERNELS = ("model.kernels.mlp.add_mlp", "model.kernels.sparse_product.sparse_backward")
+
+
 def portable_target() -> Target:
     """Return a target that nearly all servers of this architecture, including this one, can run."""
-    wide = Target("x86-64-v3", _X86_64_V3)
-    return (
-        wide
-        if platform.machine() == "x86_64" and not wide.missing_features()
-        else Target("generic")
-    )
+    has_avx2 = platform.machine() == "x86_64" and not AVX2.missing_features()
+    return AVX2 if has_avx2 else Target("generic")
 
 
 def native_target() -> Target:

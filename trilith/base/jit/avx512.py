@@ -1,0 +1,49 @@
+"""Add AVX-512 versions of a few kernels to a portable folder (docs/design/library.md#builds).
+
+numba compiles for one CPU in each process, so a child process does this. It runs none of the kernels.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from trilith.base.jit.kernel_folder import (
+    KernelFolderError,
+    WritableKernelFolder,
+    use_writable_folder,
+)
+from trilith.base.jit.kernel_target import AVX2, AVX512, AVX512_KERNELS
+
+
+def add_avx512_kernels(folder: WritableKernelFolder) -> None:
+    """Complete a folder for AVX2, from the process that filled it. Raises KernelFolderError."""
+    settings = {"NUMBA_CPU_NAME": AVX512.cpu, "PYTHONPATH": os.pathsep.join(sys.path)}
+    command = [sys.executable, "-P", "-m", __name__, str(folder.path)]
+    done = subprocess.run(  # noqa: S603  # this module
+        command, env=os.environ | settings, capture_output=True, text=True, check=False
+    )
+    if done.returncode:
+        why = done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
+        raise KernelFolderError(f"cannot compile for AVX-512 ({why}); try again, or use --native")
+    folder.added += int(done.stdout)
+
+
+def _compile(path: Path) -> int:
+    """Add the missing kernels to the folder, and return their number."""
+    from trilith.base.jit.signatures import all_kernels, signatures_of
+
+    folder = WritableKernelFolder(path, AVX2, writes_avx512=True)
+    use_writable_folder(folder)
+    kernels = all_kernels()
+    for name in AVX512_KERNELS:
+        for signature in signatures_of(name):
+            kernels[name].compile(signature)
+    folder.save()
+    return folder.added
+
+
+if __name__ == "__main__":
+    sys.stdout.write(str(_compile(Path(sys.argv[1]))))
