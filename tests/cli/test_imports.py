@@ -43,6 +43,7 @@ def test_fitting_a_model_imports_neither_the_cluster_nor_grpc():
         "import sys, trilith\n"
         "clicks = {'item': ['lamp', 'chair'] * 500, 'click': [1, 0] * 500}\n"
         "trilith.Model(label='click').fit(clicks)\n"
+        "assert not trilith.job.schema.job_file.job_schema.cache_info().misses, 'it is slow'\n"
         "print(*sys.modules)"
     )
     output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=240)

@@ -16,8 +16,10 @@ from trilith.job.recipe.definition import DATA_FOLDER
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import Document
 from trilith.job.schema.events import LabelSection
-from trilith.job.schema.job_file import job_schema, validate_job
+from trilith.job.schema.job_file import validate_job
 from trilith.job.schema.problems import did_you_mean
+from trilith.job.schema.settings import JobSettings
+from trilith.job.schema.train_section import TrainSection
 from trilith.model.models import MODELS
 
 if TYPE_CHECKING:
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     Keys = dict[str, Any]
 
 _LABEL_KEYS = tuple(name for name in LabelSection.model_fields if name != "column")
+_TRAIN_KEYS = [key.metadata.get("alias", key.name) for key in fields(TrainSection) if key.metadata]
 DEFAULT_LABEL = "label"
 # The event time of a recommender, of selection rules, or of a bandit with stored attributes, without `time`.
 IN_ORDER = {"records_per_s": 1}
@@ -89,12 +92,11 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
         found = keys["model"].get("kind")
         hint = did_you_mean(str(found), MODELS)
         raise SpecError(f"there is no model kind {found}{hint}; use one of {', '.join(MODELS)}")
-    schema = job_schema()
     homes: dict[str, str | None] = {
-        **dict.fromkeys(schema["$defs"]["TrainSection"]["properties"], "train"),
+        **dict.fromkeys(_TRAIN_KEYS, "train"),
         **{field.name: "model" for field in fields(options) if field.metadata},
         **dict.fromkeys(_LABEL_KEYS, "label"),
-        **dict.fromkeys(schema["properties"]),
+        **dict.fromkeys(JobSettings.model_fields),
     }
     context = _feature_entries(others.pop("context", ())) if is_recommender(keys) else []
     for name, value in others.items():
