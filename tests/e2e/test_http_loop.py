@@ -178,7 +178,7 @@ def test_only_items_reported_as_shown_become_examples(tmp_path: Path, caplog) ->
         web.ask("/v1/shown", {"request_id": "http", "items": ["ad", None, None, "desk"]})
         wait_learned(3)
     result = CliRunner().invoke(app, ["join", str(tmp_path / "job.yaml"), "--to-end"])
-    assert "1 reports missing\n1 reports unmatched" in result.output
+    assert "1 reports missing, 1 reports unmatched" in result.output.replace("\n", ", ")
     assert "1 requests set will_report, but no report" in caplog.text + result.output
     assert sorted(
         (record["request_id"], record["position"], record["item"], record["propensity"])

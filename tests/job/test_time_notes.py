@@ -23,7 +23,7 @@ def time_warning(folder: Path, times: Sequence[object], **event_time: Any) -> st
     """Return the warning about times that both `train` and `validate` print, or "" if there is none."""
     lines = [f'"{time}",u{i % 7},{int(i % 3 == 0)}' for i, time in enumerate(times)]
     notes = [
-        " ".join(line.split())
+        " ".join(line.removeprefix("==>").split())
         for output in outputs(folder, lines, event_time={"column": "ts", **event_time})
         for line in output.splitlines()
         if "ts holds" in line
