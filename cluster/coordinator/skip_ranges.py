@@ -7,7 +7,7 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.base.formatting import format_timestamp
+from trilith.base.formatting import format_timestamp, summarize_reasons
 from trilith.ingest.sources.passes import SourcePass, skipped_ranges_in_pass
 from trilith.ingest.stream.offset_ranges import subtract_ranges, union_ranges
 from trilith.model.assembly.event_time import OffsetClock
@@ -55,7 +55,7 @@ def merge_skip_ranges(plan: Plan, store: CheckpointStore, target: Manifest, skip
     learned = _trained_ranges(target, skips, passes)
     if learned:
         before = _last_epoch_before_skips(store, skips, passes)
-        parts = "; ".join(_describe_ranges(target, partition, learned) for partition in learned)
+        parts = summarize_reasons(_describe_ranges(target, name, learned) for name in learned)
         advice = (
             "no retained checkpoint precedes those records"
             if before is None

@@ -14,7 +14,7 @@ from tests.seeds import seed_of
 from trilith.base import formatting
 from trilith.cli import join
 from trilith.cli.admin import progress as admin_progress
-from trilith.cli.progress_line import progress_line
+from trilith.cli.progress_line import ProgressEvents, progress_line
 from trilith.cli.reporter import LineReporter, progress_panel
 from trilith.worker.metrics.diagnosis import Underperformance
 from trilith.worker.metrics.loop_diagnosis import LoopProblem
@@ -107,6 +107,7 @@ def test_a_usual_job_keeps_its_main_fields() -> None:
         examples_per_s=98_765.0,
         auc=0.75123,
         log_loss=0.41234,
+        ranking={"gauc": None},  # unknown, so it must not displace a field
         rows=1_234_567,
         staleness_p99_s=0.61,
     )
@@ -115,16 +116,31 @@ def test_a_usual_job_keeps_its_main_fields() -> None:
     )
 
 
-def test_a_growing_count_is_reported_at_each_power_of_ten() -> None:
+@pytest.mark.parametrize(
+    ("counts_by_time", "reported"),
+    [
+        ({0: 0, 1: 1, 2: 9, 3: 10, 4: 99, 5: 1_000}, ["1", "10", "1,000"]),
+        ({0: 100, 599: 200, 600: 300, 1_199: 400, 1_200: 400, 9_000: 400}, ["100", "300", "400"]),
+        ({0: 500, 1: 0, 2: 3}, ["500", "3"]),  # a rollback
+        ({9_000: 100, 0: 100, 599: 200, 600: 300}, ["100", "300"]),  # a new coordinator
+    ],
+)
+def test_a_growing_count_is_reported_at_each_power_of_ten_and_every_ten_minutes(
+    counts_by_time, reported
+) -> None:
     out = io.StringIO()
     reporter = LineReporter(Console(file=out))
-    for count in (0, 1, 9, 10, 99, 1_000):
-        reporter.show_progress(RunProgress(quarantined={"no label": count}))
-    assert re.findall(r"quarantined: ([\d,]+)\n    \1 × no label", out.getvalue()) == [
-        "1",
-        "10",
-        "1,000",
-    ]
+    for elapsed_s, count in counts_by_time.items():
+        reporter.show_progress(RunProgress(elapsed_s=elapsed_s, quarantined={"no label": count}))
+    assert re.findall(r"quarantined: ([\d,]+)\n    \1 × no label", out.getvalue()) == reported
+
+
+@pytest.mark.parametrize("state", ["paused", "rolling back", "failed", "finished"])
+def test_a_stall_is_resolved_only_when_the_job_trains_again(state) -> None:
+    events = ProgressEvents()
+    assert list(events.update(RunProgress(stall="no data"), "")) == ["warning: no data"]
+    assert list(events.update(RunProgress(state=state), "")) == []
+    assert list(events.update(RunProgress(), "")) == ["resolved: stalled"]
 
 
 def test_the_joiners_lines_fit_and_keep_every_count(rng) -> None:
@@ -159,8 +175,8 @@ def test_compact_counts_keep_three_digits(value, text) -> None:
     ("reasons", "text"),
     [
         ("abc", "3 × c; 2 × b; 1 × a"),
-        ("abcd", "4 × d; 3 × c; 2 × b; 1 × other reasons (1)"),
-        ("abcde", "5 × e; 4 × d; 3 × c; 3 × other reasons (2)"),
+        ("abcd", "4 × d; 3 × c; 2 × b; 1 × one other reason"),
+        ("abcde", "5 × e; 4 × d; 3 × c; 3 × one of 2 other reasons"),
     ],
 )
 def test_the_three_most_frequent_reasons_are_shown_with_a_total_of_the_rest(reasons, text) -> None:

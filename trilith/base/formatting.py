@@ -126,7 +126,8 @@ def limit_reason_counts(counts: Mapping[str, int]) -> list[tuple[str, int]]:
     """Return the three most frequent reasons with their counts, followed by the total of the others."""
     ranked = Counter(counts).most_common()
     if others := [count for _, count in ranked[REASONS_SHOWN:]]:
-        ranked[REASONS_SHOWN:] = [(f"other reasons ({len(others):,})", sum(others))]
+        what = f"one of {len(others):,} other reasons" if others[1:] else "one other reason"
+        ranked[REASONS_SHOWN:] = [(what, sum(others))]
     return ranked
 
 

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 TRAINING = "training"
 # Above this count, the digits would crowd out the other fields.
 _MOST_EXACT_EXAMPLES = 10**10
+# A count that grows without gaining a digit is reported again after this time.
+_REPEAT_S = 600.0
 
 
 class Condition(NamedTuple):
@@ -65,7 +67,9 @@ def _quality_fields(progress: RunProgress) -> Iterator[str]:
         )
         yield f"hr@{top.k} {own} (popular {popular})"
     ranking = [
-        f"{name} {formatting.format_metric(value)}" for name, value in progress.ranking.items()
+        f"{name} {formatting.format_metric(value)}"
+        for name, value in progress.ranking.items()
+        if value is not None
     ]
     yield from ranking[:1]
     if progress.rmse is not None:
@@ -114,23 +118,28 @@ class ProgressEvents:
     def __init__(self) -> None:
         # The signature of each condition that was reported, by flag.
         self._reported: dict[str, str] = {}
-        self._digits: dict[str, int] = {}
+        # Each count when it was last reported, with the elapsed time.
+        self._counts: dict[str, tuple[int, float]] = {}
 
     def update(self, progress: RunProgress, line: str) -> Iterator[str]:
-        """Yield an event for each condition that has begun, changed or ended, and each count that gained a digit.
+        """Yield an event for each condition that has begun, changed or ended, and each count that has grown.
 
         A condition that the job logs itself is reported only if its flag did not fit into `line`.
         """
         conditions = {condition.flag: condition for condition in current_conditions(progress)}
-        for flag in [flag for flag in self._reported if flag not in conditions]:
-            del self._reported[flag]
-            if not progress.finished:
+        # A job that is paused or has ended detects no stall, which does not mean that the stall is over.
+        if progress.state == TRAINING:
+            for flag in [flag for flag in self._reported if flag not in conditions]:
+                del self._reported[flag]
                 yield f"resolved: {flag}"
         for flag, text, is_logged in conditions.values():
             signature = error_signature(text)
             if self._reported.get(flag) != signature and not (is_logged and flag in line):
                 self._reported[flag] = signature
                 yield f"warning: {text}"
+        yield from self._count_events(progress)
+
+    def _count_events(self, progress: RunProgress) -> Iterator[str]:
         counts = {
             "records quarantined": sum(progress.quarantined.values()),
             "examples later than source.lateness allows": progress.late,
@@ -138,6 +147,10 @@ class ProgressEvents:
         }
         reasons = formatting.summarize_reason_counts(progress.quarantined, "\n")
         for (what, count), details in zip(counts.items(), (f"\n{reasons}", "", ""), strict=True):
-            if count and len(str(count)) > self._digits.get(what, 0):
-                self._digits[what] = len(str(count))
+            before, at_s = self._counts.get(what, (0, 0.0))
+            # A rollback lowers the counts, and a new coordinator restarts the timer.
+            before, at_s = self._counts[what] = min(before, count), min(at_s, progress.elapsed_s)
+            has_more_digits = not before or len(str(count)) > len(str(before))
+            if count > before and (has_more_digits or progress.elapsed_s >= at_s + _REPEAT_S):
+                self._counts[what] = count, progress.elapsed_s
                 yield f"warning: {what}: {count:,}{details}"

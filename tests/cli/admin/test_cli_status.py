@@ -62,10 +62,13 @@ def test_status_starts_with_a_verdict(server: AdminServer, job: RecordingJob) ->
 
     assert first_lines() == ["HEALTHY: clicks has no problems"]
     assert first_lines(state="stopped") == ["STOPPED: clicks no longer trains"]
+    for unlisted in ({"state": "failed"}, {"paused": ("training",)}, {"store": STATUS.store}):
+        assert first_lines(**unlisted) == ["WARNING: clicks needs attention; see its status below"]
     problems = (
         Problem("bad", "Checkpoints are not being saved", "training continues", "store"),
         Problem("bad", "1 shard without a leader", "", "leader", "Checkpoints are not being saved"),
         Problem("warning", "Publishing is paused", "ps-admin resume publishing", "paused"),
+        Problem("warning", "The model is poor", "likely cause: noise; add features", "quality"),
     )
     assert first_lines(problems=problems) == [
         "UNHEALTHY: Checkpoints are not being saved",
@@ -74,6 +77,9 @@ def test_status_starts_with_a_verdict(server: AdminServer, job: RecordingJob) ->
         "effect: 1 shard without a leader",
         "WARNING: Publishing is paused",
         "to do: ps-admin resume publishing",
+        "WARNING: The model is poor",
+        "likely cause: noise",
+        "to do: add features",
     ]
     assert set(NEXT_STEPS) == set(get_args(Kind))
 

@@ -170,6 +170,7 @@ def test_a_rollback_names_the_records_that_it_cannot_skip(started):
     for epoch, skips, why in (
         (first, {"p": ((9, 12),)}, "9 to 10 of p, where the checkpoint is at 10; no retained"),
         (second, {"p": ((10, 12),)}, f"roll back to checkpoint {first},"),
+        (second, dict.fromkeys("abcde", ((10, 12),)), "of c, where .* 20; and 2 more; roll back"),
         (
             second,
             {"z": ((0, 1),)},

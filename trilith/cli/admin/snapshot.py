@@ -37,8 +37,6 @@ Examples:
 
 snapshot_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
-# The number of damaged files to list. --json lists all of them.
-
 
 class ExportFormat(StrEnum):
     STORE = "store"

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from rich.console import RenderableType
 
-    from trilith.cluster.coordinator.reports import JobStatus, Kind
+    from trilith.cluster.coordinator.reports import JobStatus, Kind, Problem
 
 _RESTARTS = "wait for the restart; if the problem lasts, check the job's log and the machine"
 _CHECK_LOG = "if the problem lasts, check the job's log"
@@ -46,9 +46,7 @@ NEXT_STEPS: Mapping[Kind, str | None] = {
 def render_verdict(status: JobStatus) -> RenderableType:
     """Render the verdict, then each problem with its next step and its effects, worst first."""
     if not status.problems:
-        if status.state == "stopped":
-            return Text(f"STOPPED: {status.job} no longer trains", "bold")
-        return Text(f"HEALTHY: {status.job} has no problems", "bold green")
+        return _render_without_problems(status)
     grid = Table.grid(padding=(0, 1))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
@@ -59,8 +57,27 @@ def render_verdict(status: JobStatus) -> RenderableType:
             continue
         label = "UNHEALTHY:" if problem.level == "bad" else "WARNING:"
         grid.add_row(Text(label, f"bold {color}"), Text(problem.text, color))
-        step = NEXT_STEPS.get(problem.kind)
-        if step and problem.advice:
-            grid.add_row("", Text(problem.advice, "dim"))
-        grid.add_row(Text("  to do:", "dim"), Text(step or problem.advice or _CHECK_LOG))
+        explanation, step = _explain(problem)
+        if explanation:
+            grid.add_row("", Text(explanation, "dim"))
+        grid.add_row(Text("  to do:", "dim"), Text(step or _CHECK_LOG))
     return grid
+
+
+def _render_without_problems(status: JobStatus) -> Text:
+    if status.state == "stopped":
+        return Text(f"STOPPED: {status.job} no longer trains", "bold")
+    # A job of the first release lists no problems, even if its status shows one.
+    if status.state == "failed" or status.paused or (status.store and status.store.state != "ok"):
+        return Text(f"WARNING: {status.job} needs attention; see its status below", "bold yellow")
+    return Text(f"HEALTHY: {status.job} has no problems", "bold green")
+
+
+def _explain(problem: Problem) -> tuple[str, str]:
+    """Return a problem's explanation and its next step. Either may be empty."""
+    if step := NEXT_STEPS.get(problem.kind):
+        return problem.advice, step
+    if problem.advice.startswith("likely cause:"):
+        cause, _, remedy = problem.advice.partition("; ")
+        return cause, remedy
+    return "", problem.advice
