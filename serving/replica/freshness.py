@@ -74,20 +74,29 @@ class StalenessSummary:
 
 
 class StalenessWindow:
-    """A thread-safe ring buffer of the staleness of the last `capacity` model updates."""
+    """A thread-safe ring buffer of the staleness of the last `capacity` model updates.
+
+    Updates from a backfill are as old as their events. They are forgotten when a shard's first live update arrives.
+    """
 
     def __init__(self, capacity: int = 4_096) -> None:
         self._ring = np.zeros(capacity, dtype=np.float64)
-        self._recorded = 0
+        self._recorded = self._forgotten = 0
+        self._in_history: set[int] = set()
         self._by_shard: dict[int, float] = {}
         self._summary = StalenessSummary(blocks=0, p50_s=None, p99_s=None, max_s=None)
         self._lock = threading.Lock()
 
-    def record(self, staleness_s: float, shard: int = 0) -> None:
+    def record(self, staleness_s: float, shard: int = 0, *, is_history: bool = False) -> None:
         """Record one model update's staleness in seconds, replacing the oldest value."""
         with self._lock:
             self._by_shard[shard] = staleness_s
-            self._ring[self._recorded % len(self._ring)] = staleness_s
+            if is_history:
+                self._in_history.add(shard)
+            elif shard in self._in_history:
+                self._in_history.remove(shard)
+                self._forgotten = self._recorded
+            self._ring[(self._recorded - self._forgotten) % len(self._ring)] = staleness_s
             self._recorded += 1
 
     def staleness_by_shard(self) -> dict[int, float]:
@@ -99,7 +108,7 @@ class StalenessWindow:
         """Return the staleness percentiles of recent model updates, and the count of all updates recorded."""
         with self._lock:
             if self._summary.blocks != self._recorded:
-                seen = np.sort(self._ring[: self._recorded])
+                seen = np.sort(self._ring[: self._recorded - self._forgotten])
                 # This equals np.percentile, which takes several times as long.
                 ranks = np.multiply((0.5, 0.99, 1.0), len(seen) - 1)
                 percentiles = np.interp(ranks, np.arange(len(seen)), seen)
