@@ -12,12 +12,12 @@ from tests.conditions import until
 from tests.e2e.counted import total_views_and_clicks
 from tests.e2e.processes import start_command
 from tests.ports import free_port
+from tests.site_job import JOB_TEXT
 from trilith.api.client import Client
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.offline.store import OfflineStore
-from trilith.demo.job import JOB_TEXT
 from trilith.demo.site import ClickModel, Site
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import NOT
@@ -46,7 +46,7 @@ END_S = 120.0
 def write_job(
     folder: Path, store: str = "store", *, counts: bool = False
 ) -> tuple[Path, str, str, str]:
-    """The demo's job with a store, at fixed ports: its file, and where it serves, takes events, and is operated. counts: whether it
+    """The site's job with a store, at fixed ports: its file, and where it serves, takes events, and is operated. counts: whether it
     has statistics.
     """
     serve, events, admin = (f"127.0.0.1:{free_port()}" for _ in range(3))
@@ -152,7 +152,7 @@ class ClosedLoop:
             self._client,
             self._clock,
             self.taste,
-            seconds=600,
+            start_us=self._clock.now_us() - round(600e6 * self._speed),
             speed=self._speed,
             per_s=self._per_s,
             delay_s=0.05,

@@ -10,24 +10,26 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from typer.testing import CliRunner
+from typer.testing import CliRunner, Result
 
 from tests.browser import LEAST_INK, Look, browser, chart_coverage, open_page, take_screenshot
 from tests.e2e.slates import check_self_contained
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
 from trilith.demo.comparison import Comparison
-from trilith.demo.earnings import FrozenCopy, compute_earnings
-from trilith.demo.findings import exactly_once_tile
+from trilith.demo.earnings import compute_earnings
+from trilith.demo.findings import exactly_once_tile, headline
+from trilith.demo.history import FILE, History, write_history
 from trilith.demo.page import demo_page
-from trilith.demo.run import DemoResult
-from trilith.demo.site import ClickModel, Visit
+from trilith.demo.run import DemoResult, Outage, Sync
+from trilith.demo.site import USERS, ClickModel, Visit
 from trilith.demo.summary import summarize
 from trilith.model.batch import Batch
 from trilith.ps.state.counters import WindowedCounters
+from trilith.serving.replica.replica import SyncTotals
 from trilith.tools.report.page import render_page
 from trilith.worker.metrics.progress import RunProgress
-from trilith.worker.metrics.progressive import ProgressiveMetrics
+from trilith.worker.metrics.verdict import Verdict
 from trilith.worker.stream.micro_batch import MicroBatch
 
 if TYPE_CHECKING:
@@ -59,28 +61,40 @@ KEYS = {
     "predict_errors",
     "last_quarter_auc",
     "last_quarter_oracle_auc",
+    "examples_applied",
+    "frozen_at_s",
+    "rows_per_sync",
     *(f"{name}_clicks_per_request" for name in ("live", "frozen", "random", "oracle")),
 }
 # A run shows the whole system once these are above zero.
-SHOWN = ("rows_expired", "user_rows_admitted", "records_replayed", "outage_requests", "examples")
+SHOWN = ("rows_expired", "user_rows_admitted", "records_replayed", "outage_requests", "new_items")
+HISTORY = 40_000
+
+
+def run_demo(out: Path, seconds: int) -> Result:
+    options = ["--seconds", str(seconds), "--history", str(HISTORY), "--out", str(out)]
+    return CliRunner().invoke(app, ["demo", *options])
 
 
 def run_trained_demo(folder: Path) -> tuple[Path, dict[str, Any]]:
     """Where a demo has reported, and its figures. On a busy machine it takes longer to learn anything."""
-    for seconds in (7, 20, 60):
+    for seconds in (4, 20, 60):
         out = folder / str(seconds)
-        result = CliRunner().invoke(app, ["demo", "--seconds", str(seconds), "--out", str(out)])
+        result = run_demo(out, seconds)
         assert result.exit_code == 0, result.output
         summary = json.loads((out / "summary.json").read_text(encoding="utf-8"))
         if all(summary[key] is not None for key in KEYS) and all(map(summary.get, SHOWN)):
             break
-    assert result.output.count("  oracle ") == 2
+    phases = [line for line in result.output.splitlines() if line.startswith("━━")]
+    findings = [line for line in result.stdout.splitlines() if str(out) not in line]
+    assert len(phases) == 5
+    assert max(map(len, phases + findings)) <= 100
     for line in (
         "against random ranking",
         "Frequency filter",
         "Expiry",
         "Sync",
-        "shard 0 has recovered",
+        "5. Recovered",
         "trilith init FILE",
     ):
         assert line in result.output
@@ -98,14 +112,14 @@ def test_the_demo_learns_serves_and_reports(demo: tuple[Path, dict[str, Any]]) -
     out, summary = demo
     assert summary.keys() >= KEYS
     assert all(isinstance(summary[key], int | float) for key in KEYS)
-    assert summary["examples"] > 0
+    assert summary["examples"] > summary["history_events"] == HISTORY
     assert summary["predict_requests"] > 0
     assert summary["predict_errors"] == 0
-    assert summary["examples"] <= summary["shown"] == 25 * summary["predict_requests"]
+    assert summary["examples"] - HISTORY <= summary["shown"] == 25 * summary["predict_requests"]
     assert summary["rows"] == summary["rows_admitted"] - summary["rows_expired"]
     html = (out / "report.html").read_text(encoding="utf-8")
     check_self_contained(html)
-    assert html.count("data-chart=") >= 8
+    assert html.count("data-chart=") == 6
     assert "nothing was measured" not in html
 
 
@@ -115,16 +129,17 @@ def test_demo_shows_admission_expiry_sync_and_shard_recovery(demo) -> None:
     assert all(summary[key] > 0 for key in SHOWN)
     assert summary["user_rows_admitted"] < summary["user_ids_seen"]
     assert summary["bytes_per_sync"] > 8 * summary["rows_per_sync"] > 0
+    assert 0 < summary["live_rows_per_sync"] < summary["rows"] / 10
     assert summary["examples_applied"] == summary["examples_logged"] == summary["examples"]
     assert summary["views_miscounted"] == 0
     html = (out / "report.html").read_text(encoding="utf-8")
     assert "not measured" not in html
-    assert "Recovery from a killed shard" in html
+    assert "It survives a killed shard" in html
 
 
 @pytest.mark.parametrize(
     ("applied", "miscounted", "good"),
-    [(9, 0, True), (8, 0, False), (10, 0, False), (9, 1, False), (None, 0, True), (None, 2, False)],
+    [(9, 0, True), (8, 0, False), (10, 0, False), (9, 1, False), (0, 0, False)],
 )
 def test_any_difference_from_the_log_fails_the_exactly_once_check(
     applied, miscounted, good
@@ -143,7 +158,7 @@ def test_the_demo_fails_if_the_shard_loses_an_update(tmp_path, monkeypatch) -> N
         "merge",
         lambda self, rows, updates: rows if next(calls) % 2 else merge(self, rows, updates),
     )
-    result = CliRunner().invoke(app, ["demo", "--seconds", "6", "--out", str(tmp_path)])
+    result = run_demo(tmp_path, 2)
     assert (result.exit_code, "FAILED" in result.output) == (1, True), result.output
 
 
@@ -155,7 +170,7 @@ def test_demo_report_draws_all_charts(
     with open_page(browser, (demo[0] / "report.html").as_uri(), look) as page:
         take_screenshot(page, f"report-{look}")
         drawn = chart_coverage(page)
-        assert len(drawn) == page.locator("[data-chart]").count() >= 8
+        assert len(drawn) == page.locator("[data-chart]").count() == 6
         assert min(drawn) > LEAST_INK
 
 
@@ -185,7 +200,7 @@ def test_all_rankings_are_scored_on_the_same_visits() -> None:
     truth = TASTE.probability(np.array([3]), items, np.array([0]))
     visits = [Visit(at_s, 0, 3, items, np.array([1, 0])) for at_s in (1.0, 2.0)]
     highest_id_first: Any = SimpleNamespace(predict=lambda columns: columns["item"])
-    found = compute_earnings(visits, TASTE, FrozenCopy(highest_id_first, 1.5))
+    found = compute_earnings(visits, TASTE, highest_id_first)
     assert found is not None
     for name, (first, second) in {
         "live": truth[[1, 0]],
@@ -193,9 +208,37 @@ def test_all_rankings_are_scored_on_the_same_visits() -> None:
         "random": np.full(2, truth.mean()),
         "oracle": np.sort(truth)[[-1, -2]],
     }.items():
-        assert found.clicks_since_freeze(name) == pytest.approx(first + second / 2**0.5)
-    assert found.clicks["frozen"][0] == found.clicks["live"][0]
-    assert compute_earnings(visits, TASTE, FrozenCopy(highest_id_first, 2.5)) is None
+        assert found.clicks[name] == pytest.approx([first + second / 2**0.5] * 2)
+    assert compute_earnings([], TASTE, highest_id_first) is None
+
+
+def test_a_history_has_both_rare_and_returning_users_in_time_order(tmp_path: Path) -> None:
+    end_us = 1_700_000_000_000_000
+    write_history(History(HISTORY + 1, end_us), TASTE, tmp_path)
+    table = pa.ipc.open_file(tmp_path / FILE).read_all()
+    times, users = table["event_ts_us"].to_numpy(), table["user"].to_numpy()
+    assert len(times) == HISTORY + 1
+    assert (np.diff(np.append(times, end_us)) > 0).all()
+    impressions = np.unique(users[users >= USERS], return_counts=True)[1]
+    # The default history needs this share of returning users to hold a million embeddings.
+    assert np.bincount(impressions) / HISTORY == pytest.approx([0, 0.15, 0.4], abs=0.01)
+
+
+def test_live_metrics_leave_out_the_history_and_the_check_leaves_out_the_recovery() -> None:
+    # The sync at 1 s has the history's age as its staleness, and the one at 5 s waited for the shard.
+    delays = {1: 5e5, 3: 0.2, 5: 3.0, 7: 0.2}
+    syncs = [
+        Sync(at_s, SyncTotals(n + 1, 1_000 + 10 * n, 0), delay_s)
+        for n, (at_s, delay_s) in enumerate(delays.items())
+    ]
+    seen = DemoResult(10, Comparison(ManualClock(), TASTE), 2, syncs=syncs, caught_up_s=1, live_s=2)
+    assert headline(summarize(seen)) == Verdict(False, "These checks failed: Staleness, p99.")
+    seen.outage = Outage(killed_s=4, recovered_s=4.5, synced_s=5, lost_records=1)
+    summary = summarize(seen)
+    assert headline(summary).good
+    assert summary["steady_staleness_p99_s"] == 0.2
+    assert summary["staleness_p99_s"] == pytest.approx(3.0, abs=0.1)
+    assert (summary["live_rows_per_sync"], summary["rows_per_sync"]) == (10, 1_030 / 4)
 
 
 def test_last_quarter_covers_the_most_recent_examples() -> None:
@@ -223,9 +266,7 @@ def test_last_quarter_covers_the_most_recent_examples() -> None:
 @pytest.mark.parametrize("seconds", [0, 1])
 def test_run_without_examples_still_has_a_report(seconds: int) -> None:
     final = RunProgress(elapsed_s=float(seconds), epoch=1)
-    seen = DemoResult(
-        ProgressiveMetrics(), final, (final,) * seconds, Comparison(ManualClock(), TASTE), (), {}, 2
-    )
+    seen = DemoResult(HISTORY, Comparison(ManualClock(), TASTE), 2, [final] * seconds)
     summary = summarize(seen)
     assert summary.keys() >= KEYS
     assert summary["auc"] is None

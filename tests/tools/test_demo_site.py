@@ -6,7 +6,7 @@ from trilith.demo.site import ClickModel, Site
 
 def test_a_demo_that_ends_late_sends_no_event_from_the_future(monkeypatch):
     clock, times = ManualClock(), []
-    site = Site(None, clock, ClickModel(), seconds=10, speed=1_000, per_s=1)
+    site = Site(None, clock, ClickModel(), start_us=clock.now_us() - 10**10, speed=1_000, per_s=1)
     monkeypatch.setattr(site, "_simulate_visit", lambda now_us: (times.append(now_us), site.stop()))
     clock.advance_s(45)
     site._visitor_loop()

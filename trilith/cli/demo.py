@@ -1,9 +1,9 @@
-"""The `trilith demo` command: serve, log, join and train on synthetic traffic in one process."""
+"""The `trilith demo` command: catch up on a synthetic history, then serve and train live, in one process."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,17 +13,33 @@ from trilith.cli.output_files import is_foreign_file, write_output
 from trilith.cli.report_file import REPORT_SIGNATURE
 
 if TYPE_CHECKING:
+    import threading
     from collections.abc import Mapping
 
+    from trilith.cli.reporter import Reporter
     from trilith.demo.run import DemoResult
     from trilith.demo.summary import Number
 
 
 _FILES = {"quarantine.jsonl", "summary.json", "report.html"}
+_SECONDS, _HISTORY_EVENTS = 15.0, 3_200_000
+_COLUMNS = 100
 
 
 def demo(
-    seconds: Annotated[float, typer.Option(min=2.0, help="Seconds to run the demo.")] = 60.0,
+    seconds: Annotated[
+        float, typer.Option(min=2.0, help="Seconds to run the simulated site, after the history.")
+    ] = _SECONDS,
+    history: Annotated[
+        int | None,
+        typer.Option(
+            min=1_000,
+            max=100_000_000,
+            metavar="N",
+            help=f"Number of events in the history. Default: {_HISTORY_EVENTS:,}, or proportionally fewer "
+            f"if --seconds is below {_SECONDS:g}.",
+        ),
+    ] = None,
     out: Annotated[Path, typer.Option(help="Folder for the summary and report.")] = Path(
         "runs/demo"
     ),
@@ -32,69 +48,89 @@ def demo(
 ) -> None:
     """Run a one-minute demo that trains and serves a model on synthetic traffic.
 
-    Simulated visitors see the slates that the model chooses, and click on some items. The model trains on these
-    events while it serves. Its clicks are compared with those of random ranking, a frozen copy of the model, and
-    an oracle that knows the true preferences. Rare IDs are filtered, idle embeddings expire, and the shard is
-    killed once and restored. The demo prints a summary and writes summary.json and report.html. It exits
-    with 1 if any example was lost or applied twice.
+    One job catches up on a week of a simulated site's history, while it filters rare IDs and expires idle
+    embeddings. It then goes live: visitors see the slates that the model chooses, new items appear, and the
+    model trains on the clicks while it serves. The shard is killed once and restored. The demo prints its
+    findings and writes summary.json and report.html. It exits with 1 if any example was lost or applied twice.
 
     \b
     Examples:
       trilith demo
-      trilith demo --seconds 20 --out runs/short
+      trilith demo --seconds 5 --out runs/short
     """
+    events = history or round(_HISTORY_EVENTS * min(1.0, seconds / _SECONDS))
     with exit_on_error("demo"):
-        code = _run_demo(seconds, out, plain=plain, quiet=quiet)
+        code = _run_demo(seconds, events, out, plain=plain, quiet=quiet)
     raise typer.Exit(code)
 
 
-def _run_demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
-    from dataclasses import replace
+def _run_demo(seconds: float, events: int, out: Path, *, plain: bool, quiet: bool) -> int:
     from tempfile import TemporaryDirectory
 
-    from trilith.base.clock import SystemClock
     from trilith.cli.reporter import open_reporter
-    from trilith.cli.run_setup import compile_kernels
     from trilith.cli.signals import StopOnSignal
-    from trilith.cli.terminal.console import make_console
     from trilith.demo.findings import exactly_once_tile
-    from trilith.demo.job import demo_plan
-    from trilith.demo.run import run_demo
     from trilith.demo.summary import summarize
 
     quarantine = out / "quarantine.jsonl"
     _prepare_output_folder(out)
     quarantine.unlink(missing_ok=True)  # do not append to an earlier run's file
-    with StopOnSignal() as signals, TemporaryDirectory(prefix="trilith-demo-") as events:
-        with open_reporter(f"demo, {seconds:g} s", plain=plain, quiet=quiet) as reporter:
-            plan = demo_plan(Path(events))
-            plan = replace(plan, train=replace(plan.train, quarantine=quarantine))
-            compile_kernels(plan, reporter)
-            seen = run_demo(
-                plan,
-                Path(events),
-                seconds=seconds,
-                clock=SystemClock(),
-                stop=signals.stop,
-                on_start=lambda loop: reporter.notify(
-                    f"status page: {loop.page_url}\nserving on {loop.address}; ps-admin reaches it at "
-                    f"{loop.admin_address}"
-                ),
-                on_progress=reporter.show_progress,
-                notify=reporter.notify,
-            )
+    with StopOnSignal() as signals, TemporaryDirectory(prefix="trilith-demo-") as folder:
+        with open_reporter("demo", plain=plain, quiet=quiet) as reporter:
+            seen = _run_phases(seconds, events, Path(folder), quarantine, reporter, signals.stop)
             reporter.show_step("writing the report")
             summary = summarize(seen)
             report = _write_results(out, seen, summary)
-        screen = make_console()
-        screen.print(_summary_table(summary, seen.errors))
-        for table in (_findings_table(summary), _next_steps_table()):
-            screen.print()
-            screen.print(table)
-        screen.print(f"\nreport: {report}", soft_wrap=True)
+        _print_results(summary, seen.errors, report)
         if exactly_once_tile(summary).good is False:
             return Exit.FAILED
         return signals.exit_code
+
+
+def _run_phases(
+    seconds: float,
+    events: int,
+    folder: Path,
+    quarantine: Path,
+    reporter: Reporter,
+    stop: threading.Event,
+) -> DemoResult:
+    from dataclasses import replace
+    from itertools import count
+
+    from trilith.base.clock import SystemClock
+    from trilith.base.jit.compilation import on_first_compile
+    from trilith.base.units import RoutineMessage
+    from trilith.cli.run_setup import compile_kernels
+    from trilith.demo.history import History, write_history
+    from trilith.demo.job import demo_plan
+    from trilith.demo.run import Demo
+    from trilith.demo.site import ClickModel
+
+    taste, numbers = ClickModel(), count(1)
+
+    def show_phase(title: str) -> None:
+        reporter.notify(RoutineMessage(f"━━ {next(numbers)}. {title} ".ljust(80, "━")))
+
+    show_phase(f"Generate a week of history: {events:,} events")
+    history = History(events)
+    write_history(history, taste, folder)
+    with on_first_compile(lambda message: reporter.notify(RoutineMessage(message))):
+        plan = demo_plan(folder, history)
+        plan = replace(plan, train=replace(plan.train, quarantine=quarantine))
+        compile_kernels(plan, reporter)
+    return Demo(
+        history,
+        taste,
+        clock=SystemClock(),
+        stop=stop,
+        on_phase=show_phase,
+        # Clicks per request and staleness appear only in the findings, so that each has one definition.
+        on_progress=lambda progress: reporter.show_progress(
+            replace(progress, loop={}, staleness_p50_s=None, staleness_p99_s=None)
+        ),
+        notify=reporter.notify,
+    ).run(plan, folder, seconds)
 
 
 def _prepare_output_folder(out: Path) -> None:
@@ -125,67 +161,27 @@ def _write_results(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -
     return report
 
 
-def _findings_table(summary: Mapping[str, Number]) -> Any:
+def _print_results(summary: Mapping[str, Number], errors: Mapping[str, int], report: Path) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from trilith.demo.findings import finding_tiles
+    from trilith.cli.terminal.console import make_console
+    from trilith.demo.findings import NEXT_STEPS, finding_tiles, headline
 
     marks = {None: Text(""), True: Text("ok", "green"), False: Text("FAILED", "red")}
-    table = Table(title="what the system did", title_justify="left", show_header=False, box=None)
-    table.add_column(style="dim", no_wrap=True)
-    table.add_column(max_width=80)
-    for finding in finding_tiles(summary):
-        text = Text.assemble((finding.value, "bold"), f": {finding.note} ", marks[finding.good])
-        table.add_row(finding.name, text)
-    return table
-
-
-def _next_steps_table() -> Any:
-    from rich.table import Table
-
-    from trilith.demo.findings import NEXT_STEPS
-
-    table = Table(title="what to try next", title_justify="left", show_header=False, box=None)
-    table.add_column(style="bold", no_wrap=True)
-    for row in NEXT_STEPS:
-        table.add_row(*row)
-    return table
-
-
-def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> Any:
-    from rich.table import Table
-
-    from trilith.base import formatting
-
-    table = Table(title="demo", title_justify="left", show_header=False)
-    table.add_column(style="dim")
-    table.add_column(justify="right")
-    table.add_row("examples", f"{summary['examples']:,}")
-    table.add_row("examples/s", f"{summary['examples_per_s']:,.0f}")
-    for label, name in (
-        ("progressive AUC", "auc"),
-        ("  oracle", "oracle_auc"),
-        ("last quarter's AUC", "last_quarter_auc"),
-        ("  oracle", "last_quarter_oracle_auc"),
-        ("progressive log loss", "log_loss"),
-        ("normalized entropy", "normalized_entropy"),
-        ("calibration", "calibration"),
-    ):
-        table.add_row(label, formatting.format_metric(summary[name]))
-    table.add_row("staleness p50", formatting.format_seconds(summary["staleness_p50_s"]))
-    table.add_row("staleness p99", formatting.format_seconds(summary["staleness_p99_s"]))
-    for label, name in (
-        ("rows", "rows"),
-        ("rows admitted", "rows_admitted"),
-        ("rows expired", "rows_expired"),
-        ("records quarantined", "quarantined"),
-        ("predict requests", "predict_requests"),
-    ):
-        table.add_row(label, f"{summary[name]:,}")
-    table.add_row("predict p50", f"{formatting.format_metric(summary['predict_p50_ms'], 2)} ms")
-    table.add_row("predict p99", f"{formatting.format_metric(summary['predict_p99_ms'], 2)} ms")
-    table.add_row("predict errors", f"{summary['predict_errors']:,}")
+    findings = Table(show_header=False, box=None, pad_edge=False)
+    for style in ("dim", "bold", ""):
+        findings.add_column(style=style, no_wrap=True)
+    findings.add_column()
+    for tile in finding_tiles(summary):
+        findings.add_row(tile.name, tile.value, marks[tile.good], tile.note)
     for name, count in errors.items():
-        table.add_row(f"  {name}", f"{count:,}")
-    return table
+        findings.add_row("Failed calls", f"{count:,}", "", name)
+    steps = Table("What to try next", "", box=None, pad_edge=False)
+    for row in NEXT_STEPS:
+        steps.add_row(*row)
+    screen = make_console()
+    for part in (Text(headline(summary).text, "bold"), findings, steps):
+        screen.print()
+        screen.print(part, width=_COLUMNS)
+    screen.print(f"\nreport: {report}", soft_wrap=True)

@@ -1,4 +1,5 @@
-"""The demo, which trains on a synthetic stream and serves gRPC requests in one process.
+"""The demo, in which one job catches up on a synthetic history, and then serves and trains live.
 
-Interface: `job.demo_plan`, `run.run_demo`, `summary.summarize`, `findings` and `page.demo_page`.
+Interface: `history.write_history`, `job.demo_plan`, `run.run_demo`, `summary.summarize`, `findings` and
+`page.demo_page`.
 """

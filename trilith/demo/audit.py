@@ -1,4 +1,4 @@
-"""Check the demo's last checkpoint against its stream of examples."""
+"""Check the demo's last checkpoint against its history and its stream of examples."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
 
+from trilith.demo.history import FILE
+from trilith.demo.loop import stage_records
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import COUNTER, NOT, SHOWN, counting_mode_mask
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.fids import make_fid
-from trilith.ps.optimizers import BASE_RATE, RunningMean
 from trilith.ps.state.counters import total_counts
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
@@ -21,9 +23,8 @@ from trilith.ps.store.restore import restore_shards
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from trilith.base.arrays import I64
     from trilith.job.plan import Plan
-    from trilith.ps.shard.shard import Shard
-    from trilith.ps.stream import Positions
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,20 +33,24 @@ class Audit:
 
     A push updates these counters together with the embeddings, so a lost or repeated push changes them.
 
-    examples_applied: The model's count of labels, or None in a run so long that this count saturates.
+    examples_applied: The shard's count of views, less the logged views that still waited for their labels.
     views_miscounted: The sum over all items of the difference between counted and logged views.
-    users_seen, users_admitted: The distinct user IDs in the examples, and the embeddings created for them.
+    user_arrivals: The index of each user's first example, ascending. users_admitted: The users' embeddings.
+    new_items, new_item_clicks: The items of the live examples that the history lacks, and their share of the
+        live clicks, or None without clicks.
     """
 
     examples_logged: int
-    examples_applied: int | None
+    examples_applied: int
     views_miscounted: int
-    users_seen: int
+    user_arrivals: I64
     users_admitted: int
+    new_items: int
+    new_item_clicks: float | None
 
 
-def audit_checkpoint(plan: Plan, examples: Path) -> Audit | None:
-    """Compare the newest checkpoint with the log in the folder `examples`.
+def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
+    """Compare the newest checkpoint with the history and the event log in the job's folder.
 
     Returns None if there is no checkpoint, or if an operator made the job skip records.
     """
@@ -58,36 +63,48 @@ def audit_checkpoint(plan: Plan, examples: Path) -> Audit | None:
         return None
     [shard] = restore_shards(location, manifest, plan.shards)
     named = {feature.name: feature for feature in features.fid_features}
-    users, views = _count_ids(examples, manifest.positions)
+    past_users, past_items = _read_history(folder, stage_records(manifest.positions, "history"))
+    live = _read_live(folder, stage_records(manifest.positions, "live"))
+    users = np.concatenate([past_users, live[NOT][:, 0]])
+    items, views = np.unique(np.concatenate([past_items, live[SHOWN][:, 1]]), return_counts=True)
     slot, rows = named["item"].slot, shard.table(features.statistics.table).export()
     of_items = rows.fids >> np.uint64(48) == slot
     counted = total_counts(features.statistics.rule, rows.weights[of_items])[:, -1, 0]
     differences = Counter(dict(zip(rows.fids[of_items].tolist(), counted.tolist(), strict=True)))
-    differences.subtract({make_fid(slot, item): count for item, count in views.items()})
+    differences.subtract(
+        {make_fid(slot, item): n for item, n in zip(items.tolist(), views.tolist(), strict=True)}
+    )
+    waiting = len(live[SHOWN]) - len(live[NOT])
+    _, shown, clicks = live[NOT].T
+    is_new = ~np.isin(shown, past_items)
     return Audit(
-        examples_logged=users.total(),
-        examples_applied=_counted_label_total(shard),
+        examples_logged=len(users),
+        examples_applied=int(counted.sum()) - waiting,
         views_miscounted=sum(map(abs, differences.values())),
-        users_seen=len(users),
+        user_arrivals=np.sort(np.unique(users, return_index=True)[1]),
         users_admitted=shard.table(named["user"].table).counter().rows_admitted,
+        new_items=len(np.unique(shown[is_new])),
+        new_item_clicks=float(clicks[is_new].sum() / clicks.sum()) if clicks.any() else None,
     )
 
 
-def _counted_label_total(shard: Shard) -> int | None:
-    [mean] = [variable.optimizer for variable in shard.spec.dense if variable.name == BASE_RATE]
-    count = int(shard.pull_dense()[BASE_RATE][0])
-    return count if isinstance(mean, RunningMean) and count < mean.horizon else None
+def _read_history(folder: Path, end: int) -> tuple[I64, I64]:
+    """Return the users and the items of the history's first `end` events."""
+    with pa.ipc.open_file(str(folder / FILE)) as reader:
+        batches = (reader.get_batch(n) for n in range(reader.num_record_batches))
+        table = pa.Table.from_batches([batch.select(["user", "item"]) for batch in batches])
+    return table["user"].to_numpy()[:end], table["item"].to_numpy()[:end]
 
 
-def _count_ids(examples: Path, ends: Positions) -> tuple[Counter[int], Counter[int]]:
-    """Count the training examples of each user and the views of each item, up to the offsets `ends`."""
-    users, views = Counter[int](), Counter[int]()
-    source = LogSource(examples, ["user", "item", COUNTER], follow=False)
-    for partition in source.partitions():
+def _read_live(folder: Path, end: int) -> dict[str, I64]:
+    """Return the user, item and click, int64[n, 3], of the examples (NOT) and views (SHOWN) before `end`."""
+    names = ("user", "item", "click")
+    found = {kind: [np.empty((0, len(names)), np.int64)] for kind in (NOT, SHOWN)}
+    source = LogSource(folder / "events" / "examples", [*names, COUNTER], follow=False)
+    for partition in source.partitions() if end else ():  # one worker has one partition
         for chunk in source.read(partition, 0):
-            is_due = chunk.offsets < ends.get(partition, 0)
-            for counts, column, kind in ((users, "user", NOT), (views, "item", SHOWN)):
-                if (rows := is_due & counting_mode_mask(chunk.columns, kind)).any():
-                    ids = parse_numbers(chunk.columns.column(column)).values[rows]
-                    counts.update(ids.astype(np.int64).tolist())
-    return users, views
+            for kind, parts in found.items():
+                if (rows := (chunk.offsets < end) & counting_mode_mask(chunk.columns, kind)).any():
+                    columns = [parse_numbers(chunk.columns.column(name)).values for name in names]
+                    parts.append(np.nan_to_num(np.stack(columns, 1)[rows]).astype(np.int64))
+    return {kind: np.concatenate(parts) for kind, parts in found.items()}

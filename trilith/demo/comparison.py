@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.columns.numbers import parse_numbers
+from trilith.ps.stream import current_stream_stage
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
 
@@ -37,7 +38,7 @@ class SecondMetrics:
 
 
 class Comparison:
-    """Compares the model's predictions with the simulated visitors' true click probabilities.
+    """Compares the model's predictions of live traffic with the simulated visitors' true click probabilities.
 
     The training thread calls observe(). Read the results after it has finished.
     """
@@ -46,14 +47,14 @@ class Comparison:
         self.seconds: list[SecondMetrics] = []
         self._clock = clock
         self._taste = taste
-        self.start()
-
-    def start(self) -> None:
-        self._started_s = self._clock.monotonic_s()
+        self._started_s = clock.monotonic_s()
 
     def observe(self, records: MicroBatch, batch: Batch, probabilities: F32) -> None:
-        """Score a batch. Row i of `records` and of `batch` is the same example."""
-        if batch.labels is None:
+        """Score a live batch. Row i of `records` and of `batch` is the same example."""
+        if (
+            batch.labels is None
+            or current_stream_stage(dict.fromkeys(records.partitions, 0)) == "history"
+        ):
             return
         number = int(self._clock.monotonic_s() - self._started_s)
         if not self.seconds or self.seconds[-1].at_s < number + 1:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -17,48 +17,35 @@ if TYPE_CHECKING:
 RANKINGS = ("live", "frozen", "random", "oracle")
 
 
-class FrozenCopy(NamedTuple):
-    """A copy of the model, taken `at_s` seconds into the run."""
-
-    model: Model
-    at_s: float
-
-
 @dataclass(frozen=True, slots=True)
 class Earnings:
-    """The expected clicks of some visits under each of RANKINGS. Until `frozen_s`, frozen equals live."""
+    """The expected clicks of some visits under each of RANKINGS."""
 
     at_s: F64
     clicks: dict[str, F64]
-    frozen_s: float
-
-    def clicks_since_freeze(self, ranking: str) -> float:
-        """Return a ranking's expected clicks per request since the copy was taken."""
-        return float(self.clicks[ranking][self.at_s >= self.frozen_s].mean())
 
 
 def compute_earnings(
-    visits: Sequence[Visit], taste: ClickModel, frozen: FrozenCopy | None
+    visits: Sequence[Visit], taste: ClickModel, frozen: Model | None
 ) -> Earnings | None:
-    """Score each ranking with the true click probabilities. Returns None if no visit followed the freeze."""
-    if frozen is None or not visits or visits[-1].at_s < frozen.at_s:
+    """Score each ranking with the true click probabilities. `frozen` is the model from before the visits."""
+    if frozen is None or not visits:
         return None
     at_s, times_us, users, items, shown = map(np.array, zip(*visits, strict=True))
-    is_later, attention = at_s >= frozen.at_s, taste.notice_probability(np.arange(shown.shape[1]))
+    attention = taste.notice_probability(np.arange(shown.shape[1]))
     requests = np.repeat(np.arange(len(users)), items.shape[1])
     # Freeze the copy's event time too, or its statistics would decay to values that it never trained on.
-    others = {"request_id": requests, "event_ts_us": np.full(items.size, times_us[is_later][0])}
-    scores = frozen.model.predict(
+    others = {"request_id": requests, "event_ts_us": np.full(items.size, times_us[0])}
+    scores = frozen.predict(
         taste.user_features(users[requests]) | taste.item_features(items.ravel()) | others
     )
     truth = taste.probability(users[:, None], items, times_us[:, None])
-    by_copy = np.argsort(-scores.reshape(items.shape))[:, : len(attention)]
     slates = {
         "live": shown,
-        "frozen": np.where(is_later[:, None], by_copy, shown),
+        "frozen": np.argsort(-scores.reshape(items.shape))[:, : len(attention)],
         "oracle": np.argsort(-truth)[:, : len(attention)],
     }
     clicks = {
         name: np.take_along_axis(truth, slate, 1) @ attention for name, slate in slates.items()
     }
-    return Earnings(at_s, clicks | {"random": truth.mean(axis=1) * attention.sum()}, frozen.at_s)
+    return Earnings(at_s, clicks | {"random": truth.mean(axis=1) * attention.sum()})

@@ -1,4 +1,4 @@
-"""The text of the demo's findings and next steps, shared by the terminal and the report."""
+"""The text of the demo's headline, findings and next steps, shared by the terminal and the report."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from trilith.base import formatting
 from trilith.demo.earnings import RANKINGS
 from trilith.tools.report.page import Tile
+from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -19,86 +20,133 @@ NEXT_STEPS = (
     ("examples/quickstart.ipynb", "Follow the same steps in a notebook."),
     ("examples/closed-loop.yaml", "Serve a model that trains on its own feedback."),
 )
-_TOO_SHORT = "the run was too short; try --seconds 10"
+# The p99 staleness that the demo should achieve on two cores, while its shard is up.
+STALENESS_BAR_S = 2.0
+
+
+def headline(summary: Mapping[str, Number]) -> Verdict:
+    """Describe the run in one sentence, or list the checks that failed."""
+    if failed := [tile.name for tile in finding_tiles(summary) if tile.good is False]:
+        return Verdict(False, f"These checks failed: {', '.join(failed)}.")
+    if summary["outage_s"] is None:
+        return Verdict(None, f"The demo was stopped after {summary['examples']:,} examples.")
+    return Verdict(
+        True,
+        f"One job caught up on {_millions(summary['history_events'])} events in "
+        f"{summary['history_s']:.0f} s, went live with {_millions(summary['rows'])} embeddings, and "
+        "kept serving when its shard was killed.",
+    )
 
 
 def finding_tiles(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
-    """Describe the clicks earned, frequency filtering, expiry, sync, recovery and the exactly-once check."""
+    """Describe what the run has shown, in the order of its phases."""
+    expired = f"{summary['rows_expired']:,} expired"
     return (
-        _earnings_tile(summary),
         _filtering_tile(summary),
-        Tile(
-            "Expiry",
-            f"{summary['rows_expired']:,} expired",
-            f"{summary['rows']:,} of {summary['rows_admitted']:,} embeddings are still in use",
-        ),
+        Tile("Expiry", expired, "Idle users and retired items lost their embeddings."),
+        _earnings_tile(summary),
+        _new_items_tile(summary),
         _sync_tile(summary),
+        _staleness_tile(summary),
         _recovery_tile(summary),
         exactly_once_tile(summary),
     )
 
 
-def _earnings_tile(summary: Mapping[str, Number]) -> Tile:
-    live, frozen, random, oracle = (summary[f"{name}_clicks_per_request"] for name in RANKINGS)
-    if not (live and frozen and random and oracle):
-        return Tile("Clicks earned", "not measured", _TOO_SHORT)
-    return Tile(
-        "Clicks earned",
-        f"{live:.2f} per request",
-        f"{live / random - 1:+.0%} against random ranking, and {live / frozen - 1:+.0%} against the model "
-        f"frozen at {summary['frozen_at_s']:.0f} s; an oracle earns {oracle:.2f}",
-    )
+def _millions(count: Number) -> str:
+    return f"{count / 1e6:.1f} million" if count and count >= 1e6 else f"{count:,}"
+
+
+def _not_measured(name: str) -> Tile:
+    return Tile(name, "not measured", "The run ended too early.")
 
 
 def _filtering_tile(summary: Mapping[str, Number]) -> Tile:
-    name, seen = "Frequency filter", summary["user_ids_seen"]
-    if not seen:
-        return Tile(name, "not measured", _TOO_SHORT)
+    name, seen, admitted = (
+        "Frequency filter",
+        summary["user_ids_seen"],
+        summary["user_rows_admitted"],
+    )
+    if not seen or admitted is None:
+        return _not_measured(name)
     return Tile(
         name,
-        f"{seen:,} user IDs",
-        f"only {summary['user_rows_admitted']:,} embeddings were created for them",
+        f"{max(0, seen - admitted):,} rare IDs",
+        f"Of {seen:,} user IDs, these got no embedding.",
+    )
+
+
+def _earnings_tile(summary: Mapping[str, Number]) -> Tile:
+    name = "Clicks per request"
+    live, frozen, random, _ = (summary[f"{kind}_clicks_per_request"] for kind in RANKINGS)
+    if not (live and frozen and random):
+        return _not_measured(name)
+    return Tile(
+        name,
+        f"{live:.2f}",
+        f"{live / random - 1:+.0%} against random ranking, {live / frozen - 1:+.0%} against a frozen copy.",
+        live > random,
+    )
+
+
+def _new_items_tile(summary: Mapping[str, Number]) -> Tile:
+    name, share = "New items", summary["new_item_click_share"]
+    if share is None:
+        return _not_measured(name)
+    return Tile(
+        name,
+        f"{summary['new_items']:,} added",
+        f"They arrived live, and got {share:.0%} of the clicks.",
     )
 
 
 def _sync_tile(summary: Mapping[str, Number]) -> Tile:
-    rows, size = summary["rows_per_sync"], summary["bytes_per_sync"]
-    if rows is None or size is None:
-        return Tile("Sync", "not measured", _TOO_SHORT)
+    rows, size, held = (
+        summary["live_rows_per_sync"],
+        summary["live_bytes_per_sync"],
+        summary["rows"],
+    )
+    if rows is None or size is None or not held:
+        return _not_measured("Sync")
     return Tile(
         "Sync",
-        f"{summary['syncs']:,} versions",
-        f"{rows:,.0f} changed rows and {size / 1e3:,.1f} kB each; updates were served after "
-        f"{formatting.format_seconds(summary['staleness_p99_s'])} (p99)",
+        f"{rows:,.0f} changed rows",
+        f"The average live sync sent {formatting.format_bytes(size)}, or {rows / held:.2%} of the rows.",
+    )
+
+
+def _staleness_tile(summary: Mapping[str, Number]) -> Tile:
+    name, stale_s = "Staleness, p99", summary["steady_staleness_p99_s"]
+    if stale_s is None:
+        return _not_measured(name)
+    return Tile(
+        name,
+        formatting.format_seconds(stale_s),
+        f"Example to replica. Limit: {STALENESS_BAR_S:g} s, outside the recovery.",
+        stale_s <= STALENESS_BAR_S,
     )
 
 
 def _recovery_tile(summary: Mapping[str, Number]) -> Tile:
     name, errors = "Killed shard", summary["predict_errors"]
     if summary["outage_s"] is None:
-        return Tile(name, "not measured", _TOO_SHORT)
+        return _not_measured(name)
     return Tile(
         name,
-        f"{errors:,} errors",
-        f"{summary['outage_requests']:,} requests were served during the {summary['outage_s']:.1f} s "
-        f"outage; the shard was restored from its checkpoint and replayed "
-        f"{summary['records_replayed']:,} records",
+        f"{errors:,} failed requests",
+        f"{summary['outage_requests']:,} requests were served in the {summary['outage_s']:.1f} s outage.",
         errors == 0,
     )
 
 
 def exactly_once_tile(summary: Mapping[str, Number]) -> Tile:
-    """Describe whether the shard's counters match the event log."""
+    """Describe whether the shard's counters match the history and the event log."""
     name, logged, applied = "Exactly once", summary["examples_logged"], summary["examples_applied"]
     miscounted = summary["views_miscounted"]
-    if not (logged or applied or miscounted):
-        return Tile(name, "not measured", _TOO_SHORT)
-    views = f"{miscounted:,} item views were miscounted by the shard"
-    if applied is None:
-        return Tile(name, f"{logged:,} examples", views, miscounted == 0)
-    return Tile(
-        name,
-        f"{applied:,} applied",
-        f"the event log holds {logged:,} examples; {views}",
-        applied == logged and miscounted == 0,
-    )
+    if logged is None or applied is None or not (logged or applied or miscounted):
+        return _not_measured(name)
+    if applied != logged or miscounted:
+        note = f"The log has {logged:,} examples, and {miscounted:,} item views are miscounted."
+        return Tile(name, f"{applied:,} applied", note, False)
+    note = f"The shard's counters match all {logged:,} examples."
+    return Tile(name, "0 lost, 0 repeated", note, True)

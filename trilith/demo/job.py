@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from trilith.job import parse_job
@@ -11,56 +12,71 @@ from trilith.job.planner import resolve_plan
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from trilith.demo.history import History
     from trilith.job.plan import Plan
 
+# Large batches train faster, but a short history must still give the model enough steps.
+_LARGEST_BATCH, _LEAST_BATCHES = 16_384, 50
+
 JOB_TEXT = """\
-# A site whose model trains on its own traffic. Impressions and clicks are logged as events,
-# the joiner turns them into examples, and the model trains on those while it serves.
 job: demo
 
-events: {path: events, listen: "127.0.0.1:0"}    # any free port
-
-serve:
-  replicas: 2
-  listen: 127.0.0.1:0
-  impressions: {item: item}                      # requests say `places: 25`, so only 25 of 50 candidates are logged
-  uncertainty: true                              # slates explore items that the model is unsure about
-
-join:                                            # impressions + clicks -> examples
-  labels: {click: {window: 2m}}
-  lateness: 1m
-
-source: {format: log, path: events/examples}
+stages:                                          # first train on the site's past week
+  history: {format: arrow, path: history.arrow}
+  until: ${HISTORY_END}
+source: {format: log, path: events/examples}     # then on the examples that the joiner writes
+event_time: {column: event_ts_us, unit: us}
 label: {column: click}
 
 features:
-  # A visit shows 25 items, so a user gets an embedding at the third visit. It expires after five idle minutes.
-  - {name: user, kind: categorical, table: users, admission: {after: 75}, ttl: 5m}
+  # A user gets an embedding at the second impression, and loses it after six idle days.
+  - {name: user, kind: categorical, table: users, admission: {after: 2}, ttl: 6d}
   - {name: segment, kind: categorical}
   - {name: device, kind: categorical}
-  - {name: item, kind: categorical, ttl: 2h}     # an item's embedding expires after two hours unseen
+  - {name: item, kind: categorical, ttl: 2h}
   - {name: category, kind: categorical}
   - {name: price, kind: numeric}
-  - {name: hour, kind: hour_of_day}
   - {name: segment_x_category, kind: cross, of: [segment, category]}
   - {name: position, kind: categorical, in_requests: 0}    # corrects for position bias
 
-tables: {users: {admission_window: 30m}}         # older visits do not count toward admission
+tables: {users: {admission_window: 1d, remembered_fids: 262144}}
 
 # Each item's views in the last hour and year. They are counted from the stream, so requests need not send them.
-statistics: {of: [item], count: [views], windows: [1h, 365d]}
+statistics: {of: [item], count: [views], windows: [1h, 365d], stacking: false}
 
-store: {url: store, checkpoint_every: 1s}        # a killed shard is restored from here
-
-model: {kind: fm}
+model: {kind: fm, dim: 8}
+slates: off                                      # the history does not say which items were shown together
 
 train:
-  # To measure freshness, a one-hour-old copy of the model also predicts half of the examples.
-  metrics: {window: 5m, keep_windows: 1000, frozen: 1h, frozen_share: 0.5}
+  batch_size: ${BATCH_SIZE}                      # live batches are smaller, and do not wait to fill up
+  initial_bias: -2.8                             # about 6 % of the impressions are clicked
+  metrics: {window: null, frozen: null}          # the demo makes its own comparisons
+
+serve:
+  replicas: 2
+  listen: 127.0.0.1:0                            # any free ports
+  impressions: {item: item}                      # requests say `places: 25`, so 25 of 50 candidates are logged
+  uncertainty: true                              # slates explore items that the model is unsure about
+
+events: {path: events, listen: "127.0.0.1:0"}
+
+join:                                            # impressions + clicks -> examples
+  labels: {click: {window: 2m}}
+  lateness: 3m
+
+store: {url: store, checkpoint_every: 2s}        # a killed shard is restored from here
+
+guard: off                                       # it would rightly report that live traffic is unlike this history
 """
 
 
-def demo_plan(folder: Path) -> Plan:
-    plan = resolve_plan(parse_job(JOB_TEXT, file="the demo's job file", folder=folder), follow=True)
+def demo_plan(folder: Path, history: History) -> Plan:
+    """Return the plan of a job in `folder`, which must already hold the history."""
+    variables = {
+        "HISTORY_END": datetime.fromtimestamp(history.end_us / 1e6, UTC).isoformat(),
+        "BATCH_SIZE": str(min(_LARGEST_BATCH, history.events // _LEAST_BATCHES)),
+    }
+    job = parse_job(JOB_TEXT, file="the demo's job file", folder=folder, environment=variables)
+    plan = resolve_plan(job, follow=True)
     # Served scores assume the first position. Like the oracle, the metrics must use the actual position.
     return replace(plan, examples=replace(plan.examples, served=None))

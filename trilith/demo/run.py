@@ -1,128 +1,251 @@
-"""Run the demo: a simulated site and a model that trains on its events."""
+"""Run the demo's phases: catch up on the history, serve the site, and recover from a killed shard."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.api.loading import load
+from trilith.base.units import AddressMessage
+from trilith.cluster.errors import RunError
 from trilith.demo.audit import audit_checkpoint
 from trilith.demo.comparison import Comparison
-from trilith.demo.earnings import Earnings, FrozenCopy, compute_earnings
+from trilith.demo.earnings import compute_earnings
 from trilith.demo.loop import DemoLoop
-from trilith.demo.site import ClickModel, Site
+from trilith.demo.site import Site
+from trilith.serving.replica.replica import SyncTotals
 
 if TYPE_CHECKING:
     import threading
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from trilith.api.loop import Loop
+    from trilith.api.model import Model
     from trilith.base.clock import Clock
     from trilith.demo.audit import Audit
-    from trilith.demo.loop import Outage
-    from trilith.demo.site import TimedResponse
+    from trilith.demo.earnings import Earnings
+    from trilith.demo.history import History
+    from trilith.demo.site import ClickModel, TimedResponse
     from trilith.job.plan import Plan
-    from trilith.serving.replica.replica import SyncTotals
     from trilith.worker.metrics.progress import RunProgress
-    from trilith.worker.metrics.progressive import ProgressiveMetrics
 
-# Two minutes of event time pass per second, so the value of an hour's freshness shows after 30 s.
-SPEED = 120.0
-_ONE_TIME_SHARE = 0.3
-# The shard is killed early, because the hour-old copy of the model is reset by a recovery.
-_KILL_AT_S, _DOWN_S = 8.0, 1.0
+# Six minutes of event time pass per second, so the site replaces half of its items within 15 s.
+SPEED = 360.0
+# How long a new shard server takes to start, and how long after a checkpoint the old one is killed.
+_DOWN_S, _UNSAVED_S = 1.0, 0.75
+# Each step takes a few seconds at most, so only a stalled job reaches this limit.
+_STEP_TIMEOUT_S = 120.0
 _POLL_S = 0.02
 
 
-@dataclass(frozen=True, slots=True)
-class DemoResult:
-    """The measurements of a demo run. `shown` and `clicks` are counted by the simulated site.
+class Sync(NamedTuple):
+    """The first replica's totals after a sync, and the delay from reading its oldest example to serving it."""
 
-    `metrics` is grouped by event time, and `comparison` by wall-clock second. `syncs` holds a replica's
-    totals at some seconds since the start. `outage` and `earnings` are None if the run ended too early.
+    at_s: float
+    totals: SyncTotals
+    staleness_s: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """The outage of a killed shard.
+
+    recovered_s: When the new shard server had caught up with the killed one.
+    synced_s: When all replicas had reloaded its weights, and the updates that it had made meanwhile.
+    lost_records: Stream records that the killed server had applied since its last checkpoint.
     """
 
-    metrics: ProgressiveMetrics
-    final: RunProgress
-    history: tuple[RunProgress, ...]
+    killed_s: float
+    recovered_s: float
+    synced_s: float
+    lost_records: int
+
+
+@dataclass(slots=True)
+class DemoResult:
+    """The measurements of a demo run. Times are seconds since training began.
+
+    caught_up_s, live_s: When the shard had applied the whole history, and when the site began to send requests.
+    shown, clicks: The site's own counts. A field is None if the run was stopped before its phase.
+    """
+
+    history_events: int
     comparison: Comparison
-    answers: tuple[TimedResponse, ...]
-    errors: Mapping[str, int]
     replicas: int
+    progress: list[RunProgress] = field(default_factory=list)
+    syncs: list[Sync] = field(default_factory=list)
+    answers: Sequence[TimedResponse] = ()
+    errors: Mapping[str, int] = field(default_factory=dict)
     shown: int = 0
     clicks: int = 0
-    syncs: tuple[tuple[float, SyncTotals], ...] = ()
+    caught_up_s: float | None = None
+    live_s: float | None = None
     outage: Outage | None = None
     audit: Audit | None = None
     earnings: Earnings | None = None
 
+    def live_syncs(self, *, with_outage: bool = True) -> list[Sync]:
+        """Return the syncs since the site went live, optionally without those that the outage delayed."""
+        outage = None if with_outage else self.outage
+        return [
+            sync
+            for sync in self.syncs
+            if self.live_s is not None
+            and sync.at_s > self.live_s
+            and not (outage and outage.killed_s < sync.at_s <= outage.synced_s)
+        ]
 
-def run_demo(
-    plan: Plan,
-    folder: Path,
-    *,
-    seconds: float,
-    clock: Clock,
-    stop: threading.Event,
-    on_start: Callable[[Loop], None],
-    on_progress: Callable[[RunProgress], None],
-    notify: Callable[[str], None],
-) -> DemoResult:
-    """Simulate visitors and train on them for `seconds`, or until `stop` is set. Kill the shard once.
 
-    `folder` is the one given to demo_plan(). `on_start` is called when everything is up. See LocalRun for
-    `notify`. Raises the errors of DemoLoop.
-    """
-    taste = ClickModel()
-    comparison = Comparison(clock, taste)
-    history: list[RunProgress] = []
-    syncs: list[tuple[float, SyncTotals]] = []
-    started: list[DemoLoop] = []
-    outage = frozen = None
+class _StoppedError(Exception):
+    """The user stopped the demo."""
 
-    def record_progress(progress: RunProgress) -> None:
-        history.append(progress)
-        syncs.extend((progress.elapsed_s, loop.sync_totals) for loop in started)
-        on_progress(progress)
 
-    with DemoLoop(
-        plan, on_progress=record_progress, on_batch=comparison.observe, say=notify
-    ) as loop:
-        started.append(loop)
-        on_start(loop)
-        comparison.start()
-        site = Site(
-            loop, clock, taste, seconds=seconds, speed=SPEED, one_time_share=_ONE_TIME_SHARE
+class Demo:
+    """One run of the demo. Each phase waits for a condition, so a slow machine only takes longer."""
+
+    _loop: DemoLoop
+    _result: DemoResult
+    _began_s: float
+
+    def __init__(
+        self,
+        history: History,
+        taste: ClickModel,
+        *,
+        clock: Clock,
+        stop: threading.Event,
+        on_phase: Callable[[str], None],
+        on_progress: Callable[[RunProgress], None],
+        notify: Callable[[str], None],
+    ) -> None:
+        """`on_phase` receives the title of each phase as it begins. See LocalRun for the other callbacks."""
+        self._history, self._taste, self._clock, self._stop = history, taste, clock, stop
+        self._on_phase, self._on_progress, self._notify = on_phase, on_progress, notify
+
+    def run(self, plan: Plan, folder: Path, seconds: float) -> DemoResult:
+        """Train on the history, and then serve the site for at least `seconds`, or until `stop` is set.
+
+        `folder` is the one given to demo_plan(). Raises the errors of Loop, and RunError if the job stalls.
+        """
+        history = self._history
+        frozen: Model | None = None
+        self._result = result = DemoResult(
+            history.events, Comparison(self._clock, self._taste), plan.serve.replicas
         )
-        began_s = clock.monotonic_s()
-        site.start()
+        self._on_phase("Catch up on the history")
+        with DemoLoop(
+            plan,
+            on_progress=self._record_progress,
+            on_batch=result.comparison.observe,
+            say=self._notify,
+        ) as self._loop:
+            self._began_s = self._clock.monotonic_s()
+            self._notify(AddressMessage(f"status page: {self._loop.page_url}"))
+            site = Site(
+                self._loop,
+                self._clock,
+                self._taste,
+                start_us=history.end_us,
+                speed=SPEED,
+                draw_users=history.draw_live_users,
+            )
+            try:
+                with suppress(_StoppedError):
+                    self._catch_up()
+                    frozen = load(folder / "store")
+                    self._serve(site, seconds)
+            finally:
+                site.stop()
+        result.answers, result.errors = site.answers, dict(site.errors)
+        result.shown, result.clicks = site.shown, site.clicks
+        result.audit = audit_checkpoint(plan, folder)
+        result.earnings = compute_earnings(site.visits, self._taste, frozen)
+        return result
+
+    def _catch_up(self) -> None:
+        loop, events = self._loop, self._history.events
+
+        def wait_for_more_than(applied: int) -> None:
+            self._wait_until(lambda: loop.applied_records("history") > applied, "training")
+
+        while (applied := loop.applied_records("history")) < events:
+            wait_for_more_than(applied)
+        self._result.caught_up_s = self._now_s()
+        self._wait_until(lambda: loop.saved_records("history") >= events, "a checkpoint")
+        epoch = loop.progress.saved_epoch or 0
+        self._wait_until(lambda: all(v.epoch >= epoch for v in loop.served), "a sync")
+        self._record_sync()
+
+    def _serve(self, site: Site, seconds: float) -> None:
+        loop = self._loop
+        self._on_phase("Go live: serve the site, train on its clicks, and add its new items")
+        addresses = f"serving on {loop.address}; ps-admin reaches the job at {loop.admin_address}"
+        self._notify(AddressMessage(addresses))
+        self._result.live_s = live_s = self._now_s()
+        site.start(live_s)
+        self._wait_s(0.3 * seconds)
+        self._result.outage = self._kill_shard(min(_DOWN_S, 0.1 * seconds))
+        self._wait_s(max(live_s + seconds - self._now_s(), 0.15 * seconds))
+
+    def _kill_shard(self, down_s: float) -> Outage:
+        """Kill the shard between two checkpoints, and wait until the job has recovered."""
+        loop = self._loop
+        before = loop.saved_records("live")
+        self._wait_until(lambda: loop.saved_records("live") > before, "a checkpoint")
+        self._wait_s(min(_UNSAVED_S, down_s))
+        self._wait_until(
+            lambda: loop.applied_records("live") > loop.saved_records("live"), "new examples"
+        )
+        self._on_phase("Kill the shard, while the replicas keep serving")
+        old = max(version.generation for version in loop.served)
+        killed_s, had = self._now_s(), loop.kill_shard()
         try:
-            stop.wait(min(_KILL_AT_S, 0.4 * seconds))
-            while clock.monotonic_s() < began_s + seconds and not stop.wait(_POLL_S):
-                if outage is None and loop.has_unsaved_examples():
-                    down_s = min(_DOWN_S, 0.1 * seconds)
-                    outage = loop.kill_shard(
-                        clock, stop, began_s=began_s, down_s=down_s, notify=notify
-                    )
-                # The frozen ranking uses the model of a checkpoint from a third of the way into the run.
-                if outage and not frozen and (at_s := clock.monotonic_s() - began_s) > seconds / 3:
-                    frozen = FrozenCopy(load(folder / "store"), at_s)
+            self._wait_s(down_s)
+            # No checkpoint can be taken while the shard is down.
+            lost = had - loop.saved_records("live")
         finally:
-            site.stop()
-        metrics, latest = loop.metrics, loop.progress
-    return DemoResult(
-        metrics=metrics,
-        final=history[-1] if history else latest,
-        history=tuple(history),
-        comparison=comparison,
-        answers=tuple(site.answers),
-        errors=dict(site.errors),
-        replicas=plan.serve.replicas,
-        shown=site.shown,
-        clicks=site.clicks,
-        syncs=tuple(syncs),
-        outage=outage,
-        audit=audit_checkpoint(plan, folder / "events" / "examples"),
-        earnings=compute_earnings(site.visits, taste, frozen),
-    )
+            loop.restart_shard()  # even after Ctrl-C, because the job needs it to stop gracefully
+        self._wait_until(lambda: loop.applied_records("live") >= had, "the shard's recovery")
+        recovered_s = self._now_s()
+        self._wait_until(lambda: all(v.generation > old for v in loop.served), "the replicas")
+        reloaded_us = self._clock.now_us()
+        self._wait_until(lambda: all(v.sealed_us > reloaded_us for v in loop.served), "a sync")
+        self._record_sync()
+        self._on_phase(f"Recovered: the shard replayed the {lost:,} records that it had lost")
+        return Outage(killed_s, recovered_s, self._now_s(), lost)
+
+    def _wait_s(self, seconds: float) -> None:
+        until_s = self._now_s() + seconds
+        while self._now_s() < until_s:
+            self._poll()
+
+    def _wait_until(self, is_done: Callable[[], bool], awaited: str) -> None:
+        deadline_s = self._now_s() + _STEP_TIMEOUT_S
+        while not is_done():
+            if self._now_s() > deadline_s:
+                raise RunError(
+                    f"the demo timed out after {_STEP_TIMEOUT_S:g} s waiting for {awaited}"
+                )
+            self._poll()
+
+    def _poll(self) -> None:
+        if self._stop.wait(_POLL_S):
+            raise _StoppedError
+        self._loop.raise_if_failed()
+        self._record_sync()
+
+    def _record_sync(self) -> None:
+        replica, syncs = self._loop.replicas[0], self._result.syncs
+        before, totals = syncs[-1].totals if syncs else SyncTotals(), replica.synced
+        if totals.updates > before.updates:
+            has_rows = totals.rows > before.rows
+            staleness_s = replica.staleness_by_shard().get(0) if has_rows else None
+            syncs.append(Sync(self._now_s(), totals, staleness_s))
+
+    def _record_progress(self, progress: RunProgress) -> None:
+        self._result.progress.append(progress)
+        self._on_progress(progress)
+
+    def _now_s(self) -> float:
+        return self._clock.monotonic_s() - self._began_s

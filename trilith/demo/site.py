@@ -9,7 +9,6 @@ import heapq
 import threading
 from collections import Counter
 from dataclasses import dataclass
-from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -18,6 +17,8 @@ from trilith.ingest.errors import SinkError
 from trilith.serving.errors import PredictError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.api.client import Client
     from trilith.base.arrays import F64, I64
     from trilith.base.clock import Clock
@@ -30,7 +31,9 @@ _MOST_VISITS = 1_500
 _GOLDEN = 0x9E3779B97F4A7C15
 # Item ID = catalog position + _GENERATION * the number of earlier items in that position.
 _GENERATION = 1_000
-_USERS, _PLACES, _SEGMENTS, _CATEGORIES, _DEVICES = 500, 60, 4, 8, 3
+# The numbers of regular users, and of items on offer at any time.
+USERS, PLACES = 500, 60
+_SEGMENTS, _CATEGORIES, _DEVICES = 4, 8, 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +49,7 @@ class ClickModel:
     drift_s: float = 4 * 3_600.0
     position_bias: float = 0.5
 
-    def item_at(self, places: I64, now_us: int) -> I64:
+    def item_at(self, places: I64, now_us: int | I64) -> I64:
         """Return the IDs of the items now at these catalog positions, int64[n]. Replacements are staggered."""
         age = now_us / 1e6 / self.life_s + self._hash_uniform(places, 1)
         return places + _GENERATION * (np.floor(age).astype(np.int64) % 1_000_000)
@@ -101,13 +104,17 @@ class ClickModel:
         return (drawn - 1.5) * 2.0
 
 
+def regular_users(rng: np.random.Generator, at_us: I64) -> I64:
+    """Draw one of the regular users for each time. A few of them make most visits."""
+    return (rng.pareto(1.0, len(at_us)) * 20 % USERS).astype(np.int64)
+
+
 @dataclass(frozen=True, slots=True)
 class TimedResponse:
     """The timing of one successful request. `at_s` counts from the start of the run."""
 
     at_s: float
     latency_ms: float
-    staleness_s: float
 
 
 class Visit(NamedTuple):
@@ -123,8 +130,8 @@ class Visit(NamedTuple):
 class Site:
     """A background thread that simulates one visitor after another.
 
-    Event time runs `speed` times faster than the clock, and reaches the present after `seconds`. Read the
-    counters, `answers` and `visits` after stop().
+    Event time begins at `start_us`, and runs `speed` times faster than the clock until it reaches the present.
+    Read the counters, `answers` and `visits` after stop().
     """
 
     def __init__(
@@ -133,16 +140,16 @@ class Site:
         clock: Clock,
         taste: ClickModel,
         *,
-        seconds: float,
+        start_us: int,
         speed: float,
         per_s: float = 500.0,
         delay_s: float = 20.0,
-        one_time_share: float = 0.0,
+        draw_users: Callable[[np.random.Generator, I64], I64] = regular_users,
     ) -> None:
         """Set up the site. Up to `per_s` visits a second each request a slate.
 
-        `delay_s` is the mean event time from an impression to its click. `one_time_share` is the share of
-        visits by users who never return.
+        `delay_s` is the mean event time from an impression to its click. `draw_users` draws a visitor
+        for each event time.
         """
         self.answers: list[TimedResponse] = []
         self.visits: list[Visit] = []
@@ -155,18 +162,19 @@ class Site:
         self._speed = speed
         self._interval_s = 1.0 / per_s
         self._delay_us = delay_s * 1e6
-        self._one_time_share = one_time_share
-        self._one_time_users = count(_USERS)
+        self._draw_users = draw_users
         self._rng = np.random.default_rng(taste.seed)
-        self._began_us = clock.now_us() - round(seconds * speed * 1e6)
+        self._began_us = start_us
+        self._start_at_s = 0.0
         self._began_s = clock.monotonic_s()
         # A heap of future clicks: (time, request ID, item).
         self._coming: list[tuple[int, str, int]] = []
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._visitor_loop, name="site", daemon=True)
 
-    def start(self) -> None:
-        self._began_s = self._clock.monotonic_s()
+    def start(self, at_s: float = 0.0) -> None:
+        """Start sending visitors, `at_s` seconds into the run."""
+        self._start_at_s, self._began_s = at_s, self._clock.monotonic_s()
         self._thread.start()
 
     def stop(self) -> None:
@@ -192,10 +200,8 @@ class Site:
                 self.errors[type(error).__name__] += 1
 
     def _simulate_visit(self, now_us: int) -> None:
-        user = np.array([int(self._rng.pareto(1.0) * 20) % _USERS])
-        if self._rng.uniform() < self._one_time_share:
-            user[0] = next(self._one_time_users)
-        places = self._rng.choice(_PLACES, _CANDIDATES, replace=False)
+        user = self._draw_users(self._rng, np.array([now_us]))
+        places = self._rng.choice(PLACES, _CANDIDATES, replace=False)
         items = self._taste.item_at(places, now_us)
         context = {name: int(values[0]) for name, values in self._taste.user_features(user).items()}
         columns = self._taste.item_features(items)
@@ -204,15 +210,12 @@ class Site:
         began_s = self._clock.monotonic_s()
         response = self._client.predict(context, requested, places=SHOWN, event_ts_us=now_us)
         ended_s = self._clock.monotonic_s()
-        self.answers.append(
-            TimedResponse(ended_s - self._began_s, (ended_s - began_s) * 1e3, response.staleness_s)
-        )
+        at_s = self._start_at_s + ended_s - self._began_s
+        self.answers.append(TimedResponse(at_s, (ended_s - began_s) * 1e3))
         assert response.slate is not None  # noqa: S101  # the request has places
         shown = response.slate.candidates
         if len(self.answers) % self._stride == 0:
-            self.visits.append(
-                Visit(ended_s - self._began_s, now_us, context["user"], items, shown)
-            )
+            self.visits.append(Visit(at_s, now_us, context["user"], items, shown))
         if len(self.visits) == _MOST_VISITS:
             self.visits, self._stride = self.visits[1::2], 2 * self._stride
         best = items[shown]

@@ -8,22 +8,28 @@ import numpy as np
 
 from trilith.demo.earnings import RANKINGS
 from trilith.serving.replica.replica import SyncTotals
+from trilith.worker.metrics.progress import RunProgress
 
 if TYPE_CHECKING:
-    from trilith.demo.run import DemoResult
+    from collections.abc import Sequence
+
+    from trilith.demo.run import DemoResult, Sync
 
 Number = int | float | None
 
 
 def summarize(seen: DemoResult) -> dict[str, Number]:
-    """Return the metrics of a run. A value is None if there was nothing to measure."""
-    final = seen.final
+    """Return the metrics of a run. A value is None if there was nothing to measure.
+
+    Quality and staleness cover the live traffic. The counts of examples and rows include the history.
+    """
+    final = seen.progress[-1] if seen.progress else RunProgress()
     totals = seen.comparison.totals()
     model, oracle = totals.model.totals(), totals.oracle.totals()
     quarter = seen.comparison.last_quarter_metrics()
     late, late_oracle = quarter.model.totals(), quarter.oracle.totals()
     gap = None if late_oracle.auc is None or late.auc is None else late_oracle.auc - late.auc
-    latencies = np.array([response.latency_ms for response in seen.answers])
+    latencies = [response.latency_ms for response in seen.answers]
     errors = sum(seen.errors.values())
     return {
         "examples": final.examples,
@@ -39,20 +45,23 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
         "oracle_log_loss": oracle.log_loss,
         "normalized_entropy": model.normalized_entropy,
         "calibration": model.calibration,
-        "staleness_p50_s": final.staleness_p50_s,
-        "staleness_p99_s": final.staleness_p99_s,
+        "staleness_p50_s": _staleness(seen.live_syncs(), 50),
+        "staleness_p99_s": _staleness(seen.live_syncs(), 99),
+        "steady_staleness_p99_s": _staleness(seen.live_syncs(with_outage=False), 99),
         "rows": final.rows,
         "rows_admitted": final.rows_admitted,
         "rows_expired": final.rows_expired,
         "predict_requests": len(seen.answers) + errors,
-        "predict_p50_ms": percentile(latencies, 50),
-        "predict_p99_ms": percentile(latencies, 99),
+        "predict_p50_ms": _percentile(latencies, 50),
+        "predict_p99_ms": _percentile(latencies, 99),
         "predict_errors": errors,
         "replicas": seen.replicas,
         "epochs": final.epoch,
         "quarantined": sum(final.quarantined.values()),
         "batches_dropped": final.batches_dropped,
         "elapsed_s": final.elapsed_s,
+        "history_events": seen.history_events,
+        "history_s": seen.caught_up_s,
         **_earnings_metrics(seen),
         **_sync_metrics(seen),
         **_outage_metrics(seen),
@@ -62,19 +71,21 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
 
 def _earnings_metrics(seen: DemoResult) -> dict[str, Number]:
     found = seen.earnings
-    return {"frozen_at_s": found.frozen_s if found else None} | {
-        f"{name}_clicks_per_request": found.clicks_since_freeze(name) if found else None
+    return {"frozen_at_s": seen.live_s if found else None} | {
+        f"{name}_clicks_per_request": float(found.clicks[name].mean()) if found else None
         for name in RANKINGS
     }
 
 
 def _sync_metrics(seen: DemoResult) -> dict[str, Number]:
-    totals = seen.syncs[-1][1] if seen.syncs else SyncTotals()
-    return {
-        "syncs": totals.updates,
-        "rows_per_sync": totals.rows / totals.updates if totals.updates else None,
-        "bytes_per_sync": totals.size_bytes / totals.updates if totals.updates else None,
-    }
+    totals = [SyncTotals(), *(sync.totals for sync in seen.syncs)]
+    last, metrics = totals[-1], dict[str, Number]()
+    for prefix, first in (("", totals[0]), ("live_", totals[-1 - len(seen.live_syncs())])):
+        count = metrics[f"{prefix}syncs"] = last.updates - first.updates
+        rows, size = last.rows - first.rows, last.size_bytes - first.size_bytes
+        metrics[f"{prefix}rows_per_sync"] = rows / count if count else None
+        metrics[f"{prefix}bytes_per_sync"] = size / count if count else None
+    return metrics
 
 
 def _outage_metrics(seen: DemoResult) -> dict[str, Number]:
@@ -93,13 +104,19 @@ def _outage_metrics(seen: DemoResult) -> dict[str, Number]:
 def _audit_metrics(seen: DemoResult) -> dict[str, Number]:
     found = seen.audit
     return {
-        "user_ids_seen": None if found is None else found.users_seen,
+        "user_ids_seen": None if found is None else len(found.user_arrivals),
         "user_rows_admitted": None if found is None else found.users_admitted,
         "examples_logged": None if found is None else found.examples_logged,
         "examples_applied": None if found is None else found.examples_applied,
         "views_miscounted": None if found is None else found.views_miscounted,
+        "new_items": None if found is None else found.new_items,
+        "new_item_click_share": None if found is None else found.new_item_clicks,
     }
 
 
-def percentile(values: np.typing.NDArray[np.float64], percent: float) -> float | None:
-    return float(np.percentile(values, percent)) if len(values) else None
+def _staleness(syncs: Sequence[Sync], percent: float) -> float | None:
+    return _percentile([s.staleness_s for s in syncs if s.staleness_s is not None], percent)
+
+
+def _percentile(values: Sequence[float], percent: float) -> float | None:
+    return float(np.percentile(values, percent)) if values else None

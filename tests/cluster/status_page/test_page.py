@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.browser import LEAST_INK, Look, browser, chart_coverage, open_page, take_screenshot
 from tests.cluster.status_page.synthetic import healthy_job, unhealthy_job
 from tests.conditions import until
+from tests.site_job import JOB_TEXT
 from tests.worker.test_reach import small_metrics
 from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
@@ -23,8 +24,6 @@ from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.coordinator.reports import Operation
 from trilith.cluster.status_page.app import StatusApp
 from trilith.cluster.status_page.document import status_json
-from trilith.demo.job import JOB_TEXT
-from trilith.demo.run import SPEED
 from trilith.demo.site import ClickModel, Site
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
@@ -44,6 +43,8 @@ pytestmark = pytest.mark.system
 __all__ = ["browser"]
 
 TIMEOUT_S = 120.0
+# Seconds of the site's event time per second.
+SPEED = 120.0
 
 
 @contextmanager
@@ -135,7 +136,8 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     clock = SystemClock()
     with Loop(plan) as loop:
         # Few visitors: all that a page tells of is there, and the browser has the processor.
-        site = Site(loop, clock, ClickModel(), seconds=TIMEOUT_S, speed=SPEED, per_s=50.0)
+        start_us = clock.now_us() - round(TIMEOUT_S * SPEED * 1e6)
+        site = Site(loop, clock, ClickModel(), start_us=start_us, speed=SPEED, per_s=50.0)
         site.start()
         try:
             url = loop.page_url
