@@ -6,6 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from trilith.api.progress_line import progress_line
 from trilith.base.errors import SpecError
 from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 
@@ -60,7 +61,8 @@ def synthetic_clicks(days: int = 30, *, seed: int = 0) -> pa.Table:
         ),
     )
     source = SyntheticClicks(spec)
-    batches = [chunk.columns for chunk in source.read(source.partitions()[0], 0)]
+    with progress_line():
+        batches = [chunk.columns for chunk in source.read(source.partitions()[0], 0)]
     table = pa.Table.from_batches(batches).select(list(_COLUMNS)).rename_columns(_COLUMNS)
     # Number the users and items in the order of their first appearance.
     ids = {

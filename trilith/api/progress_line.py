@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.base.jit.compilation import on_first_compile
+from trilith.base.jit.compilation import on_first_compile, set_default_display
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -43,3 +43,7 @@ def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[
             yield show_progress
     finally:
         write_line("")
+
+
+# Any call of the Python API can be the first that needs a kernel.
+set_default_display(progress_line)

@@ -1,10 +1,13 @@
 """A real compilation is announced, and nothing else is blamed for the time that it takes."""
 
+import sys
 import threading
+from contextlib import nullcontext
 
 import numba
 import pytest
 
+import trilith.api.progress_line
 import trilith.base.jit.decorators  # noqa: F401  it subscribes to numba
 from trilith.base.clock import ManualClock
 from trilith.base.jit.compilation import is_compiling, on_compile, on_first_compile
@@ -42,6 +45,24 @@ def test_only_the_first_compilation_is_reported_to_the_user():
         compile_a_kernel()
         compile_a_kernel()
     assert len(shown) == 1
+
+
+@pytest.mark.parametrize(
+    ("module", "is_reported", "lines"),
+    [("trilith.sample", False, 1), ("trilith.sample", True, 0), ("other", False, 0)],
+)
+def test_python_api_shows_and_erases_a_line_for_a_kernel_that_nothing_else_reports(
+    module, is_reported, lines, monkeypatch, capsys
+):
+    def one():
+        return 1
+
+    one.__module__ = module
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    with on_compile(lambda _: None) if is_reported else nullcontext():
+        numba.njit(one)()
+    shown = capsys.readouterr().err
+    assert shown.count("compiling kernels") == shown.count("  \r") == lines
 
 
 def test_failed_compilation_clears_the_compiling_flag():

@@ -5,16 +5,18 @@ This module does not import numba, so commands can subscribe before their heavy 
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 from weakref import WeakMethod
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
 
 # numba compiles under a global lock, so only one thread changes this. Nested kernels follow their caller.
 _in_progress: list[str] = []
 _subscribers: list[Callable[[str], object]] = []
+_default_displays: list[Callable[[], AbstractContextManager[object]]] = []
 _resumers: set[WeakMethod[Callable[[], None]]] = set()
 _counts: dict[int, tuple[list[None], int]] = {}
 
@@ -58,6 +60,11 @@ def on_first_compile(show: Callable[[str], object]) -> Iterator[None]:
         yield
 
 
+def set_default_display(display: Callable[[], AbstractContextManager[object]]) -> None:
+    """Enter `display()`, which may subscribe, around each compilation of a kernel that has no subscriber."""
+    _default_displays[:] = [display]
+
+
 def notify_compile_started(kernel: str) -> None:
     """Notify the subscribers of a compilation, which may run in a child process."""
     for subscriber in _subscribers.copy():
@@ -73,15 +80,22 @@ def subscribe_to_numba_events() -> None:
     """Subscribe to numba's compilation events. Call this once."""
     from numba.core import event
 
+    displays = ExitStack()
+
     class Listener(event.Listener):
         def on_start(self, event: Any) -> None:
-            _in_progress.append(event.data["dispatcher"].py_func.__name__)
+            fn = event.data["dispatcher"].py_func
+            _in_progress.append(fn.__name__)
             if len(_in_progress) == 1:
+                if not _subscribers and str(fn.__module__).startswith("trilith."):
+                    for display in _default_displays:
+                        displays.enter_context(display())
                 notify_compile_started(_in_progress[0])
 
         def on_end(self, event: Any) -> None:
             del event
             if len(_in_progress) == 1:
+                displays.close()
                 for reference in _resumers.copy():
                     if (method := reference()) is not None:
                         method()
