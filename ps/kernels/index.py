@@ -16,7 +16,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import Int
-from trilith.base.jit.decorators import inlined
+from trilith.base.jit.decorators import inlined, out_of_line
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, lowest_bit, match_tags, prefetch_line, store
 from trilith.ps.kernels.layout import HasRows
@@ -273,7 +273,7 @@ def _cuckoo_insert(
     return False
 
 
-@inlined
+@out_of_line
 def _split_one_line(
     t: HasRows,
     key_stride: Int,

@@ -1,4 +1,4 @@
-"""LLVM intrinsics that numba does not expose: prefetch, unchecked array access and SIMD tag matching."""
+"""LLVM intrinsics that numba does not expose: prefetch, unchecked array access, SIMD and the GIL."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ cgutils: Any = _cgutils  # numba has no type annotations for it
 
 
 def address_of(context: Any, builder: Any, array_type: Any, array: Any, index: Any) -> Any:
-    view = context.make_array(array_type)(context, builder, array)
-    return builder.gep(view.data, [index])
+    return builder.gep(context.data_model_manager[array_type].get(builder, array, "data"), [index])
 
 
 def _emit_prefetch(builder: Any, pointer: Any) -> None:
@@ -151,6 +150,36 @@ def count_bits(typingctx: Any, mask: Any) -> Any:
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         return builder.ctpop(args[0])
+
+    return sig, codegen
+
+
+@intrinsic
+def release_gil_if(typingctx: Any, condition: Any) -> Any:
+    """Release the GIL in a gil_kernel if `condition` is true, and return the argument for restore_gil().
+
+    No kernel may call the kernel that does this, and it must neither return nor raise before restore_gil().
+    """
+    sig = types.voidptr(types.boolean)
+
+    def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        thread = cgutils.alloca_once(builder, cgutils.voidptr_t, zfill=True)
+        with builder.if_then(args[0]):
+            builder.store(context.get_python_api(builder).save_thread(), thread)
+        return builder.load(thread)
+
+    return sig, codegen
+
+
+@intrinsic
+def restore_gil(typingctx: Any, thread: Any) -> Any:
+    """Acquire the GIL again, if release_gil_if() has released it."""
+    sig = types.void(types.voidptr)
+
+    def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        with builder.if_then(cgutils.is_not_null(builder, args[0])):
+            context.get_python_api(builder).restore_thread(args[0])
+        return context.get_dummy_value()
 
     return sig, codegen
 

@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U16, U32, U64
+from trilith.ps.kernels.references import by_reference
 
 _KEY_WORDS = 2
 
@@ -42,6 +43,7 @@ class HasRows(Protocol):
     def counters(self) -> I64: ...
 
 
+@by_reference
 class ReadArrays(NamedTuple):
     """The subset of a table's arrays that readers need. Each extra array adds overhead to a kernel call."""
 
@@ -53,6 +55,7 @@ class ReadArrays(NamedTuple):
     counters: I64
 
 
+@by_reference
 class TableArrays(NamedTuple):
     """All arrays of one embedding table. words, meta and keys are three views of the same rows.
 

@@ -10,6 +10,7 @@ from trilith.base.arrays import F32, F64, I64, U8, U16, U64, Int
 from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load
 from trilith.ps.kernels.layout import HasRows, RowLayout
+from trilith.ps.kernels.references import by_reference
 
 # An infinite TTL that can still be added to last_seen_s without overflow.
 NEVER_S = 1 << 62
@@ -17,6 +18,7 @@ NEVER_S = 1 << 62
 _SLOT_SHIFT = np.uint64(48)
 
 
+@by_reference
 class SlotPolicies(NamedTuple):
     """The optimizer, TTL, initializer and admission settings of a table and of each feature slot in it.
 

@@ -15,11 +15,7 @@ import xxhash
 from trilith.base.jit.decorators import BRIEF
 from trilith.serving.errors import ConfigError
 from trilith.serving.exploration.kernels.normal import CDF, STEPS, take_best_samples, win_chances
-from trilith.serving.exploration.kernels.slates import (
-    fill_slate,
-    fill_small_slate,
-    to_probabilities,
-)
+from trilith.serving.exploration.kernels.slates import fill_slate, to_probabilities
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, U64, Bool
@@ -180,8 +176,7 @@ def sample_slate(
                 given, samples = _choose_thompson(logits, deviations, k, key)
     chosen, seed = (np.empty(k, np.int64), seed) if given is None else (given, -1)
     greedy, out = np.empty(k, np.bool_), np.zeros(3 * k + n)
-    fill = fill_small_slate if k * n <= BRIEF else fill_slate
-    fill(logits, deviations, np.array(rule), seed, chosen, greedy, out)
+    fill_slate(logits, deviations, np.array(rule), seed, chosen, greedy, out)
     scores, propensities = out[: 2 * k], out[2 * k : 3 * k]
     if samples is not None:
         scores[:k] = samples

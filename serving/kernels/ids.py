@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import I32, I64, U8, U64, Int
-from trilith.base.jit.decorators import gil_kernel, inlined, kernel, out_of_line, with_signature
+from trilith.base.jit.decorators import BRIEF, gil_kernel, inlined, out_of_line, with_signature
 from trilith.model.kernels.fids import fid_of_text, integer_identity
+from trilith.ps.kernels.intrinsics import release_gil_if, restore_gil
 from trilith.serving.kernels.wire import CANDIDATES, INTEGER, NOTHING, SIZE, TEXT, read_cells
 
 _LOW_HALF = 0xFFFFFFFF
@@ -69,7 +70,7 @@ REJECTED, UNUSUAL = -2, -1
 
 
 @with_signature(read_only="body")
-@kernel
+@gil_kernel
 def read_features(
     body: U8,
     outline: I64,
@@ -93,44 +94,11 @@ def read_features(
     aliases: See texts_to_fids(). order: int64[features], receives the output order of the features.
     fids: uint64[>= features * size], receives one ID per context feature, then one per candidate and feature.
     """
-    if not read_cells(body, outline, names, starts, kinds, words, origins):
-        return REJECTED
-    size = outline[SIZE]
-    return _compute_cell_fids(
-        body, kinds, words, origins, size, columns, prefixes, missing, aliases, order, fids
-    )
-
-
-@with_signature(read_only="body")
-@gil_kernel
-def read_few_features(
-    body: U8,
-    outline: I64,
-    names: U8,
-    starts: I32,
-    kinds: U8,
-    words: I64,
-    origins: U8,
-    columns: I64,
-    prefixes: U64,
-    missing: np.uint64,
-    aliases: U64,
-    order: I64,
-    fids: U64,
-) -> int:
-    """Run read_features() without releasing the GIL, which is faster for small requests."""
-    return read_features(
-        body,
-        outline,
-        names,
-        starts,
-        kinds,
-        words,
-        origins,
-        columns,
-        prefixes,
-        missing,
-        aliases,
-        order,
-        fids,
-    )
+    thread, shared = release_gil_if(len(words) > BRIEF), REJECTED
+    if read_cells(body, outline, names, starts, kinds, words, origins):
+        size = outline[SIZE]
+        shared = _compute_cell_fids(
+            body, kinds, words, origins, size, columns, prefixes, missing, aliases, order, fids
+        )
+    restore_gil(thread)
+    return shared

@@ -12,8 +12,15 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U8, U16, U32, U64, Int
-from trilith.base.jit.decorators import gil_kernel, inlined, kernel, out_of_line
-from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
+from trilith.base.jit.decorators import BRIEF, gil_kernel, inlined, out_of_line
+from trilith.ps.kernels.intrinsics import (
+    load,
+    lowest_bit,
+    prefetch_line,
+    release_gil_if,
+    restore_gil,
+    store,
+)
 from trilith.serving.kernels.intrinsics import (
     bits_to_float,
     fence_acquire,
@@ -242,7 +249,7 @@ def _read_all_rows(
     return missing
 
 
-@kernel
+@gil_kernel
 def read_rows(
     header: I64,
     index: U64,
@@ -277,49 +284,15 @@ def read_rows(
         bits_to_float(np.uint32(load(numbers, 7))),
         np.uint64(load(numbers, 8)),
     )
+    thread = release_gil_if(len(fids) > BRIEF)
     while True:
         word = load_acquire(header, INDEX)
         missing = _read_all_rows(arrays, form, rules, word, fids, out, homes, entries)
         fence_acquire()
         # An index area is only cleared and refilled after this word has changed.
         if load_acquire(header, INDEX) == word:
+            restore_gil(thread)
             return missing
-
-
-@gil_kernel
-def read_few_rows(
-    header: I64,
-    index: U64,
-    words: U32,
-    floats: F32,
-    halves: U16,
-    octets: U8,
-    slot_policy: U8,
-    ttl_s: I64,
-    admit_slot_policy: U8,
-    numbers: I64,
-    fids: U64,
-    out: F32,
-    homes: I64,
-    entries: U64,
-) -> Int:
-    """Run read_rows() without releasing the GIL, which is faster for small inputs."""
-    return read_rows(
-        header,
-        index,
-        words,
-        floats,
-        halves,
-        octets,
-        slot_policy,
-        ttl_s,
-        admit_slot_policy,
-        numbers,
-        fids,
-        out,
-        homes,
-        entries,
-    )
 
 
 TableArguments = tuple[I64, U64, U32, F32, U16, U8, U8, I64, U8, I64]

@@ -25,7 +25,7 @@ from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY, aliases, slot_prefix
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.kernels import wire
-from trilith.serving.kernels.ids import REJECTED, UNUSUAL, read_features, read_few_features
+from trilith.serving.kernels.ids import REJECTED, UNUSUAL, read_features
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.requests import packed_request
 
@@ -141,8 +141,7 @@ class FastPathReader:
         kinds, origins = np.zeros(columns * size, np.uint8), np.zeros(columns, np.uint8)
         words = np.empty(columns * size, np.int64)
         order, fids = np.empty(features, np.int64), np.empty(features * size, np.uint64)
-        read = read_few_features if len(words) <= BRIEF else read_features
-        shared = read(
+        shared = read_features(
             data,
             outline,
             self._names,

@@ -12,7 +12,6 @@ import numpy as np
 
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import TableFullError
-from trilith.base.jit.decorators import BRIEF
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.table.arrays import as_fids
 from trilith.ps.table.memory import rows_to_reserve
@@ -198,8 +197,9 @@ class RowReader:
         fids = as_fids(fids)
         if out is None:
             out = np.empty((fids.size, self.width), dtype=np.float32)
-        read = reading.read_few_rows if len(fids) <= BRIEF else reading.read_rows
-        missing = read(*self._arguments, fids, out.reshape(-1), _scratch.homes, _scratch.entries)
+        missing = reading.read_rows(
+            *self._arguments, fids, out.reshape(-1), _scratch.homes, _scratch.entries
+        )
         return out, int(missing)
 
 

@@ -332,4 +332,5 @@ def _warm_up_store(spec: ShardSpec) -> None:
         names = [table.name for table in spec.tables]
         for name in names:  # a checkpoint may also remove expired rows
             compare_table(restored.table(name), restored.table(name).export())
+            restored.table(name).contains(np.ones(1, np.uint64))
             restored.table(name).remove(np.ones(1, np.uint64))

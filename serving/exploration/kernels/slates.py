@@ -7,8 +7,9 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F64, I64, Bool, Int
-from trilith.base.jit.decorators import gil_kernel, kernel
+from trilith.base.jit.decorators import BRIEF, gil_kernel
 from trilith.ps.kernels.hashing import mix64
+from trilith.ps.kernels.intrinsics import release_gil_if, restore_gil
 
 # Candidates without uncertainty are ranked by their logits, and ties are broken at random.
 _LEAST_TEMPERATURE = 1e-6
@@ -17,7 +18,7 @@ _GAMMA = np.uint64(0x9E3779B97F4A7C15)
 _TAKEN = -1.0
 
 
-@kernel
+@gil_kernel
 def fill_slate(
     logits: F64, deviations: F64, rule: F64, seed: Int, chosen: I64, greedy: Bool, out: F64
 ) -> None:
@@ -31,6 +32,7 @@ def fill_slate(
     n, k = len(logits), len(chosen)
     raised, temperature, greedy_share, uniform_share = rule[0], rule[1], rule[2], rule[3]
     chances = out[3 * k :]
+    thread = release_gil_if(k * n > BRIEF)
     for place in range(k):
         best, top, highest = -1, -1, 0.0
         for i in range(n):
@@ -62,6 +64,7 @@ def fill_slate(
         chosen[place], greedy[place] = pick, pick == best
         out[place], out[k + place] = logits[pick] + raised * deviations[pick], logits[best]
         out[2 * k + place], chances[pick] = min(chances[pick], 1.0), _TAKEN
+    restore_gil(thread)
 
 
 @gil_kernel
@@ -69,11 +72,3 @@ def to_probabilities(logits: F64) -> None:
     """Apply the sigmoid in place."""
     for i in range(len(logits)):
         logits[i] = 1 / (1 + math.exp(-logits[i]))
-
-
-@gil_kernel
-def fill_small_slate(
-    logits: F64, deviations: F64, rule: F64, seed: Int, chosen: I64, greedy: Bool, out: F64
-) -> None:
-    """Run fill_slate() without releasing the GIL, which is faster for small requests."""
-    fill_slate(logits, deviations, rule, seed, chosen, greedy, out)

@@ -1,11 +1,18 @@
 """Helpers are compiled into their kernels, once for each combination of types."""
 
+import ctypes
+import gc
+from typing import NamedTuple
+
 import numba
 import numpy as np
 import pytest
 
 from trilith.base.jit import numba_private
 from trilith.base.jit.decorators import inlined, out_of_line
+from trilith.base.jit.numba_private import OPTIONS, KernelCompiler, KernelHelper
+from trilith.ps.kernels.intrinsics import release_gil_if, restore_gil
+from trilith.ps.kernels.references import by_reference
 
 
 def scaled(x, factor):
@@ -44,3 +51,80 @@ def test_helpers_work_and_warn_once_if_numba_has_changed(monkeypatch, caplog):
     first, second = inlined(scaled), inlined(scaled)
     assert numba.njit(lambda n: first(n, 2) + second(n, 3))(5) == 25
     assert [record.getMessage()[:6] for record in caplog.records] == ["numba "]
+
+
+def test_a_helper_passes_on_exceptions_and_may_return_none():
+    steps = out_of_line(lambda step: len(range(0, 6, step)))
+    positive = inlined(lambda x: x if x > 0 else None)
+    caller = numba.njit(lambda step: (steps(step), positive(step)))
+    assert [caller(2), caller(-1)] == [(3, 2), (0, None)]
+    with pytest.raises(ValueError, match="must not be zero"):
+        caller(0)
+
+
+def test_a_helper_is_loaded_from_disk_until_its_sources_or_types_change(tmp_path, monkeypatch):
+    monkeypatch.setattr("numba.config.CACHE_DIR", str(tmp_path))
+    original, calls = KernelHelper._compile, []
+    monkeypatch.setattr(KernelHelper, "_compile", lambda *args: calls.append(1) or original(*args))
+
+    def run(digest, x):
+        helper = KernelHelper(scaled, OPTIONS, digest)
+        return numba.njit(lambda x: helper(x, 2))(x), len(calls)
+
+    assert [run("a", 3), run("a", 4), run("a", 0.5), run("b", 3)] == [
+        (6, 1),
+        (8, 1),
+        (1, 2),
+        (6, 3),
+    ]
+
+
+def test_compiling_leaves_numba_and_the_collector_unchanged_even_if_it_fails():
+    def state():
+        return gc.isenabled(), [vars(owner)[name] for owner, name, _ in numba_private._shortcuts()]
+
+    before = state()
+    with pytest.raises(numba.TypingError):
+        numba.njit(lambda x: x.nothing, pipeline_class=KernelCompiler)(1)
+    assert state() == before
+
+
+def test_kernels_compile_and_warn_if_a_shortcut_no_longer_fits_numba(monkeypatch, caplog):
+    monkeypatch.delattr(numba.core.base.BaseContext, "pair_first")
+    numba_private._shortcuts.cache_clear()
+    numba_private._needs_fallback.cache_clear()
+    assert numba.njit(scaled, pipeline_class=KernelCompiler)(2, 3) == 6
+    assert "pair_first" in caplog.text
+
+
+@by_reference
+class Weighted(NamedTuple):
+    weight: float
+    values: np.ndarray
+
+
+def test_a_tuple_passed_by_reference_keeps_the_types_and_memory_of_its_fields():
+    @out_of_line
+    def scale(one):
+        one.values[1] *= one.weight
+
+    caller = numba.njit(lambda one: scale(one), **OPTIONS)
+    for values in (np.array([1, 2], np.float32), np.arange(1, 5)[::2]):
+        expected = [values[0], 3 * values[1]]
+        caller(Weighted(np.float32(3), values))
+        assert values.tolist() == expected
+    with pytest.raises(TypeError, match="wrong type"):
+        caller.compile(caller.signatures[0])(Weighted(3.0, None))
+
+
+def test_a_kernel_releases_the_gil_only_if_its_condition_holds():
+    holds_gil = ctypes.CFUNCTYPE(ctypes.c_int)(("PyGILState_Check", ctypes.pythonapi))
+
+    @numba.njit
+    def observe(is_large):
+        thread = release_gil_if(is_large)
+        during = holds_gil()
+        restore_gil(thread)
+        return during, holds_gil()
+
+    assert [observe(False), observe(True)] == [(1, 1), (0, 1)]

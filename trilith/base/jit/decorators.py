@@ -14,7 +14,7 @@ import numba
 
 from trilith.base import PACKAGE_ROOT
 from trilith.base.jit.compilation import subscribe_to_numba_events
-from trilith.base.jit.numba_private import OPTIONS, KernelHelper, add_cache
+from trilith.base.jit.numba_private import OPTIONS, KernelCompiler, KernelHelper, add_cache
 
 # The most elements that a gil_kernel should process, at about 10 ns each.
 BRIEF = 4_096
@@ -45,13 +45,15 @@ def kernel(fn: _Fn) -> _Fn:
 
     The kernel releases the GIL and cannot allocate. Division by zero follows IEEE 754, so it never raises.
     """
-    return _compile_with_cache(_njit(), fn)
+    return _compile_with_cache(fn, nogil=True)
 
 
-def _compile_with_cache(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
-    dispatcher = compiled(fn)
+def _compile_with_cache(fn: _Fn, *, nogil: bool) -> _Fn:
     package, _, name = f"{fn.__module__}.{fn.__qualname__}".partition(".")
     is_ours = package == "trilith"
+    # The kernels of other packages may use all features of numba.
+    compiled = _njit(nogil=nogil, **({"pipeline_class": KernelCompiler} if is_ours else {}))
+    dispatcher = compiled(fn)
     digest = _folder_digest(Path(inspect.getfile(fn)).parent)
     if not add_cache(dispatcher, digest, name if is_ours else None):
         # Run uncached, because numba's unmodified cache misses changes to inlined functions.
@@ -79,15 +81,23 @@ def gil_kernel(fn: _Fn) -> _Fn:
     """Compile a function like `kernel`, but keep the GIL. Use this for calls with at most BRIEF elements.
 
     Releasing and reacquiring a contended GIL costs two thread switches, which takes longer than such a call.
+    A kernel that serves both small and large calls can use ps.kernels.intrinsics.release_gil_if().
     """
-    return _compile_with_cache(_njit(nogil=False), fn)
+    return _compile_with_cache(fn, nogil=False)
 
 
 def inlined(fn: _Fn) -> _Fn:
-    """Compile a helper that only other kernels call. LLVM inlines it, and it is not cached separately."""
-    return cast("_Fn", KernelHelper(fn, {**OPTIONS, "forceinline": True}))
+    """Compile a helper that only other kernels call. LLVM inlines it."""
+    return _helper(fn, {**OPTIONS, "forceinline": True})
 
 
 def out_of_line(fn: _Fn) -> _Fn:
     """Compile a rarely called kernel helper without forcing inlining, so that its callers stay small."""
-    return cast("_Fn", KernelHelper(fn, OPTIONS))
+    return _helper(fn, OPTIONS)
+
+
+def _helper(fn: _Fn, options: dict[str, Any]) -> _Fn:
+    # A cache cannot tell apart two closures of one function.
+    is_cached = fn.__module__.startswith("trilith.") and fn.__closure__ is None
+    digest = _folder_digest(Path(inspect.getfile(fn)).parent) if is_cached else None
+    return cast("_Fn", KernelHelper(fn, options, digest))

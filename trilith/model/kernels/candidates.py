@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
-from trilith.base.jit.decorators import gil_kernel, kernel
+from trilith.base.jit.decorators import BRIEF, gil_kernel, kernel
 from trilith.model.kernels.embedding import add_scaled
-from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.intrinsics import load, release_gil_if, restore_gil, store
 from trilith.ps.kernels.rows import copy_floats
 from trilith.ps.kernels.sums import sum_of_squares
 
@@ -36,7 +36,7 @@ def add_weights_small(rows: F32, places: I64, shared: Int, logits: F32) -> None:
     add_weights(rows, places, shared, logits)
 
 
-@kernel
+@gil_kernel
 def add_pairs(
     rows: F32,
     dim: Int,
@@ -58,6 +58,7 @@ def add_pairs(
     n = logits.shape[0]
     if n == 0:
         return
+    thread = release_gil_if(len(places) > BRIEF)
     fields = (len(places) - shared) // n
     for r in range(own.shape[0]):
         at = r * (dim + 1)
@@ -81,20 +82,4 @@ def add_pairs(
             if width:
                 copy_floats(x, i * width + f * dim, rows, r * (dim + 1) + 1, dim)
         store(logits, i, total + _HALF * sum_of_squares(sums, dim, dim))
-
-
-@gil_kernel
-def add_pairs_small(
-    rows: F32,
-    dim: Int,
-    places: I64,
-    shared: Int,
-    own: F32,
-    sums: F32,
-    logits: F32,
-    x_shared: F32,
-    x: F32,
-    width: Int,
-) -> None:
-    """Run add_pairs() without releasing the GIL, which is faster for small inputs."""
-    add_pairs(rows, dim, places, shared, own, sums, logits, x_shared, x, width)
+    restore_gil(thread)

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.arrays import as_kernel_input
-from trilith.base.jit.decorators import BRIEF
-from trilith.model.kernels.candidates import add_pairs, add_pairs_small
+from trilith.model.kernels.candidates import add_pairs
 from trilith.model.kernels.embedding import gather_pooled, scatter_pooled
 from trilith.model.kernels.interaction import (
     add_pooled,
@@ -67,8 +66,7 @@ class PairEmbedding(Embedding):
         the start of each row of `x` (float32[>= n, E]). If x has no columns, none are written.
         """
         rows = as_kernel_input(candidates.rows)
-        add = add_pairs_small if len(candidates.places) <= BRIEF else add_pairs
-        add(
+        add_pairs(
             rows.reshape(-1),
             self._dim,
             candidates.places,
