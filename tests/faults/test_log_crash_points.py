@@ -39,8 +39,12 @@ def test_every_protocol_has_crash_points() -> None:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("exists", [False, True])
-@pytest.mark.parametrize("mark", STEPS, ids=str)
+@pytest.mark.parametrize(
+    ("mark", "exists"),
+    # A new log has no torn end to cut off.
+    [(mark, exists) for mark in STEPS for exists in (False, True) if exists or mark not in CUTTING],
+    ids=str,
+)
 def test_crash_before_any_step_loses_and_duplicates_nothing(
     tmp_path: Path, mark: Mark, exists: bool, record_property: Callable[[str, object], None]
 ) -> None:
@@ -51,8 +55,6 @@ def test_crash_before_any_step_loses_and_duplicates_nothing(
             log.append(numbered(0), "one", 1)
         with list_segments(folder)[0].path.open("ab") as torn:
             torn.write(b"TLog and no more")
-    elif mark in CUTTING:
-        pytest.skip("a new log has no end to cut off")
     _run_appender(folder, acknowledged, mark)
     record_property("crashes_between_steps", 1)
     done = [int(line) for line in acknowledged.read_text().split()]

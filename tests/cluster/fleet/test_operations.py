@@ -291,12 +291,12 @@ def test_scaling_fails_no_request_and_frees_resources(job: RunningCounts, reques
     assert len(target.status().replicas) == 1
 
 
+# Only Ray restarts a coordinator.
+@pytest.mark.parametrize("shared_job", [pytest.param("ray", marks=pytest.mark.ray)], indirect=True)
 @pytest.mark.more
 def test_restarted_coordinator_keeps_the_size_and_undoes_partial_scaling(
     shared_job: SharedJob, request
 ) -> None:
-    if request.node.callspec.params["shared_job"] == "local":
-        pytest.skip("only Ray restarts a coordinator")
     job = shared_job.get()
     request.addfinalizer(shared_job.discard)
     target, pid = job.target, job.target.status().pid

@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import threading
+from collections import Counter
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -198,9 +199,11 @@ def test_requested_columns_are_deduplicated_and_limited_in_number(server: Events
         assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-def test_random_bytes_are_rejected(server: EventsServer) -> None:
+def test_damaged_bytes_are_rejected_unless_they_are_still_records(server: EventsServer) -> None:
     good = arrow(numbered(0, 50))
-    for at in range(0, len(good), 37):
+    rejected: Counter[str] = Counter()
+    offsets = range(0, len(good), 37)
+    for at in offsets:
         damaged = bytearray(good)
         damaged[at] ^= 0xFF
         for field in ("arrow", "msgpack", "json_lines"):
@@ -209,6 +212,10 @@ def test_random_bytes_are_rejected(server: EventsServer) -> None:
             except grpc.RpcError as error:
                 call: Any = error
                 assert call.code() is grpc.StatusCode.INVALID_ARGUMENT, call.details()
+                rejected[field] += 1
+    assert rejected["msgpack"] == rejected["json_lines"] == len(offsets)
+    # Arrow has no checksum, so a damaged value is just another value.
+    assert 0 < rejected["arrow"] < len(offsets)
 
 
 def test_overload_is_rejected_with_a_time_to_retry(

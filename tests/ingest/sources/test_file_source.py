@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
 import gzip
-import os
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
@@ -19,7 +19,7 @@ from trilith.ingest.sources.fingerprint import HEAD_BYTES
 from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
     from pathlib import Path
 
 
@@ -167,7 +167,21 @@ def test_deleted_file_is_named_in_the_error(day: Path) -> None:
         list(source(day).read(name, 7))
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
+@pytest.fixture
+def enforced_permissions() -> Iterator[None]:
+    """Drop this thread's effective capabilities, which let root read every file."""
+    libc = ctypes.CDLL(None)
+    header = (ctypes.c_uint32 * 2)(0x20080522, 0)  # version 3 of capget(2), and the calling thread
+    sets = (ctypes.c_uint32 * 6)()
+    assert libc.capget(header, sets) == 0
+    effective, sets[0] = sets[0], 0
+    assert libc.capset(header, sets) == 0
+    yield
+    sets[0] = effective
+    assert libc.capset(header, sets) == 0
+
+
+@pytest.mark.usefixtures("enforced_permissions")
 def test_unreadable_file_is_a_partition_that_reports_the_error(day: Path) -> None:
     (day / "day.csv").chmod(0)
     [name] = source(day).partitions()

@@ -306,15 +306,15 @@ def test_call_to_a_hung_store_times_out(
     assert [info.name for info in faulty.list()] == ["a/old"]
 
 
+@pytest.mark.parametrize("faulty", ["faulty"], indirect=True)  # an object store renames nothing
 def test_failed_rename_leaves_no_temporary_file(faulty: Location) -> None:
-    if "s3" in faulty.url:
-        pytest.skip("an object store moves nothing")
     FaultyFileSystem.set_fault("mv", OSError(errno.EIO, "no"))
     with pytest.raises(StoreUnavailableError):
         faulty.write("a/new", [b"x"])
     assert [path.rpartition("/store/")[2] for path in FaultyFileSystem.store] == ["a/old"]
 
 
+@pytest.mark.parametrize("faulty", ["faulty-s3"], indirect=True)  # only its put is atomic
 def test_create_succeeds_even_if_the_response_is_lost(
     faulty: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -325,18 +325,16 @@ def test_create_succeeds_even_if_the_response_is_lost(
         raise ConnectionResetError
 
     monkeypatch.setattr(FaultyObjectStore, "pipe_file", lose_the_answer)
-    if "s3" not in faulty.url:
-        pytest.skip("nothing is created there in one step")
     assert faulty.create("claims/a", b"mine")
     assert not faulty.create("claims/a", b"another's")
     assert faulty.read("claims/a") == b"mine"
 
 
+# Multipart uploads to S3 are tested against a server.
+@pytest.mark.parametrize("faulty", ["faulty"], indirect=True)
 def test_interrupted_large_upload_leaves_no_file(
     faulty: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if "s3" in faulty.url:
-        pytest.skip("multi-part uploads are tested against a server")
     monkeypatch.setattr("trilith.ps.store.remote._PART_BYTES", 1000)
     faulty.write("a/large", [bytes(700)] * 5)
     assert faulty.size("a/large") == 3500
