@@ -8,8 +8,10 @@ MUTANTS ?= 60
 VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
+INSTALLED_TEST := $(VENV)/.installed-test
 INSTALLED_DEV := $(VENV)/.installed-dev
 PANDAS := $(VENV)/pandas
+CLOUDS := $(VENV)/clouds
 MUTATION := $(VENV)/mutation
 INSTALLED_TORCH := $(VENV)/.installed-torch
 INSTALLED_BENCH := $(VENV)/.installed-bench
@@ -27,8 +29,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
-	@echo "make test         Run the unit tests, the control plane simulation and a few end-to-end tests"
-	@echo "make test-system  Run all other tests: Ray, browser, Kafka, S3, kills, other languages"
+	@echo "make test         Test the main job, from a stream to a served prediction, in about three minutes"
+	@echo "make test-system  Run all other tests, in about an hour: unit tests, Ray, browser, Kafka, S3, kills, other languages"
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
 	@echo "make mutation     Plant MUTANTS=$(MUTANTS) one-line bugs, drawn with SEED=$(SEED), and list those that no test catches"
 	@echo "make check        Check lint, formatting, types, import order and generated files"
@@ -51,6 +53,10 @@ $(INSTALLED): pyproject.toml constraints.txt
 	$(INSTALL) .
 	touch $@
 
+$(INSTALLED_TEST): $(INSTALLED)
+	$(INSTALL) '.[test]'
+	touch $@
+
 $(INSTALLED_DEV): $(INSTALLED)
 	$(INSTALL) '.[dev]'
 	touch $@
@@ -59,6 +65,11 @@ $(INSTALLED_DEV): $(INSTALLED)
 $(PANDAS): $(INSTALLED_DEV)
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ \
 		pandas scipy scikit-learn river lightgbm joblib narwhals threadpoolctl
+	touch $@
+
+# Installed separately, so that only their own test can use the clients of Google Cloud Storage and Azure.
+$(CLOUDS): $(INSTALLED_DEV)
+	$(BIN)/python -m pip install --quiet --no-compile --upgrade --constraint constraints.txt --target $@ gcsfs adlfs
 	touch $@
 
 # Only make mutation needs these. Cosmic Ray's other dependencies serve its own runner, which is not used.
@@ -89,13 +100,13 @@ $(EXPERIMENTS)/.installed: $(INSTALLED)
 demo: $(INSTALLED)
 	$(BIN)/trilith demo --out runs/demo
 
-test: $(INSTALLED_DEV) $(INSTALLED_TORCH) kernels
-	$(BIN)/python -m tests.run unit
+test: $(INSTALLED_TEST)
+	$(BIN)/python -m tests.run quick
 
-test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) kernels
+test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) $(CLOUDS) kernels
 	$(BIN)/python -m tests.run system
 
-# Precompile the kernels that the tests use.
+# Precompile the kernels that make test-system uses most.
 kernels: $(INSTALLED_DEV)
 	$(BIN)/python -m tests.compiled
 

@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 pins=$(
     printf '%s\n' uv setuptools lightgbm pandas river scikit-learn |
         "$python" -m uv pip compile --quiet --no-header --no-annotate --python "$python" \
-            --extra dev --extra torch --no-emit-package torch pyproject.toml - |
+            --extra dev --extra torch --extra gcs --extra azure --no-emit-package torch pyproject.toml - |
         grep -Ev '^(nvidia-|cuda-|triton==)'
 )
 printf '%s\n' "# The versions of the development environment. Do not edit: make constraints writes this file." "$pins" >constraints.txt

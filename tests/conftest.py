@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from tests.home import use_temporary_home
 from tests.ports import refusing_address
 from tests.ray_cluster import cluster, end_jobs, shared_folder
+from tests.run import SEPARATE
 from tests.unit_tier import guarded, is_unit_test
 from tests.unsynced import disable_fsync
 
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
 
 __all__ = ["cluster", "shared_folder"]
 
-# These tests need libraries that are installed apart. They run only if their folder is named, as tests/run.py does.
-collect_ignore = ["api/with_pandas"]
+# These tests need libraries that are installed apart. They run only if they are named, as tests/run.py does.
+collect_ignore = [path.removeprefix("tests/") for paths in SEPARATE.values() for path in paths]
 
 # A property test depends neither on how fast the machine is nor on luck: its examples are the same in every
 # run. `make faults` draws others each time, and all of them; other runs have a sixth.

@@ -1,4 +1,4 @@
-"""Run a tier of tests: `python -m tests.run unit` or `python -m tests.run system`. See CONTRIBUTING.md."""
+"""Run a tier of tests: `python -m tests.run quick` or `python -m tests.run system`. See CONTRIBUTING.md."""
 
 from __future__ import annotations
 
@@ -9,45 +9,55 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.quick_tier import FILES
+
 ROOT = Path(__file__).parents[1]
-# On two idle cores, with compiled kernels.
-BUDGET_S = {"unit": 300, "system": 780}
-PYTEST = (sys.executable, "-m", "pytest", "--durations=10")
-BY_FILE = ("--dist=loadfile", "--no-loadscope-reorder")
-RAY_DATA = "tests/ingest/sources/test_ray_data.py"
-# These tests need pandas, scikit-learn or River, which the Makefile installs apart so that other processes start faster.
-WITH_PANDAS = (RAY_DATA, "tests/api/with_pandas")
-PANDAS = Path(sys.prefix) / "pandas"
-SYSTEM = "system and not quick"
+# On two idle cores. The quick tier's budget includes compiling its kernels.
+BUDGET_S = {"quick": 180, "system": 3_000}
+PYTEST = (sys.executable, "-m", "pytest", "--durations=10", "-rfEs", "-p", "tests.quick_tier")
+QUICK, REST = (*PYTEST, "--tier=quick"), (*PYTEST, "--tier=rest")
+BY_FILE = ("-n2", "--dist=loadfile", "--no-loadscope-reorder")
+# The tests whose libraries the Makefile installs into a separate folder of .venv, by that folder.
+SEPARATE = {
+    "pandas": ("tests/ingest/sources/test_ray_data.py", "tests/api/with_pandas"),
+    "clouds": ("tests/ps/store/test_google_and_azure.py",),
+}
 
 
-def run_unit() -> bool:
-    """Run the unit tests, the simulation and the quick system tests. Returns whether all passed."""
-    return subprocess.call([*PYTEST, "-n2", *BY_FILE, "-m", "quick or not system"], cwd=ROOT) == 0
+def run_quick() -> bool:
+    """Run the tests that tests/quick_tier.py lists, and collect no other file. Return whether all passed."""
+    if missing := [file for file in FILES if not (ROOT / file).exists()]:
+        sys.exit(f"{missing[0]} does not exist; update tests/quick_tier.py")
+    return subprocess.call([*QUICK, *BY_FILE, *FILES], cwd=ROOT) == 0
 
 
 def run_system() -> bool:
-    """Run all other tests. Those on Ray share a cluster and mostly wait, so they run in one process beside the rest."""
-    on_ray = [*PYTEST, "-m", f"{SYSTEM} and ray", f"--ignore={RAY_DATA}"]
+    """Run all other tests. Return whether all passed.
+
+    The unit tests run first and alone, because their load would make real-time tests fail. The tests on Ray share a cluster and mostly
+    wait, so they run in one process beside the other system tests.
+    """
+    codes = [subprocess.call([*REST, *BY_FILE, "-m", "not system"], cwd=ROOT)]
+    on_ray = [*REST, "-m", "ray"]
     with (
         tempfile.TemporaryFile("w+") as output,
         subprocess.Popen(on_ray, cwd=ROOT, stdout=output, stderr=subprocess.STDOUT) as ray,
     ):
-        others = [*PYTEST, "-n2", *BY_FILE, "-m", f"{SYSTEM} and not ray"]
-        codes = [subprocess.call(others, cwd=ROOT)]
+        codes.append(subprocess.call([*REST, *BY_FILE, "-m", "system and not ray"], cwd=ROOT))
         print("waiting for the tests on Ray", flush=True)
         codes.append(ray.wait())
         output.seek(0)
         print(output.read(), end="", flush=True)
-    with_pandas = {**os.environ, "PYTHONPATH": str(PANDAS)}
-    codes.append(subprocess.call([*PYTEST, *WITH_PANDAS], cwd=ROOT, env=with_pandas))
+    for folder, paths in SEPARATE.items():
+        environment = {**os.environ, "PYTHONPATH": str(Path(sys.prefix, folder))}
+        codes.append(subprocess.call([*REST, *paths], cwd=ROOT, env=environment))
     return not any(codes)
 
 
 def main(tier: str) -> None:
     """Run a tier. Exits with 1 if a test failed."""
     began_s = time.monotonic()
-    passed = {"unit": run_unit, "system": run_system}[tier]()
+    passed = {"quick": run_quick, "system": run_system}[tier]()
     took_s = time.monotonic() - began_s
     print(f"the tests took {took_s:.0f} s; their budget is {BUDGET_S[tier]} s on two idle cores")
     sys.exit(not passed)

@@ -24,7 +24,8 @@ def test_every_requirement_is_pinned_to_a_version_that_it_allows():
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project, extras = settings["project"], settings["project"]["optional-dependencies"]
     listed = [*settings["build-system"]["requires"], *project["dependencies"]]
-    for requirement in map(Requirement, [*listed, *extras["dev"], *extras["torch"]]):
+    listed += [line for extra in ("test", "dev", "torch", "gcs", "azure") for line in extras[extra]]
+    for requirement in map(Requirement, listed):
         name = canonicalize_name(requirement.name)
-        if name != "torch":  # the Makefile installs its exact CPU build
+        if name not in ("torch", "trilith"):  # the Makefile installs PyTorch's exact CPU build
             assert pins.get(name, "0") in requirement.specifier, f"run make constraints for {name}"

@@ -54,7 +54,6 @@ def test_a_unit_test_reads_a_fixed_clock():
 
 
 @pytest.mark.system
-@pytest.mark.quick
 def test_a_system_test_reads_the_real_clock():
     before_us = time.time_ns() // 1_000
     assert before_us <= SystemClock().now_us() <= time.time_ns() // 1_000

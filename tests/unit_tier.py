@@ -37,7 +37,10 @@ _AUDITED = {
 }
 # These do their work once in a process, so blaming a test would depend on the order of tests. Pools: see above.
 _EXEMPT_CALLERS = (
-    *("<frozen importlib", "/numba/", "/llvmlite/", "/ps/kernels/turns.py"),
+    "<frozen importlib",
+    "/numba/",
+    "/llvmlite/",
+    "/jit/compile_lock.py",
     "/concurrent/futures/",
 )
 # What the running unit test has done wrong. It is the only item, and there is none outside unit tests.

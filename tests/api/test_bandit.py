@@ -17,7 +17,7 @@ from trilith.model.bandit.regression import HEAD_PRIORS, WEIGHT_PRIORS
 from trilith.model.features.lookup import LookupBuilder
 from trilith.serving.predict.query import Query
 
-pytestmark = [pytest.mark.system, pytest.mark.quick]
+pytestmark = pytest.mark.system
 
 BANDIT = {"item": "item"}
 ITEMS = [{"item": item} for item in range(3)]

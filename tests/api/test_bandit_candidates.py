@@ -5,7 +5,7 @@ import pytest
 
 import trilith
 
-pytestmark = [pytest.mark.system, pytest.mark.quick]
+pytestmark = pytest.mark.system
 
 BANDIT = {"item": "item", "context_size": 8}
 STORIES = [{"item": f"s{n}", "topic": f"t{n % 2}", "url": f"/{n}"} for n in range(4)]

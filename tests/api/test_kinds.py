@@ -11,7 +11,7 @@ from tests.api.clicks import BEGIN_S, IDS, clicks, model_of
 from trilith.tools.init.draft import draft_job
 from trilith.tools.init.drafter import Options
 
-pytestmark = [pytest.mark.system, pytest.mark.quick]
+pytestmark = pytest.mark.system
 
 ROWS = 2_000
 LOG = clicks(ROWS).drop_columns(["tags", "slate"]).to_pydict()

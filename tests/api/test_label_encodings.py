@@ -19,7 +19,7 @@ from trilith.ps.store.description import describe_model
 from trilith.tools.init.draft import draft_job
 from trilith.tools.init.drafter import Options
 
-pytestmark = [pytest.mark.system, pytest.mark.quick]
+pytestmark = pytest.mark.system
 
 ROWS = 200
 ITEMS = np.random.default_rng(0).integers(0, 4, ROWS)

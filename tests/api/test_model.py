@@ -18,7 +18,7 @@ import trilith
 from tests.api.clicks import BEGIN_S, IDS, SETTINGS, clicks, model_of
 from trilith.api import model as model_module
 
-pytestmark = [pytest.mark.system, pytest.mark.quick]
+pytestmark = pytest.mark.system
 
 
 def test_the_example_in_the_docstring_runs():

@@ -17,7 +17,7 @@ from trilith.model.columns.times import parse_times, scalar_time_us
 from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids, value_identity
 
-pytestmark = [pytest.mark.system, pytest.mark.quick]
+pytestmark = pytest.mark.system
 
 ODD_IDS = [*USUAL, "", "12", "12.0", "012", "-0", "1e+20", "True", "true", "a\0b", "é", 2**70]
 any_id = (

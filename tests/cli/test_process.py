@@ -31,7 +31,6 @@ _ENDLESS = {"format": "synthetic", "records": None}
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
-@pytest.mark.quick
 def test_serve_responds_until_stopped(
     start: type[Process], tmp_path: Path, number: signal.Signals
 ) -> None:
@@ -54,7 +53,6 @@ def test_serve_responds_until_stopped(
     assert "Traceback" not in err
 
 
-@pytest.mark.quick
 def test_serve_trains_on_received_events(start: type[Process], tmp_path: Path) -> None:
     job = write_job(
         tmp_path,
@@ -111,7 +109,6 @@ def test_interrupted_training_reports_its_progress(start: type[Process], tmp_pat
     assert "Traceback" not in err
 
 
-@pytest.mark.quick
 def test_killed_training_resumes_from_its_store(start: type[Process], tmp_path: Path) -> None:
     """Killed twice in an endless stream, then run to a later offset: the same digest as without a store."""
 

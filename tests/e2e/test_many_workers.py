@@ -96,7 +96,6 @@ class Inputs:
 
 
 @pytest.mark.system
-@pytest.mark.quick
 @pytest.mark.parametrize(("paging", "shards"), [("impression", 2), ("explode", 1)])
 def test_statistics_and_histories_are_fresh_and_never_from_the_future(paging, shards):
     stream, seconds = shared_user([600, 200, 200, 20, 1], paging)

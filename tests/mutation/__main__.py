@@ -40,7 +40,7 @@ def judge_all(mutants: list[Mutant], limit_s: float) -> list[Verdict]:
 
     def in_functions(tests: Tests) -> Iterator[Verdict]:
         if not tests.is_complete:
-            raise SystemExit("some tests cannot be collected; run make test to see why")
+            raise SystemExit("some tests cannot be collected; run pytest on them to see why")
         warm_up()
         record(tests)
         trace, functions = Trace(traced_files()), imported_functions()

@@ -8,7 +8,7 @@ import pytest
 import trilith
 from tests.seeds import seed_of
 
-pytestmark = [pytest.mark.system, pytest.mark.quick]
+pytestmark = pytest.mark.system
 
 ROWS = 300
 ENCODINGS = [

@@ -27,7 +27,6 @@ def test_a_real_wait_fails_the_simulation():
 
 
 @pytest.mark.system
-@pytest.mark.quick
 def test_a_real_thread_that_was_running_before_keeps_real_time():
     began, seen = threading.Event(), []
 

@@ -188,7 +188,6 @@ def small_job(folder: Path, spread: ProcessCounts, **changes: Any) -> JobText:
     return JobText.read(write_job(folder, **settings), spread=spread)
 
 
-@pytest.mark.quick
 def test_one_worker_and_one_shard_match_a_single_process_run(
     cluster: Cluster, tmp_path: Path
 ) -> None:
