@@ -69,7 +69,9 @@ $(PANDAS): $(INSTALLED_DEV)
 
 # Installed separately, so that only their own test can use the clients of Google Cloud Storage and Azure.
 $(CLOUDS): $(INSTALLED_DEV)
-	$(BIN)/python -m pip install --quiet --no-compile --upgrade --constraint constraints.txt --target $@ gcsfs adlfs
+	rm -rf $@
+	$(BIN)/python -m uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --target $@ gcsfs adlfs || \
+		$(BIN)/python -m pip install --quiet --constraint constraints.txt --target $@ gcsfs adlfs
 	touch $@
 
 # Only make mutation needs these. Cosmic Ray's other dependencies serve its own runner, which is not used.

@@ -2,6 +2,7 @@
 
 `make test-system` runs every test that is not listed here, so each test is in exactly one tier. List a test only if it checks a step
 of the main job in seconds, with the packages of the `test` extra. It should need few new kernels, because a fresh clone compiles them.
+That rules out tests which fork from tests/faults/nursery.py.
 """
 
 from __future__ import annotations
@@ -38,8 +39,7 @@ STEPS = {
         "job/test_job_errors.py",
         "cli/test_cli.py::test_train_writes_its_metrics",
         "cli/test_cli.py::test_invalid_job_file_exits_with_code_2",
-        "cli/test_process.py::test_serve_trains_on_received_events",
-        "cli/test_process.py::test_killed_training_resumes_from_its_store",
+        "cli/test_cli.py::test_training_resumes_from_its_store",
         "cli/admin/test_cli_store.py",
     ),
     "survive faults, in simulation": (
