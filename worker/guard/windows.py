@@ -50,6 +50,9 @@ class GuardWindows:
 
     def record(self, source: Hashable, observed: ObservedWindows) -> None:
         known = self._sources.setdefault(source, _WorkerObservations())
+        if (was_open := self.window_index_at(known.clock_us)) < observed.first:
+            # The worker passed this window too quickly to report the rest of its examples.
+            known.windows.pop(was_open, None)
         if observed.clock_us != known.clock_us:
             known.clock_us, known.quiet_us = observed.clock_us, 0
         known.first = observed.first

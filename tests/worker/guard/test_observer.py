@@ -120,6 +120,18 @@ def test_window_closes_once_all_workers_have_passed_it() -> None:
     assert [number for number, _ in windows.take_closed_windows({"a": None})] == [14, 15, 16]
 
 
+def test_window_that_a_fast_backfill_left_half_reported_is_skipped() -> None:
+    """Its few examples would look like a drop in traffic, and raise an alarm."""
+    windows, own, closed = GuardWindows(COLUMNS, SETTINGS.window_s), observer(), []
+    # The jump exceeds the limit of new windows, so the worker discards window 12.
+    for seconds in ([101, 111, 121], [125, 5_001, 5_011, 5_021]):
+        for second in seconds:
+            own.observe(batch(second, 20), np.full(20, 0.5, np.float32), None)
+        windows.record("a", own.snapshot())
+        closed += [number for number, _ in windows.take_closed_windows({"a"})]
+    assert closed == [11, 501]
+
+
 @pytest.mark.parametrize("loss", LOSSES.values(), ids=lambda loss: loss.name)
 def test_stream_statistics_are_excluded_from_the_gradient_norm(loss: Loss) -> None:
     """However large: else a calibrated model, or one of another loss, has alarms about its gradients."""
