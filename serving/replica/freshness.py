@@ -76,13 +76,14 @@ class StalenessSummary:
 class StalenessWindow:
     """A thread-safe ring buffer of the staleness of the last `capacity` model updates.
 
-    Updates from a backfill are as old as their events. They are forgotten when a shard's first live update arrives.
+    Updates from a backfill are as old as their events. So is a shard's first live update, if it also holds
+    the last examples of the backfill. Its first two live updates therefore each clear the buffer.
     """
 
     def __init__(self, capacity: int = 4_096) -> None:
         self._ring = np.zeros(capacity, dtype=np.float64)
         self._recorded = self._forgotten = 0
-        self._in_history: set[int] = set()
+        self._clears_left: dict[int, int] = {}
         self._by_shard: dict[int, float] = {}
         self._summary = StalenessSummary(blocks=0, p50_s=None, p99_s=None, max_s=None)
         self._lock = threading.Lock()
@@ -92,9 +93,9 @@ class StalenessWindow:
         with self._lock:
             self._by_shard[shard] = staleness_s
             if is_history:
-                self._in_history.add(shard)
-            elif shard in self._in_history:
-                self._in_history.remove(shard)
+                self._clears_left[shard] = 2
+            elif self._clears_left.get(shard):
+                self._clears_left[shard] -= 1
                 self._forgotten = self._recorded
             self._ring[(self._recorded - self._forgotten) % len(self._ring)] = staleness_s
             self._recorded += 1

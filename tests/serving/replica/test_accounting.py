@@ -117,17 +117,19 @@ def test_staleness_percentiles_cover_the_latest_updates():
     assert window.staleness_by_shard() == {0: 100}
 
 
-def test_staleness_percentiles_forget_a_backfill_when_live_updates_arrive():
+@pytest.mark.parametrize("first_s", [897, 100], ids=["only live", "with the last of the history"])
+def test_staleness_percentiles_forget_a_backfill_when_live_updates_arrive(first_s):
     replica = Replica(MODEL, {TABLE: DictStore}, ManualClock(900_000_000))
     replica.apply(block(1, {1: 1.0}, base=True))
     history, live = {"history@5/a": 1}, {"history@5/a": 1, "live@5/a": 1}
     worst_s = []
-    for epoch, (positions, ingest_s) in enumerate([(history, 0), (live, 898), (live, 899)], 2):
+    updates = [(history, 0), (live, first_s), (live, 898), (live, 899)]
+    for epoch, (positions, ingest_s) in enumerate(updates, 2):
         update = block(epoch, {1: 1.0}, ingest_us=ingest_s * 1_000_000)
         replica.apply(replace(update, positions=positions))
         worst_s.append(replica.stats().staleness.max_s)
-    assert worst_s == [900, 2, 2]
-    assert replica.stats().staleness.blocks == 3
+    assert worst_s == [900, 900 - first_s, 2, 2]
+    assert replica.stats().staleness.blocks == 4
 
 
 def test_staleness_percentiles_are_interpolated_and_follow_each_update():
