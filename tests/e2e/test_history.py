@@ -267,6 +267,22 @@ def test_settings_that_break_exactly_once_training_are_rejected(
         resolve_job_config(parse_job(job_text(label={"column": "click"}, **settings)))
 
 
+@pytest.mark.system
+def test_history_without_request_ids_is_rejected_with_a_remedy_that_works(tmp_path: Path) -> None:
+    loop = {
+        "source": {"format": "log", "path": "events/examples"},
+        "events": {"path": "events"},
+        "serve": {"impressions": {"item": "item_id"}},
+        "join": {"labels": {"click": {"window": "2m"}}},
+        "features": [{"name": name, "kind": "categorical"} for name in ("user_id", "item_id")],
+        "statistics": "auto",
+        "model": {"kind": "fm"},
+    }
+    with pytest.raises(JobFileError, match=r"no file has a column request_id.* or set slates: off"):
+        resolve_plan(load_job(write(tmp_path, **loop)), follow=True)
+    resolve_plan(load_job(write(tmp_path, **loop, slates="off")), follow=True)
+
+
 def test_cluster_job_requires_an_explicit_backfill_cutoff() -> None:
     text = job_text(
         source=PRESENT, stages={"history": PAST}, event_time=TIMED, label={"column": "click"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
+from trilith.ingest.joiner.spec import REQUEST
 from trilith.job.schema.event_source import deduplication_column
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import CsvSource, TsvSource
@@ -104,6 +105,11 @@ def reject_missing_column(
         others = [sign for sign in ",;|\t" if len(known) == 1 and sign in known[0]]
         if others:
             hint = f"; fields seem to be separated by {others[0]!r}: set source.delimiter"
+    if key == ("source",) and column == REQUEST and settings.join and settings.slates is None:
+        hint = (
+            "; a job with join compares the items of each request, so add this column, "
+            "name another in slates.column, or set slates: off"
+        )
     errors.reject(
         key,
         f"no {'record' if settings.source.format in ('log', 'kafka') else 'file'} has a column {column}{did_you_mean(column, known)}; there are "
