@@ -53,9 +53,8 @@ class ChangeSet:
         self._expected = expected
         self._count = 0
         self._grouped: tuple[I64, I64] | None = None
-        self._index: I32 = allocate_hash_index(_FIRST_ENTRIES)
-        self._index.fill(-1)
         self.fids: U64 = np.empty(_FIRST_ENTRIES, dtype=np.uint64)
+        self._build_index(_FIRST_ENTRIES)
         self.kinds: U8 = np.empty(_FIRST_ENTRIES, dtype=np.uint8)
         self.last_seen_s: U32 = np.empty(_FIRST_ENTRIES, dtype=np.uint32)
         self.weights: F32 = np.empty(_FIRST_ENTRIES * width, dtype=np.float32)
@@ -122,6 +121,11 @@ class ChangeSet:
             removed=self.fids[:n][gone],
         )
 
+    def _build_index(self, entries: int) -> None:
+        # An empty set uses the kernel too, so that it compiles in the warm-up and not when a set first grows.
+        self._index: I32 = allocate_hash_index(entries)
+        merge.fill_index(self._index, self.fids, self._count)
+
     def _ensure_capacity(self, more: int) -> None:
         needed = self._count + more
         if needed > _MAX_ENTRIES:
@@ -129,8 +133,7 @@ class ChangeSet:
                 f"too many changes to one table to merge at once ({needed:,}); use a smaller bucket range"
             )
         if self._index.size < 2 * needed:
-            self._index = allocate_hash_index(needed)
-            merge.fill_index(self._index, self.fids, self._count)
+            self._build_index(needed)
         if needed <= self.fids.size:
             return
         size = max(needed, self.fids.size * 3 // 2, min(self._expected, _GROWTH * needed))

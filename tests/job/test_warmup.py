@@ -16,6 +16,7 @@ from trilith.job.warmup import ProcessRole, warm_up
 from trilith.model.features import Histories
 from trilith.model.features.statistics import Statistics
 from trilith.model.models import mlp
+from trilith.ps.kernels import merge
 from trilith.ps.per_example import joint_shards, working_copy
 from trilith.serving.server.handlers import ModelHandlers
 
@@ -91,6 +92,15 @@ def test_deepfm_warm_up_compiles_low_cardinality_feature_kernels(
         monkeypatch.setattr(mlp, name, lambda *a, k=kernel, n=name: called.add(n) or k(*a))
     warm_up(resolve_plan(parse_job(job_text(model={"kind": "deepfm"}))), duty="training")
     assert called == {"sum_field_vectors", "sum_field_vectors_gradient"}
+
+
+def test_store_warm_up_compiles_the_kernel_that_large_checkpoints_need(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls, kernel = [], merge.fill_index
+    monkeypatch.setattr(merge, "fill_index", lambda *a: calls.append(a) or kernel(*a))
+    warm_up(resolve_plan(parse_job(job_text(store={"url": str(tmp_path)}))), duty="training")
+    assert calls
 
 
 def test_a_closed_loop_compiles_the_joiner_before_it_serves(tmp_path: Path) -> None:
