@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -17,14 +18,15 @@ from tests.e2e.slates import check_self_contained
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
 from trilith.demo.comparison import Comparison
-from trilith.demo.earnings import compute_earnings
-from trilith.demo.findings import exactly_once_tile, headline
+from trilith.demo.earnings import RANKINGS, Earnings, compute_earnings
+from trilith.demo.findings import GAIN_BAR, exactly_once_tile, finding_tiles, headline
 from trilith.demo.history import FILE, History, write_history
 from trilith.demo.page import demo_page
 from trilith.demo.run import DemoResult, Outage, Sync
 from trilith.demo.site import USERS, ClickModel, Visit
 from trilith.demo.summary import summarize
 from trilith.model.batch import Batch
+from trilith.ps.shard.shard import Shard
 from trilith.ps.state.counters import WindowedCounters
 from trilith.serving.replica.replica import SyncTotals
 from trilith.tools.report.page import render_page
@@ -117,6 +119,7 @@ def test_the_demo_learns_serves_and_reports(demo: tuple[Path, dict[str, Any]]) -
     assert summary["predict_errors"] == 0
     assert summary["examples"] - HISTORY <= summary["shown"] == 25 * summary["predict_requests"]
     assert summary["rows"] == summary["rows_admitted"] - summary["rows_expired"]
+    assert summary["history_rows"] > 0
     html = (out / "report.html").read_text(encoding="utf-8")
     check_self_contained(html)
     assert html.count("data-chart=") == 6
@@ -160,6 +163,47 @@ def test_the_demo_fails_if_the_shard_loses_an_update(tmp_path, monkeypatch) -> N
     )
     result = run_demo(tmp_path, 2)
     assert (result.exit_code, "FAILED" in result.output) == (1, True), result.output
+
+
+@pytest.mark.system
+@pytest.mark.more
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("trains_live", [True, False])
+def test_the_demo_beats_its_frozen_copy_only_if_it_trains_live(tmp_path, monkeypatch, trains_live):
+    push = Shard.push
+
+    def push_without_live_gradients(shard, update):
+        is_live = any(span.partition.startswith("live@") for span in update.spans)
+        return push(shard, replace(update, rows={}, dense={}) if is_live else update)
+
+    if not trains_live:
+        monkeypatch.setattr(Shard, "push", push_without_live_gradients)
+    result = CliRunner().invoke(app, ["demo", "--history", "1000000", "--out", str(tmp_path)])
+    assert result.exit_code == 0, result.output
+    gain = json.loads((tmp_path / "summary.json").read_text())["final_gain_over_frozen"]
+    assert (gain >= GAIN_BAR) is trains_live, gain
+
+
+@pytest.mark.parametrize(
+    ("final_clicks", "examples", "live_s", "good"),
+    [
+        (2.1, 4_000, 12, True),
+        (2.06, 4_000, 12, False),
+        (2.0, 3_999, 12, None),
+        (2.0, 4_000, 11, None),
+    ],
+)
+def test_clicks_check_needs_a_win_over_the_frozen_copy_after_the_recovery(
+    final_clicks, examples, live_s, good
+) -> None:
+    # The first visit was served from old weights, during the outage.
+    clicks = [[1.5, final_clicks], [2.0, 2.0], [1.0, 1.0], [3.0, 3.0]]
+    seen = DemoResult(10, Comparison(ManualClock(), TASTE), 2, live_s=2)
+    seen.progress = [RunProgress(examples=10 + examples, elapsed_s=2 + live_s)]
+    seen.outage = Outage(killed_s=4, recovered_s=5, synced_s=7, lost_records=1)
+    seen.earnings = Earnings(np.array([6, 8]), dict(zip(RANKINGS, np.array(clicks), strict=True)))
+    tiles = {tile.name: tile for tile in finding_tiles(summarize(seen))}
+    assert tiles["Clicks per request"].good is good
 
 
 @pytest.mark.system
@@ -234,8 +278,10 @@ def test_live_metrics_leave_out_the_history_and_the_check_leaves_out_the_recover
     seen = DemoResult(10, Comparison(ManualClock(), TASTE), 2, syncs=syncs, caught_up_s=1, live_s=2)
     assert headline(summarize(seen)) == Verdict(False, "These checks failed: Staleness, p99.")
     seen.outage = Outage(killed_s=4, recovered_s=4.5, synced_s=5, lost_records=1)
+    seen.history_rows = 1_200_000
     summary = summarize(seen)
     assert headline(summary).good
+    assert "went live with 1.2 million embeddings" in headline(summary).text
     assert summary["steady_staleness_p99_s"] == 0.2
     assert summary["staleness_p99_s"] == pytest.approx(3.0, abs=0.1)
     assert (summary["live_rows_per_sync"], summary["rows_per_sync"]) == (10, 1_030 / 4)

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from trilith.cli.reporter import Reporter
     from trilith.demo.run import DemoResult
     from trilith.demo.summary import Number
+    from trilith.worker.metrics.progress import RunProgress
 
 
 _FILES = {"quarantine.jsonl", "summary.json", "report.html"}
@@ -100,6 +101,7 @@ def _run_phases(
 
     from trilith.base.clock import SystemClock
     from trilith.base.jit.compilation import on_first_compile
+    from trilith.base.log_format import is_json_logging
     from trilith.base.units import RoutineMessage
     from trilith.cli.run_setup import compile_kernels
     from trilith.demo.history import History, write_history
@@ -111,6 +113,11 @@ def _run_phases(
 
     def show_phase(title: str) -> None:
         reporter.notify(RoutineMessage(f"━━ {next(numbers)}. {title} ".ljust(80, "━")))
+
+    def show_progress(progress: RunProgress) -> None:
+        # People see clicks per request and staleness only in the findings, so that each has one definition.
+        brief = replace(progress, loop={}, staleness_p50_s=None, staleness_p99_s=None)
+        reporter.show_progress(progress if is_json_logging() else brief)
 
     show_phase(f"Generate a week of history: {events:,} events")
     history = History(events)
@@ -125,10 +132,7 @@ def _run_phases(
         clock=SystemClock(),
         stop=stop,
         on_phase=show_phase,
-        # Clicks per request and staleness appear only in the findings, so that each has one definition.
-        on_progress=lambda progress: reporter.show_progress(
-            replace(progress, loop={}, staleness_p50_s=None, staleness_p99_s=None)
-        ),
+        on_progress=show_progress,
         notify=reporter.notify,
     ).run(plan, folder, seconds)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base import formatting
-from trilith.demo.earnings import RANKINGS
 from trilith.tools.report.page import Tile
 from trilith.worker.metrics.verdict import Verdict
 
@@ -22,6 +21,10 @@ NEXT_STEPS = (
 )
 # The p99 staleness that the demo should achieve on two cores, while its shard is up.
 STALENESS_BAR_S = 2.0
+# The least gain over the frozen copy that shows live training. The check needs enough live examples, and
+# enough seconds for the site's items and their popularity to change.
+GAIN_BAR = 0.04
+_LEAST_EXAMPLES, _LEAST_LIVE_S = 4_000, 12.0
 
 
 def headline(summary: Mapping[str, Number]) -> Verdict:
@@ -33,8 +36,8 @@ def headline(summary: Mapping[str, Number]) -> Verdict:
     return Verdict(
         True,
         f"One job caught up on {_millions(summary['history_events'])} events in "
-        f"{summary['history_s']:.0f} s, went live with {_millions(summary['rows'])} embeddings, and "
-        "kept serving when its shard was killed.",
+        f"{summary['history_s']:.1f} s, went live with {_millions(summary['history_rows'])} "
+        "embeddings, and kept serving when its shard was killed.",
     )
 
 
@@ -77,16 +80,17 @@ def _filtering_tile(summary: Mapping[str, Number]) -> Tile:
 
 
 def _earnings_tile(summary: Mapping[str, Number]) -> Tile:
-    name = "Clicks per request"
-    live, frozen, random, _ = (summary[f"{kind}_clicks_per_request"] for kind in RANKINGS)
-    if not (live and frozen and random):
+    name, gain = "Clicks per request", summary["final_gain_over_frozen"]
+    live, random = summary["live_clicks_per_request"], summary["random_clicks_per_request"]
+    if not (live and random):
         return _not_measured(name)
-    return Tile(
-        name,
-        f"{live:.2f}",
-        f"{live / random - 1:+.0%} against random ranking, {live / frozen - 1:+.0%} against a frozen copy.",
-        live > random,
-    )
+    value, note = f"{live:.2f}", f"{live / random - 1:+.0%} against random ranking."
+    examples = (summary["examples"] or 0) - (summary["history_events"] or 0)
+    live_s = (summary["elapsed_s"] or 0) - (summary["frozen_at_s"] or 0)
+    if gain is None or examples < _LEAST_EXAMPLES or live_s < _LEAST_LIVE_S:
+        return Tile(name, value, f"{note} Run longer to compare with a frozen copy.")
+    note += f" It ends {gain:+.0%} against a frozen copy."
+    return Tile(name, value, note, live > random and gain >= GAIN_BAR)
 
 
 def _new_items_tile(summary: Mapping[str, Number]) -> Tile:
@@ -106,12 +110,12 @@ def _sync_tile(summary: Mapping[str, Number]) -> Tile:
         summary["live_bytes_per_sync"],
         summary["rows"],
     )
-    if rows is None or size is None or not held:
+    if not (rows and size and held):
         return _not_measured("Sync")
     return Tile(
         "Sync",
         f"{rows:,.0f} changed rows",
-        f"The average live sync sent {formatting.format_bytes(size)}, or {rows / held:.2%} of the rows.",
+        f"The average live sync sent 1 row in {held / rows:,.0f} ({formatting.format_bytes(size)}).",
     )
 
 
@@ -122,7 +126,7 @@ def _staleness_tile(summary: Mapping[str, Number]) -> Tile:
     return Tile(
         name,
         formatting.format_seconds(stale_s),
-        f"Example to replica. Limit: {STALENESS_BAR_S:g} s, outside the recovery.",
+        f"The limit is {STALENESS_BAR_S:g} s. The shard's recovery is left out.",
         stale_s <= STALENESS_BAR_S,
     )
 

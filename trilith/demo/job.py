@@ -66,7 +66,9 @@ join:                                            # impressions + clicks -> examp
 
 store: {url: store, checkpoint_every: 2s}        # a killed shard is restored from here
 
-guard: off                                       # it would rightly report that live traffic is unlike this history
+# Regular users make 5 % of this history and half of the live traffic. The guard would report that change, and
+# hold publishing until you accept it with `ps-admin resume publishing`.
+guard: off
 """
 
 

@@ -1,4 +1,4 @@
-"""The demo's six plots: the catch-up, embeddings, clicks, recovery, sync and staleness."""
+"""The demo's six plots: the catch-up, embeddings, clicks, sync, staleness and recovery."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from trilith.tools.report.run_plots import SINCE_START
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
     from trilith.demo.earnings import Earnings
-    from trilith.demo.run import DemoResult
+    from trilith.demo.run import DemoResult, Outage
 
 # Fewer visits per point would be mostly noise.
 _EARNINGS_POINTS = 12
@@ -28,8 +28,8 @@ def demo_plots(seen: DemoResult) -> tuple[Plot, ...]:
     history = (_catch_up_plot(seen), _embeddings_plot(seen))
     if seen.earnings is None:
         return history
-    live = (_sync_plot(seen), _staleness_plot(seen), _recovery_plot(seen))
-    return (*history, _earnings_plot(seen.earnings), *live)
+    live = (*history, _earnings_plot(seen.earnings), _sync_plot(seen), _staleness_plot(seen))
+    return live if seen.outage is None else (*live, _recovery_plot(seen, seen.outage))
 
 
 def _catch_up_plot(seen: DemoResult) -> Plot:
@@ -80,22 +80,24 @@ def _earnings_plot(found: Earnings) -> Plot:
 
 
 def _sync_plot(seen: DemoResult) -> Plot:
-    steps = list(pairwise(seen.syncs))
+    # A logarithmic axis cannot show an empty sync or model.
+    steps = [(old, new) for old, new in pairwise(seen.syncs) if new.totals.rows > old.totals.rows]
     rows = [
         (new.totals.rows - old.totals.rows) / (new.totals.updates - old.totals.updates)
         for old, new in steps
     ]
-    times = [progress.elapsed_s for progress in seen.progress]
-    return _plot(
+    held = {progress.elapsed_s: progress.rows for progress in seen.progress if progress.rows}
+    lines = (
+        Series("rows per sync", [new.at_s for _, new in steps], rows, 0),
+        Series("rows in the model", list(held), list(held.values()), 1, dashed=True),
+    )
+    return Plot.from_chart(
         "4. A sync carries only the changed rows",
-        "The replicas get an update four times a second. Its size follows the traffic, and not the model. "
-        "They reload all rows only after the shard is killed.",
-        "rows",
-        (
-            Series("rows per sync", [new.at_s for _, new in steps], rows, 0),
-            Series("rows in the model", times, [p.rows for p in seen.progress], 1, dashed=True),
+        "Its size follows the traffic, and not the model. The replicas reload all rows only after the "
+        "shard is killed, which is not shown.",
+        LineChart(
+            "Sync", SINCE_START, "rows (log scale)", lines, bands=_live_band(seen), y_is_log=True
         ),
-        _live_band(seen),
     )
 
 
@@ -103,12 +105,15 @@ def _staleness_plot(seen: DemoResult) -> Plot:
     points: dict[float, float | None] = {
         sync.at_s: sync.staleness_s for sync in seen.live_syncs() if sync.staleness_s is not None
     }
-    if seen.outage is not None:
-        points[seen.outage.recovered_s] = None  # leaves a gap in the line
+    bands: tuple[ShadedBand, ...] = ()
+    if (outage := seen.outage) is not None:
+        points[outage.recovered_s] = None  # leaves a gap in the line
+        bands = (ShadedBand(outage.killed_s, outage.synced_s, "recovery"),)
     line = Series("staleness", sorted(points), [points[at_s] for at_s in sorted(points)], 0)
     return Plot.from_chart(
         "5. Updates reach the replicas quickly",
-        "The time from reading an example to serving its update. After the kill, the replicas serve their last weights until they have reloaded.",
+        "The time from reading an example to serving its update. Updates pause from the kill until the "
+        "shard has recovered and the replicas have reloaded its rows.",
         LineChart(
             "Staleness",
             SINCE_START,
@@ -116,13 +121,13 @@ def _staleness_plot(seen: DemoResult) -> Plot:
             (line,),
             "{:.2f} s",
             from_zero=True,
-            bands=_outage_band(seen),
+            bands=bands,
             levels=(ReferenceLine(STALENESS_BAR_S, "limit"),),
         ),
     )
 
 
-def _recovery_plot(seen: DemoResult) -> Plot:
+def _recovery_plot(seen: DemoResult, outage: Outage) -> Plot:
     live = [progress for progress in seen.progress if progress.elapsed_s >= (seen.live_s or 0.0)]
     times = [progress.elapsed_s for progress in live]
     responses = np.searchsorted([response.at_s for response in seen.answers], times)
@@ -136,7 +141,7 @@ def _recovery_plot(seen: DemoResult) -> Plot:
             Series("trained on", times, trained, 0),
             Series("served", times, (responses * SHOWN).tolist(), 1),
         ),
-        _outage_band(seen),
+        (ShadedBand(outage.killed_s, outage.recovered_s, "shard down"),),
     )
 
 
@@ -151,8 +156,3 @@ def _live_band(seen: DemoResult) -> tuple[ShadedBand, ...]:
     if seen.live_s is None or not seen.progress:
         return ()
     return (ShadedBand(seen.live_s, seen.progress[-1].elapsed_s, "live"),)
-
-
-def _outage_band(seen: DemoResult) -> tuple[ShadedBand, ...]:
-    outage = seen.outage
-    return (ShadedBand(outage.killed_s, outage.recovered_s, "shard down"),) if outage else ()

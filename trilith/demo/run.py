@@ -67,6 +67,7 @@ class DemoResult:
     """The measurements of a demo run. Times are seconds since training began.
 
     caught_up_s, live_s: When the shard had applied the whole history, and when the site began to send requests.
+    history_rows: The number of embeddings when the site began to send requests.
     shown, clicks: The site's own counts. A field is None if the run was stopped before its phase.
     """
 
@@ -81,6 +82,7 @@ class DemoResult:
     clicks: int = 0
     caught_up_s: float | None = None
     live_s: float | None = None
+    history_rows: int | None = None
     outage: Outage | None = None
     audit: Audit | None = None
     earnings: Earnings | None = None
@@ -182,6 +184,7 @@ class Demo:
         self._on_phase("Go live: serve the site, train on its clicks, and add its new items")
         addresses = f"serving on {loop.address}; ps-admin reaches the job at {loop.admin_address}"
         self._notify(AddressMessage(addresses))
+        self._result.history_rows = loop.progress.rows
         self._result.live_s = live_s = self._now_s()
         site.start(live_s)
         self._wait_s(0.3 * seconds)

@@ -62,7 +62,9 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
         "elapsed_s": final.elapsed_s,
         "history_events": seen.history_events,
         "history_s": seen.caught_up_s,
+        "history_rows": seen.history_rows,
         **_earnings_metrics(seen),
+        "final_gain_over_frozen": _final_gain(seen),
         **_sync_metrics(seen),
         **_outage_metrics(seen),
         **_audit_metrics(seen),
@@ -75,6 +77,14 @@ def _earnings_metrics(seen: DemoResult) -> dict[str, Number]:
         f"{name}_clicks_per_request": float(found.clicks[name].mean()) if found else None
         for name in RANKINGS
     }
+
+
+def _final_gain(seen: DemoResult) -> float | None:
+    """Return the share of clicks gained over the frozen copy, once the replicas were up to date again."""
+    found, outage = seen.earnings, seen.outage
+    if found is None or outage is None or not (late := found.at_s > outage.synced_s).any():
+        return None
+    return float(found.clicks["live"][late].sum() / found.clicks["frozen"][late].sum() - 1)
 
 
 def _sync_metrics(seen: DemoResult) -> dict[str, Number]:

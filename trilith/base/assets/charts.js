@@ -4,6 +4,7 @@
 const charts = (() => {
   const HEIGHT = 250;
   const DAY_S = 86400;
+  const POWERS = Array.from({length: 13}, (_, power) => 10 ** power);
 
   const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
   const font = () => `12px ${color("font")}`;
@@ -79,7 +80,7 @@ const charts = (() => {
       ctx.fillRect(begin, bbox.top, end - begin, bbox.height);
       ctx.fillStyle = color("faint");
       ctx.textAlign = "right";
-      ctx.fillText(band.label, end - 6 * ratio, bbox.top + bbox.height - 8 * ratio);
+      ctx.fillText(band.label, end, bbox.top - 5 * ratio);  // above the plot, which no line reaches
     }
     for (const level of spec.levels ?? []) {
       const y = Math.round(plot.valToPos(level.y, "y", true)) + 0.5;
@@ -174,9 +175,9 @@ const charts = (() => {
         width: element.clientWidth || 300,
         height,
         legend: {show: false},
-        padding: spec.bare ? [4, 4, 2, 4] : [8, 16, 0, 0],
+        padding: spec.bare ? [4, 4, 2, 4] : [spec.bands?.length ? 18 : 8, 16, 0, 0],
         cursor: {y: false, drag: {x: true, y: false}, points: {size: 7}},
-        scales: {x: {time: false, range: spec.bars ? [spec.edges[0], spec.edges.at(-1)] : undefined}, y: {range: (_, min, max) => lowest(min, max)}},
+        scales: {x: {time: false, range: spec.bars ? [spec.edges[0], spec.edges.at(-1)] : undefined}, y: spec.log ? {distr: 3} : {range: (_, min, max) => lowest(min, max)}},
         axes: [
           {
             ...axis,
@@ -202,6 +203,7 @@ const charts = (() => {
             space: 36,
             incrs: spec.bars ? [1, 2, 5].flatMap((n) => [0, 1, 2, 3, 4, 5, 6].map((power) => n * 10 ** power)).sort((a, b) => a - b) : undefined,
             values: (_, splits) => labels(splits, spec.kind),
+            ...(spec.log && {splits: (_, __, min, max) => POWERS.filter((y) => min <= y && y <= max), filter: (_, splits) => splits}),
           },
         ],
         series: [

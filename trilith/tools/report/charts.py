@@ -54,7 +54,8 @@ class ReferenceLine:
 class LineChart:
     """A chart of lines over one x axis. `value_format` formats the values under the pointer, as in "{:.4f}".
 
-    If `x_is_time`, x values are Unix seconds. Otherwise they are shown with `x_unit`.
+    If `x_is_time`, x values are Unix seconds. Otherwise they are shown with `x_unit`. If `y_is_log`, the y axis is
+    logarithmic, and its values must be at least 1.
     """
 
     label: str
@@ -67,6 +68,7 @@ class LineChart:
     levels: tuple[ReferenceLine, ...] = ()
     x_is_time: bool = False
     x_unit: str = "s"
+    y_is_log: bool = False
 
 
 def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) -> str:
@@ -106,6 +108,7 @@ def line_chart(chart: LineChart) -> str:
             "x_unit": chart.x_unit,
             **_parse_value_format(chart.value_format),
             "from_zero": chart.from_zero,
+            "log": chart.y_is_log,
             "bands": [{"begin": b.begin, "end": b.end, "label": b.label} for b in chart.bands],
             "levels": [{"y": level.y, "label": level.label} for level in chart.levels],
             "series": [
