@@ -188,6 +188,7 @@ class Demo:
         self._result.live_s = live_s = self._now_s()
         site.start(live_s)
         self._wait_s(0.3 * seconds)
+        self._wait_until(lambda: bool(self._result.comparison.seconds), "the first live examples")
         self._result.outage = self._kill_shard(min(_DOWN_S, 0.1 * seconds))
         self._wait_s(max(live_s + seconds - self._now_s(), 0.15 * seconds))
 
