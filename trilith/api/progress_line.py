@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
@@ -23,7 +23,9 @@ def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[
     """
     clock, width = SystemClock(), 0
     due_s = clock.monotonic_s() + _FIRST_S
-    is_watched = "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
+    is_watched = "ipykernel" in sys.modules
+    with suppress(AttributeError, ValueError):  # stderr may be None, closed, or a logger's adapter
+        is_watched |= sys.stderr.isatty()
 
     def write_line(text: str) -> None:
         nonlocal width

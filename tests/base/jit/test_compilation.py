@@ -3,6 +3,7 @@
 import sys
 import threading
 from contextlib import nullcontext
+from io import StringIO
 
 import numba
 import pytest
@@ -63,6 +64,17 @@ def test_python_api_shows_and_erases_a_line_for_a_kernel_that_nothing_else_repor
         numba.njit(one)()
     shown = capsys.readouterr().err
     assert shown.count("compiling kernels") == shown.count("  \r") == lines
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_kernel_compiles_if_stderr_is_closed_or_is_not_a_file(is_closed, monkeypatch):
+    def one():
+        return 1
+
+    one.__module__ = "trilith.sample"
+    (closed := StringIO()).close()
+    monkeypatch.setattr(sys, "stderr", closed if is_closed else object())
+    assert numba.njit(one)() == 1
 
 
 def test_failed_compilation_clears_the_compiling_flag():
