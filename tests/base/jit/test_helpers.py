@@ -2,15 +2,19 @@
 
 import ctypes
 import gc
+import re
+import sys
 from typing import NamedTuple
 
 import numba
 import numpy as np
 import pytest
 
-from trilith.base.jit import numba_private
+from trilith.base.jit import compiler_private, numba_private
+from trilith.base.jit.compiler_private import KernelCompiler, KernelHelper
 from trilith.base.jit.decorators import inlined, out_of_line
-from trilith.base.jit.numba_private import OPTIONS, KernelCompiler, KernelHelper
+from trilith.base.jit.numba_private import OPTIONS
+from trilith.base.jit.signatures import all_kernels, signatures_of
 from trilith.ps.kernels.intrinsics import release_gil_if, restore_gil
 from trilith.ps.kernels.references import by_reference
 
@@ -22,7 +26,7 @@ def scaled(x, factor):
 @pytest.fixture(autouse=True)
 def _check_numba_again():
     yield
-    numba_private._needs_fallback.cache_clear()
+    numba_private.needs_fallback.cache_clear()
 
 
 @pytest.mark.parametrize("decorator", [inlined, out_of_line])
@@ -47,7 +51,7 @@ def test_error_in_a_helper_is_reported():
 
 def test_helpers_work_and_warn_once_if_numba_has_changed(monkeypatch, caplog):
     monkeypatch.delattr(numba.core.codegen, "JITCodeLibrary")
-    numba_private._needs_fallback.cache_clear()
+    numba_private.needs_fallback.cache_clear()
     first, second = inlined(scaled), inlined(scaled)
     assert numba.njit(lambda n: first(n, 2) + second(n, 3))(5) == 25
     assert [record.getMessage()[:6] for record in caplog.records] == ["numba "]
@@ -81,7 +85,9 @@ def test_a_helper_is_loaded_from_disk_until_its_sources_or_types_change(tmp_path
 
 def test_compiling_leaves_numba_and_the_collector_unchanged_even_if_it_fails():
     def state():
-        return gc.isenabled(), [vars(owner)[name] for owner, name, _ in numba_private._shortcuts()]
+        return gc.isenabled(), [
+            vars(owner)[name] for owner, name, _ in compiler_private._shortcuts()
+        ]
 
     before = state()
     with pytest.raises(numba.TypingError):
@@ -89,12 +95,15 @@ def test_compiling_leaves_numba_and_the_collector_unchanged_even_if_it_fails():
     assert state() == before
 
 
-def test_kernels_compile_and_warn_if_a_shortcut_no_longer_fits_numba(monkeypatch, caplog):
-    monkeypatch.delattr(numba.core.base.BaseContext, "pair_first")
-    numba_private._shortcuts.cache_clear()
-    numba_private._needs_fallback.cache_clear()
-    assert numba.njit(scaled, pipeline_class=KernelCompiler)(2, 3) == 6
-    assert "pair_first" in caplog.text
+@pytest.mark.parametrize(
+    "path", ["base.BaseContext.pair_first", "cpu.CPUContext.create_cfunc_wrapper"]
+)
+def test_kernels_compile_and_warn_if_a_shortcut_no_longer_fits_numba(path, monkeypatch, caplog):
+    monkeypatch.delattr(f"numba.core.{path}")
+    compiler_private._shortcuts.cache_clear()
+    numba_private.needs_fallback.cache_clear()
+    assert numba.njit(scaled, pipeline_class=KernelCompiler, **OPTIONS)(2, 3) == 6
+    assert path.rpartition(".")[2] in caplog.text
 
 
 @by_reference
@@ -128,3 +137,30 @@ def test_a_kernel_releases_the_gil_only_if_its_condition_holds():
         return during, holds_gil()
 
     assert [observe(False), observe(True)] == [(1, 1), (0, 1)]
+
+
+def can_raise(kernel, signature):
+    """Return whether the kernel's optimized IR has an exception, which numba stores as a pickle."""
+    kernel.compile(signature)
+    return ".const.pickledata" in str(kernel.overloads[signature].library._get_module_for_linking())
+
+
+def test_a_kernel_that_releases_the_gil_cannot_raise_and_no_kernel_calls_it():
+    """Either would call Python's C API without the GIL."""
+    assert can_raise(numba.njit(lambda step: len(range(0, 6, step)), **OPTIONS), (numba.int64,))
+    releasing = {
+        kernel: name
+        for name, kernel in all_kernels().items()
+        if "release_gil_if" in kernel.py_func.__code__.co_names
+    }
+    assert releasing
+    for kernel, name in releasing.items():
+        assert not kernel.targetoptions["nogil"], name
+        assert not any(can_raise(kernel, signature) for signature in signatures_of(name)), name
+    modules = [
+        one for name, one in sys.modules.copy().items() if re.match(r"trilith\..*\.kernels\.", name)
+    ]
+    for caller in (one for module in modules for one in vars(module).values()):
+        if fn := getattr(caller, "py_func", None):
+            called = {id(fn.__globals__.get(name)) for name in fn.__code__.co_names}
+            assert called.isdisjoint(map(id, releasing)), fn

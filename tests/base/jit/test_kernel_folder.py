@@ -71,7 +71,7 @@ def _as_at_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     yield
     active_kernel_folder.cache_clear()
     numba_private._warn_unsupported_numba.cache_clear()
-    numba_private._needs_fallback.cache_clear()
+    numba_private.needs_fallback.cache_clear()
 
 
 @pytest.fixture
@@ -356,6 +356,6 @@ def test_kernels_run_if_numba_changes_its_loading_and_caching(folder, monkeypatc
 def test_kernels_run_uncached_if_numba_fails_the_check(monkeypatch, caplog) -> None:
     run_cross_kernel(cross_fids)
     monkeypatch.delattr(FunctionCache.__base__, "_load_overload")
-    numba_private._needs_fallback.cache_clear()
+    numba_private.needs_fallback.cache_clear()
     reimport_kernel()
     assert caplog.text.count("so kernels cannot be cached") == 1

@@ -14,7 +14,8 @@ import numba
 
 from trilith.base import PACKAGE_ROOT
 from trilith.base.jit.compilation import subscribe_to_numba_events
-from trilith.base.jit.numba_private import OPTIONS, KernelCompiler, KernelHelper, add_cache
+from trilith.base.jit.compiler_private import KernelCompiler, KernelHelper
+from trilith.base.jit.numba_private import OPTIONS, add_cache
 
 # The most elements that a gil_kernel should process, at about 10 ns each.
 BRIEF = 4_096

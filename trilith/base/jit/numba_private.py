@@ -1,25 +1,22 @@
-"""All uses of numba's private API, and a check of that API (docs/design/library.md#start-up).
+"""Cache kernels, and load them without their LLVM IR, with numba's private API (docs/design/library.md#start-up).
 
-They cache kernels, load them without their LLVM IR, and shorten compilation. Any numba release may break one
-of these. Trilith then logs a warning, and falls back to numba's public API for that part. The module is long,
-so that there is one file to check after an upgrade of numba.
+Any numba release may break one of these uses. Trilith then logs a warning, and falls back to numba's public
+API for that part.
 """
 
 from __future__ import annotations
 
-import gc
 import logging
 import os
 import pickle
 import stat
 import tempfile
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from copy import copy
-from functools import cache, cached_property, partial, update_wrapper
+from functools import cache, partial
 from hashlib import sha256
-from inspect import isbuiltin, signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import llvmlite
 import numba
@@ -43,61 +40,47 @@ logger = logging.getLogger(__name__)
 OPTIONS = {"nogil": True, "error_model": "numpy", "_nrt": False, "no_cfunc_wrapper": True}
 
 _core: Any = numba.core
-# This module decides how kernels are compiled, so a change to it outdates them.
-_OWN_DIGEST = sha256(Path(__file__).read_bytes()).hexdigest()
+# These modules decide how kernels are compiled, so a change to one outdates them.
+_COMPILER_MODULES = ("compiler_private", "decorators", "llvmlite_private", "numba_private")
+_COMPILER_DIGEST = sha256(
+    b"".join(Path(__file__).with_stem(name).read_bytes() for name in _COMPILER_MODULES)
+).hexdigest()
 
-# The effect of each fallback, and a function that fails if numba lacks the API that avoids it.
-_UNCACHED = "kernels cannot be cached, and every start spends about a minute compiling"
-_SLOW_LOADING = "cached kernels load more slowly"
-_SLOW_COMPILING = "kernels take twice as long to compile"
-_PROBES: dict[str, Callable[[], object]] = {
-    _UNCACHED: lambda: (
-        _core.caching.FunctionCache._load_overload,
-        _core.compiler.CompileResult._rebuild,
-    ),
-    _SLOW_LOADING: lambda: _core.codegen.JITCodeLibrary._get_module_for_linking,
-    _SLOW_COMPILING: lambda: (
-        _core.codegen.JITCodeLibrary._optimize_final_module,
-        _core.codegen.JITCodeLibrary._finalize_final_module,
-        _core.codegen.JITCodeLibrary._finalize_dynamic_globals,
-        _core.codegen.JITCodeLibrary._get_module_for_linking,
-        _core.registry.cpu_target.options.parse_as_flags,
-        _core.registry.cpu_target.target_context._defns,
-        _core.registry.cpu_target.target_context.insert_user_function,
-        _core.registry.cpu_target.target_context.add_linking_libs,
-        _core.registry.cpu_target.target_context.declare_function,
-        _core.registry.cpu_target.target_context.get_arg_packer,
-        _core.registry.cpu_target.target_context.get_returned_value,
-        _core.transforms.canonicalize_cfg,
-        _core.postproc.VariableLifetime,
-        _core.compiler.Flags().no_compile,
-        signature(_core.compiler.compile_extra).bind(*range(7), None, KernelCompiler),
-        _core.compiler_machinery.PassManager("").passes,
-        _core.compiler_machinery.CompilerPass.name,
-        _core.typing.context.BaseContext._get_global_type,
-        _core.types.Function(_core.typing.templates.make_concrete_template("", "", []))._impl_keys,
-        _shortcuts(),
-    ),
-}
+
+class Fallback(NamedTuple):
+    """The effect of a fallback, and a function that fails if numba lacks the API that avoids it."""
+
+    effect: str
+    probe: Callable[[], object]
+
+
+_UNCACHED = Fallback(
+    "kernels cannot be cached, and every start spends about a minute compiling",
+    lambda: (_core.caching.FunctionCache._load_overload, _core.compiler.CompileResult._rebuild),
+)
+_SLOW_LOADING = Fallback(
+    "cached kernels load more slowly",
+    lambda: _core.codegen.JITCodeLibrary._get_module_for_linking,
+)
 
 
 @cache
-def _needs_fallback(effect: str) -> bool:
-    """Return whether this numba version needs the fallback with this effect. Warn if it does."""
+def needs_fallback(fallback: Fallback) -> bool:
+    """Return whether this numba version needs the fallback. Warn if it does."""
     try:
-        _PROBES[effect]()
+        fallback.probe()
     except (AttributeError, TypeError) as error:
-        _warn_unsupported_numba(str(error), effect)
+        _warn_unsupported_numba(str(error), fallback)
         return True
     return False
 
 
 @cache
-def _warn_unsupported_numba(why: str, effect: str) -> None:
+def _warn_unsupported_numba(why: str, fallback: Fallback) -> None:
     logger.warning(
         "numba %s has internals that this Trilith version does not support (%s), so %s. Install a "
         "supported numba version or upgrade Trilith.",
-        *(numba.__version__, why, effect),
+        *(numba.__version__, why, fallback.effect),
     )
 
 
@@ -118,6 +101,17 @@ def add_cache(dispatcher: Any, digest: str, name: str | None) -> bool:
     return True
 
 
+def open_helper_cache(dispatcher: Any, digest: str) -> Any:
+    """Return the cache files for the IR of a dispatcher's function, or None if it cannot be cached."""
+    if not add_cache(dispatcher, digest, None):
+        return None
+    files = getattr(dispatcher._cache, "_cache_file", None)
+    if not isinstance(files, _ChecksummedCacheFiles):
+        return None
+    files.path = files.path.with_suffix(".helper.nbi")  # the function may also be a kernel
+    return files
+
+
 class _ChecksummedCacheFiles:
     """A kernel's cache files, one per signature and CPU. Each has a checksum of its code and its sources.
 
@@ -128,7 +122,7 @@ class _ChecksummedCacheFiles:
     def __init__(self, dispatcher: Any, digest: str) -> None:
         replaced = dispatcher._cache._cache_file
         self.path = Path(replaced._index_path)
-        versions = numba.__version__, llvmlite.__version__, _OWN_DIGEST
+        versions = numba.__version__, llvmlite.__version__, _COMPILER_DIGEST
         self._stamp = repr((replaced._source_stamp, dispatcher.targetoptions, digest, versions))
 
     def load(self, key: Any) -> Any:
@@ -158,7 +152,7 @@ def _enable_cache(dispatcher: Any, digest: str) -> None:
 
     numba raises if it can write to neither the source directory nor the user's cache, as in some containers.
     """
-    if _needs_fallback(_UNCACHED):
+    if needs_fallback(_UNCACHED):
         return
     try:
         dispatcher.enable_caching()
@@ -167,7 +161,7 @@ def _enable_cache(dispatcher: Any, digest: str) -> None:
             return
         dispatcher.enable_caching()
     # numba raises OSError by default, but a full disk must not stop a process that can run uncached.
-    dispatcher._cache._guard_against_spurious_io_errors = _tolerate_cache_errors
+    dispatcher._cache._guard_against_spurious_io_errors = tolerate_cache_errors
     dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)
     dispatcher._cache._impl.rebuild = _load_compiled
     dispatcher._cache._cache_file = _ChecksummedCacheFiles(dispatcher, digest)
@@ -209,12 +203,12 @@ def _load_overload(cache: Any, signature: Any, target: Any) -> Any:
 
     Kernels do not use numba's runtime, and a cache miss initializes the compiler anyway.
     """
-    with _tolerate_cache_errors():
+    with tolerate_cache_errors():
         return cache._load_overload(signature, target)
 
 
 @contextmanager
-def _tolerate_cache_errors() -> Iterator[None]:
+def tolerate_cache_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -329,7 +323,7 @@ def _load_compiled(target: Any, parts: tuple[Any, ...]) -> Any:
     code, but needs it only to compile another kernel that calls this one.
     """
     rebuild = partial(_core.compiler.CompileResult._rebuild, target)
-    if _needs_fallback(_SLOW_LOADING):
+    if needs_fallback(_SLOW_LOADING):
         return rebuild(*parts)
     try:
         (name, kind, (machine_code, bitcode)), description, *others = parts
@@ -346,230 +340,3 @@ def _load_compiled(target: Any, parts: tuple[Any, ...]) -> Any:
 @cache
 def _empty_bitcode() -> bytes:
     return bytes(llvm.parse_assembly("").as_bitcode())
-
-
-# These passes handle closures, `with`, `raise`, literals, array expressions and reference counts.
-_UNUSED_PASSES = frozenset({
-    "with_lifting", "inline_closure_likes", "Rewrite dynamic raises", "make_function_op_code_to_jit_function",
-    "inline_inlinables", "find_literally", "literal_unroll", "LiteralPropagation", "nopython_rewrites",
-    "ir_legalization", "annotate_types",
-})  # fmt: skip
-_call_types: dict[tuple[Any, ...], tuple[Any, Any]] = {}
-
-
-class KernelCompiler(_core.compiler.Compiler):  # type: ignore[misc]
-    """numba's compiler, without the work that Trilith's kernels do not need."""
-
-    def define_pipelines(self) -> Any:
-        pipelines = super().define_pipelines()
-        for pipeline in () if _needs_fallback(_SLOW_COMPILING) else pipelines:
-            pipeline.passes = [
-                one for one in pipeline.passes if one[0].name() not in _UNUSED_PASSES
-            ]
-            pipeline.finalize()
-        return pipelines
-
-    def compile_extra(self, fn: Callable[..., Any]) -> Any:
-        with ExitStack() as stack:
-            # The compiler creates millions of objects, and needs most of them until it ends.
-            if gc.isenabled():
-                gc.disable()
-                stack.callback(gc.enable)
-            if not _needs_fallback(_SLOW_COMPILING):
-                # Other numba code is not affected, because this thread holds numba's compiler lock.
-                for owner, name, faster in _shortcuts():
-                    stack.callback(setattr, owner, name, getattr(owner, name))
-                    setattr(owner, name, faster)
-            return super().compile_extra(fn)
-
-
-@cache
-def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
-    """Return faster equivalents of numba's functions, as (class or module, name, replacement)."""
-    undefined, base = _core.ir.UNDEFINED, _core.base.BaseContext
-    omitted = _core.types.Omitted(undefined)
-    casts: dict[tuple[Any, str], Any] = {}
-    sizes: dict[str, int] = {}
-
-    def type_of_value(original: Any, typing: Any, value: Any) -> Any:
-        return (isbuiltin(value) and typing._get_global_type(value)) or original(typing, value)
-
-    def type_of_constant(original: Any, value: Any) -> Any:
-        return omitted if value is undefined else original(value)
-
-    def type_of_attribute(original: Any, typing: Any, kind: Any, name: str) -> Any:
-        if not isinstance(kind, _core.types.NumberClass):
-            return original(typing, kind, name)
-        if (kind, name) not in casts:  # numba would define a new class for each np.int64(x)
-            casts[kind, name] = original(typing, kind, name)
-        return casts[kind, name]
-
-    def size_of(original: Any, target: Any, kind: Any) -> Any:
-        if str(kind) not in sizes:  # numba would parse an LLVM module for each variable
-            sizes[str(kind)] = original(target, kind)
-        return sizes[str(kind)]
-
-    def replace(owner: Any, name: str, faster: Callable[..., Any]) -> Any:
-        original = getattr(owner, name)
-        return owner, name, lambda *args, **named: faster(original, *args, **named)
-
-    return [
-        replace(_core.types.functions.BaseFunction, "get_call_type", _type_of_call),
-        replace(_core.typing.context.BaseContext, "resolve_getattr", type_of_attribute),
-        replace(_core.postproc.PostProcessor, "run", _postprocess),
-        # For each operator, these would format an error message and then discard it.
-        replace(_core.typing.context.BaseContext, "resolve_value_type", type_of_value),
-        replace(_core.lowering, "_lit_or_omitted", type_of_constant),
-        # numba would wrap each variant of `min` and `max` for C.
-        (_core.cpu.CPUContext, "create_cfunc_wrapper", lambda *_: None),
-        (_core.base, "_has_loc", cache(_core.base._has_loc)),
-        replace(base, "get_abi_sizeof", size_of),
-        # numba would copy each item of a loop to the stack twice.
-        replace(base, "pair_first", lambda _, __, code, pair, ___: code.extract_value(pair, 0)),
-        replace(base, "pair_second", lambda _, __, code, pair, ___: code.extract_value(pair, 1)),
-    ]
-
-
-def _type_of_call(search: Any, function: Any, typing: Any, args: Any, named: Any) -> Any:
-    """Search the definitions of a function, such as `+`, only once for each combination of types.
-
-    numba would search at each call in each round of type inference, and again to generate code.
-    """
-    if named:
-        return search(function, typing, args, named)
-    if (key := (function, *args)) not in _call_types:
-        found = search(function, typing, args, named)
-        _call_types[key] = found, function._impl_keys[found.args]
-    # Code with other options than a kernel's may have chosen another implementation since.
-    found, function._impl_keys[found.args] = _call_types[key]
-    return found
-
-
-def _postprocess(run: Any, processor: Any, emit_dels: bool = False, **options: Any) -> None:
-    """Finish a pass without computing the lifetimes of variables, unless they are needed."""
-    code = processor.func_ir
-    if emit_dels or code.is_generator:
-        run(processor, emit_dels, **options)
-    else:
-        code.blocks = _core.transforms.canonicalize_cfg(code.blocks)
-        code.variable_lifetime = _core.postproc.VariableLifetime(code.blocks)
-
-
-class KernelHelper:
-    """A function that is compiled into the kernels that call it. Python can call it too, as tests do.
-
-    numba optimizes each `njit` function, generates its machine code and wraps it for Python and C, once for
-    each constant that it is called with. A kernel needs only the IR, so a helper is compiled to nothing else.
-    The IR is cached, because the kernels that share a helper are often compiled by different processes.
-
-    digest: A hash of the sources that the IR depends on, or None if the IR is not cached on disk.
-    """
-
-    def __init__(self, fn: Callable[..., Any], options: dict[str, Any], digest: str | None) -> None:
-        update_wrapper(self, fn)
-        self.py_func, self._options, self._digest = fn, options, digest
-        self._signatures: dict[tuple[Any, ...], Any] = {}
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self._dispatcher(*args, **kwargs)
-
-    @cached_property
-    def _dispatcher(self) -> Any:
-        njit: Any = numba.njit
-        return njit(**self._options)(self.py_func)
-
-    @cached_property
-    def _numba_type_(self) -> Any:
-        """The type that numba gives this object if a kernel refers to it."""
-        if _needs_fallback(_SLOW_COMPILING):
-            return self._dispatcher._numba_type_
-        # numba offers a template plain types first, and constants only if that fails.
-        members = {
-            "key": self,
-            "generic": lambda _, args, named: self._resolve_signature(args, named),
-        }
-        base = _core.typing.templates.AbstractTemplate
-        return _core.types.Function(type(self.py_func.__name__, (base,), members))
-
-    def _resolve_signature(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Return the signature of a call with these argument types. Compile the function if they are new."""
-        parameters = signature(self.py_func)
-        types = parameters.bind(*args, **named).args
-        if types not in self._signatures:
-            self._signatures[types] = self._load_or_compile(types).replace(pysig=parameters)
-        return self._signatures[types]
-
-    @cached_property
-    def _cache_files(self) -> _ChecksummedCacheFiles | None:
-        njit: Any = numba.njit
-        dispatcher = njit(**self._options)(self.py_func)
-        if self._digest is None or not add_cache(dispatcher, self._digest, None):
-            return None
-        files = getattr(dispatcher._cache, "_cache_file", None)
-        if not isinstance(files, _ChecksummedCacheFiles):
-            return None
-        files.path = files.path.with_suffix(".helper.nbi")  # the function may also be a kernel
-        return files
-
-    def _load_or_compile(self, types: tuple[Any, ...]) -> Any:
-        """Make the IR for these types available to kernels, and return its signature."""
-        target, files = _core.registry.cpu_target.target_context, self._cache_files
-        key, parts = (types, target.codegen().magic_tuple()), None
-        library = _linked_library_class()(target.codegen(), self.py_func.__qualname__)
-        with nullcontext() if files is None else compile_lock(files.path):
-            with _tolerate_cache_errors():
-                parts = None if files is None else files.load(key)
-            if parts is not None:
-                description, bitcode = parts
-                library._get_module_for_linking = cache(partial(llvm.parse_bitcode, bitcode))
-                library._finalized = True
-            else:
-                description = self._compile(types, library)
-                if files is not None and not library.has_dynamic_globals:
-                    bitcode = library._get_module_for_linking().as_bitcode()
-                    with _tolerate_cache_errors():
-                        files.save(key, (description, bitcode))
-        if isinstance(description.restype, _core.types.Optional):  # it returns None as a status
-            target.insert_user_function(self, description, [library])
-        else:
-            target._defns[self].append(partial(_emit_call, description, library), types)
-        return _core.typing.signature(description.restype, *types)
-
-    def _compile(self, types: tuple[Any, ...], library: Any) -> Any:
-        """Compile the function into `library`, and return numba's description of it."""
-        cpu, flags = _core.registry.cpu_target, _core.compiler.Flags()
-        cpu.options.parse_as_flags(flags, {**self._options, "nopython": True})
-        flags.no_compile = flags.no_cpython_wrapper = flags.no_cfunc_wrapper = True
-        contexts = cpu.typing_context, cpu.target_context
-        description = _core.compiler.compile_extra(
-            *contexts, self.py_func, types, None, flags, {}, library, KernelCompiler
-        ).fndesc
-        description.typemap = description.calltypes = None  # they cannot be pickled
-        return description
-
-
-def _emit_call(description: Any, library: Any, target: Any, builder: Any, _: Any, args: Any) -> Any:
-    """Emit a call of a helper, with a third of the instructions that numba would need to pass on an error."""
-    target.add_linking_libs([library])
-    callee = target.declare_function(builder.module, description)
-    result = _core.cgutils.alloca_once(builder, callee.args[0].type.pointee)
-    packed = target.get_arg_packer(description.argtypes).as_arguments(builder, args)
-    status = builder.call(callee, [result, builder.function.args[1], *packed])
-    with builder.if_then(builder.icmp_signed("!=", status, status.type(0)), likely=False):
-        builder.ret(status)
-    return target.get_returned_value(builder, description.restype, builder.load(result))
-
-
-@cache
-def _linked_library_class() -> Any:
-    class LinkedLibrary(_core.codegen.JITCodeLibrary):  # type: ignore[misc]
-        """IR that is only linked into kernels, which optimize it and generate its machine code."""
-
-        def _optimize_final_module(self) -> None:
-            pass
-
-        def _finalize_final_module(self) -> None:
-            self._finalize_dynamic_globals()
-            self._finalized = True
-
-    return LinkedLibrary
