@@ -20,13 +20,12 @@ if TYPE_CHECKING:
     from trilith.demo.site import ClickModel
 
 FILE = "history.arrow"
-_SCHEMA = pa.schema(
-    [
-        *((name, pa.int64()) for name in ("event_ts_us", "user", "item")),
-        *((name, pa.int8()) for name in ("segment", "device", "category", "position", "click")),
-        ("price", pa.float32()),
-    ]
-)
+_COLUMN_TYPES: dict[str, pa.DataType] = {
+    **dict.fromkeys(("event_ts_us", "user", "item"), pa.int64()),
+    **dict.fromkeys(("segment", "device", "category", "position", "click"), pa.int8()),
+    "price": pa.float32(),
+}
+_SCHEMA = pa.schema(_COLUMN_TYPES)
 _DAYS, _DAY_US = 7, 86_400 * 10**6
 # Of every _GROUP impressions, _NEW are of a new visitor, _RETURNING of one who comes back once, and the rest
 # of regular users. A visitor returns after this share of the history, which is an hour.

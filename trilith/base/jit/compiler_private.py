@@ -48,7 +48,7 @@ _SLOW_COMPILING: Fallback = Fallback(
         _core.compiler_machinery.CompilerPass.name,
         _core.typing.context.BaseContext._get_global_type,
         _core.types.Function(_core.typing.templates.make_concrete_template("", "", []))._impl_keys,
-        _shortcuts(),
+        _shortcuts(),  # type: ignore[has-type]  # defined below
     ),
 )
 # These passes handle closures, `with`, `raise`, literals, array expressions and reference counts.
