@@ -184,8 +184,7 @@ class ServingConfig:
     )
     max_ids: int = key(
         "Maximum number of feature IDs per request, over all candidates. The IDs of a list feature in "
-        "the context, and of crosses with it, count once per candidate. Larger requests are rejected. "
-        "A million IDs take about 0.1 s and 35 MB.",
+        "the context, and of crosses with it, count once per candidate. Larger requests are rejected.",
         1_000_000,
         ge=1,
         le=1_000_000_000,

@@ -68,7 +68,7 @@ _MEMORY_BYTES = 1 << 20
 def warm_up(plan: JobConfig, duty: ProcessRole = "everything") -> None:
     """Compile the numba kernels that a process in the role `duty` needs, or load them from the cache.
 
-    This takes up to half a minute on a machine's first run. A job that runs in one process compiles on all
+    This takes about a minute on a machine's first run. A job that runs in one process compiles on all
     cores. The processes of a cluster already share the work among them.
     """
     run_with_parallel_jit(warm_up_tasks(plan, duty), processes=None if duty in _ALONE else 1)

@@ -63,8 +63,8 @@ class MetricsSpec:
         default=3_600.0,
     )
     frozen_share: float = key(
-        "Fraction of the examples that the frozen model also predicts. Each such prediction costs "
-        "about a third of training on an example.",
+        "Fraction of the examples that the frozen model also predicts. A larger fraction "
+        "makes its metrics more precise, and training slower.",
         0.1,
         gt=0,
         le=1,

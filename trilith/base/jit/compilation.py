@@ -55,7 +55,7 @@ def on_compile(subscriber: Callable[[str], object]) -> Iterator[None]:
 @contextmanager
 def on_first_compile(show: Callable[[str], object]) -> Iterator[None]:
     """Call `show` with a message for the user when the first compilation starts, and never again."""
-    unshown = ["compiling kernels, which takes up to half a minute the first time"]
+    unshown = ["compiling kernels, which takes about a minute the first time"]
     with on_compile(lambda _: unshown and show(unshown.pop())):
         yield
 
