@@ -49,7 +49,7 @@ help:
 
 $(INSTALLED): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "Trilith needs Python 3.11 or newer; set PYTHON=")'
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	test -x $(BIN)/python || $(PYTHON) -m venv --without-pip $(VENV)
 	$(INSTALL) .
 	touch $@
 
@@ -94,7 +94,7 @@ $(INSTALLED_BENCH): $(INSTALLED_TORCH)
 	touch $@
 
 $(EXPERIMENTS)/.installed: $(INSTALLED)
-	test -x $(EXPERIMENTS)/bin/python || $(PYTHON) -m venv $(EXPERIMENTS)
+	test -x $(EXPERIMENTS)/bin/python || $(PYTHON) -m venv --without-pip $(EXPERIMENTS)
 	$(call install_torch,$(EXPERIMENTS)/bin/python)
 	$(CURDIR)/scripts/install.sh $(EXPERIMENTS)/bin/python '.[experiments,torch]'
 	touch $@
