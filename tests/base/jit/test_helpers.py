@@ -158,9 +158,11 @@ def test_a_kernel_that_releases_the_gil_cannot_raise_and_no_kernel_calls_it():
         assert not kernel.targetoptions["nogil"], name
         assert not any(can_raise(kernel, signature) for signature in signatures_of(name)), name
     modules = [
-        one for name, one in sys.modules.copy().items() if re.match(r"trilith\..*\.kernels\.", name)
+        module
+        for name, module in sys.modules.copy().items()
+        if re.match(r"trilith\..*\.kernels\.", name)
     ]
-    for caller in (one for module in modules for one in vars(module).values()):
+    for caller in (value for module in modules for value in vars(module).values()):
         if fn := getattr(caller, "py_func", None):
             called = {id(fn.__globals__.get(name)) for name in fn.__code__.co_names}
             assert called.isdisjoint(map(id, releasing)), fn

@@ -253,9 +253,9 @@ def test_a_wheel_gets_kernels_that_load_and_that_its_record_lists(
 def test_a_wheel_pins_numba_only_if_its_kernels_can_run(wheel, folder, difference) -> None:
     add_kernels(wheel, folder)
     required = {
-        f"{one.name}{one.specifier}"
-        for one in map(Requirement, unpack(wheel).requires)
-        if one.marker is None or one.marker.evaluate(difference)
+        f"{requirement.name}{requirement.specifier}"
+        for requirement in map(Requirement, unpack(wheel).requires)
+        if requirement.marker is None or requirement.marker.evaluate(difference)
     }
     pins = {f"{name}=={version(name)}" for name in ("numba", "llvmlite") if not difference}
     assert required == {"numba>=0.60", *pins}

@@ -67,7 +67,7 @@ class KernelCompiler(_core.compiler.Compiler):  # type: ignore[misc]
         pipelines = super().define_pipelines()
         for pipeline in () if needs_fallback(_SLOW_COMPILING) else pipelines:
             pipeline.passes = [
-                one for one in pipeline.passes if one[0].name() not in _UNUSED_PASSES
+                entry for entry in pipeline.passes if entry[0].name() not in _UNUSED_PASSES
             ]
             pipeline.finalize()
         return pipelines
