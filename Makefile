@@ -94,7 +94,7 @@ $(INSTALLED_BENCH): $(INSTALLED_TORCH)
 	touch $@
 
 $(EXPERIMENTS)/.installed: $(INSTALLED)
-	test -x $(EXPERIMENTS)/bin/python || $(PYTHON) -m venv --without-pip $(EXPERIMENTS)
+	test -x $(EXPERIMENTS)/bin/python || $(PYTHON) -m venv $(EXPERIMENTS)
 	$(call install_torch,$(EXPERIMENTS)/bin/python)
 	$(CURDIR)/scripts/install.sh $(EXPERIMENTS)/bin/python '.[experiments,torch]'
 	touch $@
