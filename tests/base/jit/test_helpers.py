@@ -106,6 +106,23 @@ def test_kernels_compile_and_warn_if_a_shortcut_no_longer_fits_numba(path, monke
     assert path.rpartition(".")[2] in caplog.text
 
 
+def dot(left, right):
+    total = np.float32(0)
+    for index in range(left.shape[0]):
+        total += left[index] * right[index, 0]
+    return total
+
+
+def test_the_shortcuts_leave_a_kernels_instructions_unchanged():
+    def instructions(**options):
+        kernel = numba.njit(dot, **OPTIONS, **options)
+        assert kernel(np.ones(3, np.float32), np.full((3, 2), 2, np.float32)) == 6
+        [assembly] = kernel.inspect_asm().values()
+        return re.findall(r"^\t([a-z]\w*)", assembly.partition(".Lfunc_end0")[0], re.MULTILINE)
+
+    assert instructions(pipeline_class=KernelCompiler) == instructions() != []
+
+
 @by_reference
 class Weighted(NamedTuple):
     weight: float

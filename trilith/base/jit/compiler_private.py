@@ -9,6 +9,7 @@ import gc
 from contextlib import ExitStack, nullcontext
 from functools import cache, cached_property, partial, update_wrapper
 from inspect import isbuiltin, signature
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numba
@@ -34,6 +35,8 @@ _SLOW_COMPILING: Fallback = Fallback(
         _core.codegen.JITCodeLibrary._finalize_dynamic_globals,
         _core.codegen.JITCodeLibrary._get_module_for_linking,
         _core.registry.cpu_target.options.parse_as_flags,
+        _core.registry.cpu_target.target_context.codegen()._data_layout,
+        _core.base.OverloadSelector().versions,
         _core.registry.cpu_target.target_context._defns,
         _core.registry.cpu_target.target_context.insert_user_function,
         _core.registry.cpu_target.target_context.add_linking_libs,
@@ -91,7 +94,7 @@ def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
     """Return faster equivalents of numba's functions, as (class or module, name, replacement)."""
     undefined, base = _core.ir.UNDEFINED, _core.base.BaseContext
     omitted = _core.types.Omitted(undefined)
-    casts: dict[tuple[Any, str], Any] = {}
+    attributes: dict[tuple[Any, str], Any] = {}
     sizes: dict[str, int] = {}
 
     def type_of_value(original: Any, typing: Any, value: Any) -> Any:
@@ -101,11 +104,16 @@ def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
         return omitted if value is undefined else original(value)
 
     def type_of_attribute(original: Any, typing: Any, kind: Any, name: str) -> Any:
-        if not isinstance(kind, _core.types.NumberClass):
+        if not isinstance(kind, _core.types.NumberClass | _core.types.Array):
             return original(typing, kind, name)
-        if (kind, name) not in casts:  # numba would define a new class for each np.int64(x)
-            casts[kind, name] = original(typing, kind, name)
-        return casts[kind, name]
+        if (kind, name) not in attributes:  # numba would define a new class for each np.int64(x)
+            attributes[kind, name] = original(typing, kind, name)
+        return attributes[kind, name]
+
+    def find_function(original: Any, target: Any, fn: Any, *args: Any, **named: Any) -> Any:
+        if isinstance(fn, str) and fn == "__array__" and not target._defns[fn].versions:
+            raise NotImplementedError  # numba would reload its registries for each use of an array
+        return original(target, fn, *args, **named)
 
     def size_of(original: Any, target: Any, kind: Any) -> Any:
         if str(kind) not in sizes:  # numba would parse an LLVM module for each variable
@@ -130,7 +138,23 @@ def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
         # numba would copy each item of a loop to the stack twice.
         replace(base, "pair_first", lambda _, __, code, pair, ___: code.extract_value(pair, 0)),
         replace(base, "pair_second", lambda _, __, code, pair, ___: code.extract_value(pair, 1)),
+        replace(base, "get_function", find_function),
+        replace(_core.codegen.CPUCodeLibrary, "_optimize_functions", _optimize_definitions),
+        # These would search all code for `with` and for dictionaries.
+        replace(_core.interpreter, "peep_hole_delete_with_exit", lambda _, code: code),
+        replace(_core.interpreter, "peep_hole_fuse_dict_add_updates", lambda _, code: code),
     ]
+
+
+def _optimize_definitions(optimize: Any, library: Any, module: Any) -> None:
+    """Run LLVM's first round of passes, but not on declarations or on a kernel's wrapper for Python.
+
+    numba would set up the passes for each declaration. The second round is enough for the wrapper.
+    """
+    module.data_layout = library.codegen._data_layout
+    if module.name != "wrapper":
+        defined = [function for function in module.functions if not function.is_declaration]
+        optimize(library, SimpleNamespace(functions=defined))
 
 
 def _type_of_call(search: Any, function: Any, typing: Any, args: Any, named: Any) -> Any:
