@@ -14,8 +14,8 @@ PANDAS := $(VENV)/pandas
 CLOUDS := $(VENV)/clouds
 MUTATION := $(VENV)/mutation
 INSTALLED_TORCH := $(VENV)/.installed-torch
-INSTALLED_BENCH := $(VENV)/.installed-bench
-# Experiments have a separate environment because they need pandas (see below).
+# Benchmarks and experiments have separate environments because they need pandas (see below).
+BENCH := $(VENV)/bench
 EXPERIMENTS := $(VENV)/experiments
 # Installs with uv for speed, and falls back to pip, for example if only pip is configured for the index.
 INSTALL := $(CURDIR)/scripts/install.sh $(BIN)/python
@@ -89,14 +89,11 @@ $(INSTALLED_TORCH): $(INSTALLED)
 	$(INSTALL) '.[torch]'
 	touch $@
 
-$(INSTALLED_BENCH): $(INSTALLED_TORCH)
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[bench]'
-	touch $@
-
-$(EXPERIMENTS)/.installed: $(INSTALLED)
-	test -x $(EXPERIMENTS)/bin/python || $(PYTHON) -m venv $(EXPERIMENTS)
-	$(call install_torch,$(EXPERIMENTS)/bin/python)
-	$(CURDIR)/scripts/install.sh $(EXPERIMENTS)/bin/python '.[experiments,torch]'
+# Each folder is named after its extra.
+$(BENCH)/.installed $(EXPERIMENTS)/.installed: $(INSTALLED)
+	test -x $(@D)/bin/python || $(PYTHON) -m venv $(@D)
+	$(call install_torch,$(@D)/bin/python)
+	$(CURDIR)/scripts/install.sh $(@D)/bin/python '.[$(notdir $(@D)),torch]'
 	touch $@
 
 demo: $(INSTALLED)
@@ -149,9 +146,9 @@ experiments: $(EXPERIMENTS)/.installed
 	$(EXPERIMENTS)/bin/trilith warm-up
 	$(EXPERIMENTS)/bin/python -m experiments all --docs
 
-bench: $(INSTALLED_BENCH)
-	$(BIN)/trilith warm-up
-	$(BIN)/python -m benchmarks
+bench: $(BENCH)/.installed
+	$(BENCH)/bin/trilith warm-up
+	$(BENCH)/bin/python -m benchmarks
 
 peers: $(INSTALLED)
 	PYTHON=$(PYTHON) scripts/install_peers.sh $(VENV)/peers

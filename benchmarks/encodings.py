@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import os
 
-from trilith.job.opening.checkpoint import open_checkpoint
-
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 import tempfile
@@ -24,6 +22,7 @@ from benchmarks.harness import finish, notify, parse_options
 from benchmarks.quality import plan_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.ps.store.settings import StoreSection
 from trilith.ps.table.spec import ServedAs
 from trilith.serving.replica.row_store import ServingTable

@@ -1,6 +1,6 @@
 """Compare trilith.Model's speed on a DataFrame with that on Parquet, and on single records with River.
 
-    python -m benchmarks.model_object [--single] [--quick] [--json FILE]      (needs the bench extra, pandas and MovieLens 100K)
+    python -m benchmarks.model_object [--single] [--quick] [--json FILE]      (needs the bench extra and MovieLens 100K)
 
 Both libraries train a factorization machine of dimension 16 on the user and item IDs, to predict ratings of 4 and above.
 Trilith's model is the default, which also has pair counts. River gets the IDs as strings, which it one-hot encodes.

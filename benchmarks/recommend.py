@@ -10,9 +10,6 @@ from __future__ import annotations
 
 import os
 
-from trilith.job.planner import resolve_job_config
-from trilith.model.features.enricher import Examples
-
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 import importlib
@@ -32,6 +29,8 @@ from benchmarks.harness import finish, median, notify, parse_options, seconds
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.job import parse_job
+from trilith.job.planner import resolve_job_config
+from trilith.model.features.enricher import Examples
 from trilith.ps.block.block import TableDelta
 from trilith.ps.shard.shard import Shard
 from trilith.ps.state.names import encode_names
