@@ -34,7 +34,7 @@ help:
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
 	@echo "make mutation     Plant MUTANTS=$(MUTANTS) one-line bugs, drawn with SEED=$(SEED), and list those that no test catches"
 	@echo "make check        Check lint, formatting, types, import order and generated files"
-	@echo "make bench        Run all benchmarks, up to five minutes each (to select some: python -m benchmarks --help)"
+	@echo "make bench        Run all benchmarks, up to five minutes each (to select some: $(BENCH)/bin/python -m benchmarks --help)"
 	@echo "make peers        Install TorchRec, TFRA and Vowpal Wabbit for python -m benchmarks.peers (3 GB)"
 	@echo "make experiments  Test claims from research papers, and write the tables in docs/reference/evidence.md"
 	@echo "make docs         Build the documentation site in runs/site"
@@ -91,7 +91,7 @@ $(INSTALLED_TORCH): $(INSTALLED)
 
 # Each folder is named after its extra.
 $(BENCH)/.installed $(EXPERIMENTS)/.installed: $(INSTALLED)
-	test -x $(@D)/bin/python || $(PYTHON) -m venv $(@D)
+	test -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)
 	$(call install_torch,$(@D)/bin/python)
 	$(CURDIR)/scripts/install.sh $(@D)/bin/python '.[$(notdir $(@D)),torch]'
 	touch $@

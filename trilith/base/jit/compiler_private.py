@@ -60,6 +60,7 @@ _UNUSED_PASSES = frozenset({
     "inline_inlinables", "find_literally", "literal_unroll", "LiteralPropagation", "nopython_rewrites",
     "ir_legalization", "annotate_types",
 })  # fmt: skip
+_SETS_UP_PASSES_PER_FUNCTION = tuple(map(int, numba.__version__.split(".")[:2])) >= (0, 62)
 _call_types: dict[tuple[Any, ...], tuple[Any, Any]] = {}
 
 
@@ -152,9 +153,11 @@ def _optimize_definitions(optimize: Any, library: Any, module: Any) -> None:
     numba would set up the passes for each declaration. The second round is enough for the wrapper.
     """
     module.data_layout = library.codegen._data_layout
-    if module.name != "wrapper":
-        defined = [function for function in module.functions if not function.is_declaration]
-        optimize(library, SimpleNamespace(functions=defined))
+    if module.name == "wrapper":
+        return
+    if _SETS_UP_PASSES_PER_FUNCTION:
+        module = SimpleNamespace(functions=[fn for fn in module.functions if not fn.is_declaration])
+    optimize(library, module)
 
 
 def _type_of_call(search: Any, function: Any, typing: Any, args: Any, named: Any) -> Any:
