@@ -1,7 +1,7 @@
 """Test claims from papers, and compare Trilith with other tools. The results are in docs/reference/evidence.md.
 
-    python -m experiments all                 run everything, in about an hour on 2 cores
-    python -m experiments collisions sync     run these experiments, in a few minutes each
+    python -m experiments all                 run everything
+    python -m experiments collisions sync     run these experiments
     python -m experiments admission --full    use full datasets and more seeds
     python -m experiments all --docs          also update docs/reference/evidence.md
     python -m experiments recommend --only globo rules trilith    select logs and methods
