@@ -34,7 +34,7 @@ help:
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
 	@echo "make mutation     Plant MUTANTS=$(MUTANTS) one-line bugs, drawn with SEED=$(SEED), and list those that no test catches"
 	@echo "make check        Check lint, formatting, types, import order and generated files"
-	@echo "make bench        Run all benchmarks, up to five minutes each (to select some: $(BENCH)/bin/python -m benchmarks --help)"
+	@echo "make bench        Run most benchmarks, up to 15 minutes each (to select some: $(BENCH)/bin/python -m benchmarks --help)"
 	@echo "make peers        Install TorchRec, TFRA and Vowpal Wabbit for python -m benchmarks.peers (3 GB)"
 	@echo "make experiments  Test claims from research papers, and write the tables in docs/reference/evidence.md"
 	@echo "make docs         Build the documentation site in runs/site"

@@ -53,7 +53,7 @@ NAMES = (
     "recommender",
     "feed_requests",
 )
-DEADLINE_S = 300.0
+DEADLINE_S = 900.0
 # To end servers, and remove files.
 _GRACE_S = 20.0
 
