@@ -6,7 +6,7 @@ A subprocess trains a factorization machine on records with 30 IDs and serves on
 Each round first measures the maximum training rate, and then appends records at 90% of that rate. Some records are probes
 with a new ID. A probe has arrived once a response finds a row for its ID.
 
-These metrics are medians of five rounds. With --main, only they are measured, which takes about three minutes.
+These metrics are medians of five rounds. With --main, only they are measured, which takes about five minutes.
 
 log_p50_s, log_p99_s: the delay through the events service and embedded log at the default sync interval.
 kafka_p50_s, kafka_p99_s: the delay through a Kafka broker, at 90% of the maximum rate through that broker.
@@ -351,7 +351,7 @@ def sync_cost(rounds: int) -> Figures:
 def main() -> None:
     """Run the benchmark and print its metrics."""
     options = parse_options(
-        __doc__ or "", main="measure only log_*, kafka_* and the sync cost, in about three minutes"
+        __doc__ or "", main="measure only log_*, kafka_* and the sync cost, in about five minutes"
     )
     rounds, turn_s = (1, 2.0) if options.quick else (5, 6.0)
     is_full = "main" not in options.flags

@@ -165,7 +165,7 @@ def test_model_at_the_default_memory_limit_fits_in_a_pod(roles: list[str]) -> No
     pod_bytes = int(pod["resources"]["limits"]["memory"].removesuffix("Gi")) << 30
     plan = plan_of(spread=ProcessCounts())
     limit = shared_rows_budget(plan, 2, [(pod_bytes, roles), (pod_bytes, ["coordinator"])])
-    # The peaks of docs/guides/sizing.md, and the share of the pod at which Ray kills processes.
+    # The peaks of a shard and a replica, and the share of the pod at which Ray kills processes.
     needed = limit * (1.23 + 1.56 * 2 * 95 / 103) + len(roles) * 0.3e9
     assert 0.5 * pod_bytes < needed < 0.95 * pod_bytes
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import JobConfig
     from trilith.job.schema.document import ErrorLocations
 
-# A process without rows (docs/guides/sizing.md).
+# The approximate memory of a process without rows.
 _EMPTY_PROCESS_BYTES = 300_000_000
 
 
