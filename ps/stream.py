@@ -14,6 +14,8 @@ Positions = dict[str, int]
 
 # In the ranges to skip, this name stands for all partitions, and its ranges are event times in microseconds.
 EVENT_TIME = "@event_time_us"
+# The column of shuffled records that holds their numbers in the file.
+FILE_RECORD = "@trilith:record"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,8 +34,10 @@ class Span:
 
 
 # A partition identified by its content has a fingerprint after its name. A part of a sorted file also has a
-# record range, which titles omit for the first part.
-_FINGERPRINT = re.compile(r"@[0-9a-f]{12}(\+[0-9]+)?(~0-[0-9]*)?(?=(~[0-9]+-[0-9]*)?(#[0-9]+)?$)")
+# record range, which titles omit for the first part. A shuffled part has its order before the range.
+_FINGERPRINT = re.compile(
+    r"@[0-9a-f]{12}(\+[0-9]+)?(~shuffled[-0-9a-f]+)?(~0-[0-9]*)?(?=(~[0-9]+-[0-9]*)?(#[0-9]+)?$)"
+)
 
 # If a job trains on history before a live stream, each partition belongs to one of the two stages.
 Stage = Literal["history", "live"]

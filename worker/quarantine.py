@@ -58,7 +58,8 @@ class QuarantineState:
 class Quarantine:
     """Counts of rejected records by reason, with an optional dead-letter file of JSON lines.
 
-    A record's line is {"partition", "offset", "reason", "value", "record"}. A dropped batch's line is
+    A record's line is {"partition", "offset", "reason", "value", "record"}. In a shuffled file, "offset"
+    is the record's number in the file, and "position" is its stream offset. A dropped batch's line is
     {"partition", "begin", "end", "reason"}, and "and" lists its spans in other partitions. Once the file
     reaches `max_bytes`, records are only counted (see `unwritten`).
 
@@ -134,7 +135,8 @@ class Quarantine:
                     r.offset + 1,
                     _to_json(
                         partition=r.partition,
-                        offset=r.offset,
+                        offset=r.offset if r.in_file is None else r.in_file,
+                        **({} if r.in_file is None else {"position": r.offset}),
                         reason=r.reason,
                         **({} if r.value is None else {"value": r.value}),
                         record=r.record,
@@ -237,8 +239,9 @@ class Quarantine:
             entry = json.loads(line)
             partition, reason = str(entry["partition"]), str(entry["reason"])
             if "offset" in entry:
-                if self._count_record(partition, int(entry["offset"]), reason):
-                    self._written.records[partition] = int(entry["offset"]) + 1
+                offset = int(entry.get("position", entry["offset"]))
+                if self._count_record(partition, offset, reason):
+                    self._written.records[partition] = offset + 1
                 return
             spans = tuple(
                 Span(str(part["partition"]), int(part["begin"]), int(part["end"]))

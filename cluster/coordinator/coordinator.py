@@ -126,6 +126,8 @@ class Coordinator:
                     fitted = adapt_plan_to_checkpoint(
                         plan, catalog, ResumeSpec() if successor else wanted
                     )
+                if plan.shuffles and not fitted.plan.shuffles:
+                    partitions.source = fitted.plan.source
                 plan = fitted.plan.with_pinned_encoders()
                 changes, start = fitted.changes, fitted.start
                 recovery = plan_recovery(plan, store, wanted, successor=successor, start=start)  # 2

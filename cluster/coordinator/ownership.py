@@ -8,10 +8,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
+from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.cluster.coordinator.parallelism import Parallelism, WorkerLimit
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.parts import resume_source
+from trilith.ingest.sources.parts import FilePart, resume_source
 from trilith.ingest.sources.passes import pass_number, positions_in_all_passes, strip_pass_suffix
 from trilith.ingest.sources.staged import as_staged_source
 from trilith.ingest.stream.events import as_live_source, as_retaining_source, match_partitions
@@ -41,6 +42,10 @@ _SILENT_BEATS = 5
 _SETTLE_S = 3.0
 # How often to list partitions, which may be a slow remote call. New live partitions are more urgent.
 _POLL_S, _LIVE_POLL_S = 10.0, 1.0
+_SHUFFLED = (
+    "the records have no event time, so they are shuffled; to train in file order, set "
+    "source.shuffle: false"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,32 +61,39 @@ class Partitions:
 
     stage: "history" or "live" if the source has these two stages, else None.
     is_live: Whether new partitions may appear.
+    needs_one_worker: Whether the partitions are shuffled files that must be interleaved.
     uneven: Partitions that the shards have applied up to different offsets. A worker is assigned these even
         if they were deleted from the source, so that it counts the lost records.
     """
 
     def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
-        self._source = source
+        self.source = source
         self._notify = notify
         self.staged = as_staged_source(source)
         self.stage: Stage | None = None if self.staged is None else "history"
         self.uneven: frozenset[str] = frozenset()
         self.is_live = as_live_source(source) is not None
+        self.needs_one_worker = self._has_reported_shuffle = False
         self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
         """Return the names of the partitions to train on now. `known` lists the names already in use."""
         found = self.names_in_stage(self.stage, known)
+        orders = [order for name in found if (order := FilePart.from_name(name).order)]
+        self.needs_one_worker = len(orders) > 1 and any(order.mixes_files for order in orders)
+        if orders and not self._has_reported_shuffle:
+            self._has_reported_shuffle = True
+            self._notify(RoutineMessage(_SHUFFLED))
         gone = sorted(self.uneven.difference(found))
         return [*found, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
 
     def names_in_stage(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
-        for note in match_partitions(self._source, known):
+        for note in match_partitions(self.source, known):
             self._notify(note)
         if self.staged is not None and stage is not None:
             return self.staged.stage_source(stage).partitions()
-        return self._source.partitions()
+        return self.source.partitions()
 
     def check_history_not_empty(self) -> None:
         """Raise SourceError if the job is in its history stage and the history is empty."""
@@ -99,7 +111,7 @@ class Partitions:
 
         Raises SpecError if only one of the checkpoint and the job uses separate history and live stages.
         """
-        resume_source(self._source, positions_in_all_passes(positions, passes), event_ts_us)
+        resume_source(self.source, positions_in_all_passes(positions, passes), event_ts_us)
         stages = {
             None if found is None else found[0] for found in map(parse_stage_partition, positions)
         }
@@ -118,16 +130,16 @@ class Partitions:
             )
         if None not in stages:
             self.stage = "live" if "live" in stages else "history"
-            match_partitions(self._source, list(positions))
+            match_partitions(self.source, list(positions))
 
     def retain_from(self, job: str, positions: Positions, passes: int) -> None:
         """Tell a source with a retention policy not to delete records at or after these offsets."""
-        source = as_retaining_source(self._source)
+        source = as_retaining_source(self.source)
         if source is not None:
             # A later pass starts over at 0. A live stream has only one pass.
             at = positions if passes == 1 or self.staged is not None else {}
             source.retain_from(
-                job, {partition: at.get(partition, 0) for partition in self._source.partitions()}
+                job, {partition: at.get(partition, 0) for partition in self.source.partitions()}
             )
 
 
@@ -226,6 +238,8 @@ class PartitionOwnership:
             return []
         self._load_retired_offsets()
         self._poll_partitions()
+        if self._partitions.needs_one_worker and limit.workers > 1:
+            limit = WorkerLimit(1, "the files differ from each other, so one worker must mix them")
         self.returned = self._retired.intersection(self._known_partitions)
         if must_wait(set(self._known_partitions)):
             return []

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.base.formatting import format_timestamp, summarize_reasons
-from trilith.ingest.sources.passes import SourcePass, skipped_ranges_in_pass
+from trilith.ingest.sources.parts import FilePart
+from trilith.ingest.sources.passes import SourcePass, skipped_ranges_in_pass, strip_pass_suffix
 from trilith.ingest.stream.offset_ranges import subtract_ranges, union_ranges
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.store.names import retired_offset_files
@@ -98,6 +99,11 @@ def _find_partition(name: str, known: Sequence[str]) -> str:
         for partition, title in display_names(known).items()
         if name in (title, display_name(partition))
     ]
+    if len(of_file) == 1 and FilePart.from_name(strip_pass_suffix(of_file[0])).order is not None:
+        raise SpecError(
+            f"cannot skip records by their numbers in {name}, because it is shuffled; to skip positions "
+            f"of the shuffled order, name the partition {of_file[0]}"
+        )
     if len(of_file) == 1:
         return of_file[0]
     raise SpecError(

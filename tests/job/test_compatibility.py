@@ -47,6 +47,7 @@ calibration: {}
 cluster: {shards: 2}
 computed.*: {function: "numpy:abs", of: {z: number}}
 dense.optimizer: {kind: sgd}
+event_time: {column: ts, unit: s}
 events: {}
 events.other_actions: [like]
 explode: {columns: [item]}
@@ -65,9 +66,11 @@ serve.uncertainty: true
 slates: {column: user}
 source.follow: true
 source.order_by: ts
+source.shuffle: true
 source.unique: {column: ts}
 stages: {history: {format: jsonl, path: rows.jsonl}}
 stages.history.follow: true
+stages.history.shuffle: true
 stages.history.unique: ts
 stages.since: "2020-01-01"
 stages.until: "2030-01-01"

@@ -42,6 +42,11 @@ class FileData:
         self._section = {**inferred, **given, "path": path}
         self._keys, self._folder = keys, folder
 
+    def keep_order(self) -> None:
+        """Train on the records in the order of the files."""
+        if self._section["format"] in FORMATS:
+            self._section["shuffle"] = False
+
     def keys_with_feature_kinds(self, varies: Keys) -> Keys:
         first = self._first
         if first is None:
@@ -69,7 +74,7 @@ class FileData:
 
     def source(self, job: LoadedJob, spec: ModelSpec) -> Source:
         """Return the files as a source."""
-        return open_for_training(self._load_job(job.document.root), spec.train, spec.examples)
+        return open_for_training(self._load_job(job.document.root), spec)
 
     def notes(self, job: LoadedJob, spec: ModelSpec, source: Source) -> list[str]:
         """Return warnings about the first records of the files."""

@@ -9,14 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.api.model_keys import job_from_keys, with_in_memory_source
 from trilith.api.table_data import TableData, stream_offset_count
+from trilith.ingest.sources.order_check import check_order
 from trilith.ingest.sources.passes import passes_done
 from trilith.job.recipe.definition import model_definition
+from trilith.job.recipe.resolve import stored_recipe
+from trilith.job.recipe.shuffle import shuffle_rule
 
 if TYPE_CHECKING:
     from trilith.api.file_data import FileData
     from trilith.api.model_keys import Keys
+    from trilith.ingest.stream.events import Source
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest
 
 
 def as_input_data(data: Any, keys: Keys, folder: Path) -> TableData | FileData:
@@ -35,7 +41,7 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
         # The job's own format may imply the label and the time.
         implied = model_definition(job_from_keys(keys, folder, "job"))
         keys = {key: implied[key] for key in ("event_time", "label") if key in implied} | keys
-    kept = ("lateness", "unique", "order_by")
+    kept = ("lateness", "unique", "order_by", "shuffle")
     is_same = (
         isinstance(data, str | os.PathLike)
         and Path(data).suffix == Path(own.get("path", "")).suffix
@@ -48,20 +54,41 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
     plan = opened.plan(job)
     if not isinstance(opened, TableData):
         return plan
-    return with_another_pass(replace(plan, source=opened.source(job, plan)), job, opened.frame.rows)
+    source = opened.source(job, plan)
+    if _needs_shuffle(job, plan, source, stream_offset_count(job, opened.frame.rows)):
+        opened.shuffles = True
+        source = opened.source(job, plan)
+    return with_another_pass(replace(plan, source=source), job, opened.frame.rows)
+
+
+def _needs_shuffle(job: LoadedJob, plan: Plan, table: Source, length: int) -> bool:
+    """Return whether a job would shuffle a file with a table's rows."""
+    rule = shuffle_rule(job, plan)
+    if rule is None or rule.is_forced:
+        return rule is not None
+    if not check_order(table.read, table.partitions(), rule.columns, rule.slate, length).is_ordered:
+        return False
+    stored = _newest_checkpoint(plan)
+    return stored is None or stored_recipe(stored[1].description, job).shuffles
+
+
+def _newest_checkpoint(plan: Plan) -> tuple[Location, Manifest] | None:
+    from trilith.ps.store.catalog import CheckpointCatalog
+    from trilith.ps.store.opening import open_location
+
+    if plan.store is None:
+        return None
+    location = open_location(plan.store.url)
+    manifest = CheckpointCatalog(location).take_inventory().newest_manifest
+    return None if manifest is None else (location, manifest)
 
 
 def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
     """Return the plan with more passes if its store has trained on its only partition, which has `rows` records."""
-    from trilith.ps.store.catalog import CheckpointCatalog
-    from trilith.ps.store.opening import open_location
     from trilith.ps.store.retired import load_retired_offsets
 
-    location = None if plan.store is None else open_location(plan.store.url)
-    stored = (
-        None if location is None else CheckpointCatalog(location).take_inventory().newest_manifest
-    )
-    positions = load_retired_offsets(location, stored.positions) if location and stored else {}
+    stored = _newest_checkpoint(plan)
+    positions = load_retired_offsets(stored[0], stored[1].positions) if stored else {}
     [name] = plan.source.partitions()
     passes = job.settings.train.passes + passes_done(
         positions, name, stream_offset_count(job, rows)

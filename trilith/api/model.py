@@ -123,7 +123,7 @@ class Model:
         Args:
             data: The records. Invalid ones are skipped with a DataWarning.
             y: The labels, if `data` does not have them.
-            shuffle: Whether to train on a table in a seeded random order, if the model has no time.
+            shuffle: Whether to train on a table or on sorted files in a seeded random order, if the model has no time.
 
         Raises:
             UnusableDataError: If too many records are invalid.
@@ -515,7 +515,9 @@ class Model:
         self._check_label(y)
         opened = as_input_data(data, keys, self._folder)
         if isinstance(opened, TableData):
-            opened.shuffles = shuffle
+            opened.shuffles = shuffle and keys["source"].get("shuffle") is not False
+        elif not shuffle:
+            opened.keep_order()
         if isinstance(y, str):
             raise SpecError(f"y takes the labels themselves; pass label={y!r} to Model instead")
         if y is not None:

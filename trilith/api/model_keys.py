@@ -176,7 +176,11 @@ def with_default_pair_counts(keys: Keys) -> Keys:
 
 def with_in_memory_source(keys: Keys) -> Keys:
     """Return the keys with the source of a model's definition, and without the settings for reading files."""
-    kept = {key: value for key, value in keys["source"].items() if key in ("lateness", "unique")}
+    kept = {
+        key: value
+        for key, value in keys["source"].items()
+        if key in ("lateness", "unique", "shuffle")
+    }
     return {**keys, "source": {"format": "parquet", "path": DATA_FOLDER, **kept}}
 
 

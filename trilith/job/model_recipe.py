@@ -70,6 +70,7 @@ class ModelRecipe(Struct, frozen=True):
     initial_bias: The log-odds at which predictions start, or None to follow the mean label.
     pairs: The number of pairs of features whose labels are counted, or None without pair counts.
     labels: The encoding of each binary label column whose first records showed one (model.labeling.labels).
+    shuffles: Whether sorted files may be shuffled by default. Stores of earlier releases keep the file order.
     """
 
     version: int = VERSION
@@ -80,6 +81,7 @@ class ModelRecipe(Struct, frozen=True):
     pairs: Decision[int | None] = Decision(None)
     floor: Decision[bool] = Decision(False)
     labels: Decision[dict[str, str] | None] = Decision(None)
+    shuffles: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.process import JoinPlan
     from trilith.ingest.stream.events import Source
     from trilith.job.data_sample import DataSample
-    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.ps.store.serving_record import ModelSource
     from trilith.ps.store.settings import InitFromSection, StoreSection
     from trilith.serving.server.served_models import FollowedModel
@@ -77,24 +76,28 @@ class JobConfig(ModelSpec, Deployment):
 class Plan(JobConfig):
     """A job's configuration with its open source, from which a run is built.
 
-    open_source: Reopens the source with the columns of other examples.
+    open_source: Reopens the source for another model.
+    shuffles: Whether the source may shuffle new records.
     data_notes: Returns warnings about a source's first records.
     parses_ids: Whether the source may leave out the strings of IDs (docs/design/sources.md#values).
     """
 
     source: Source
     sample: DataSample | None = None
-    open_source: Callable[[ExampleSpec], Source] | None = None
+    open_source: Callable[[ModelSpec], Source] | None = None
     data_notes: Callable[[Source], Sequence[str]] | None = None
     parses_ids: bool = False
+    shuffles: bool = False
 
     def with_stored_model(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
-        """Also reopen the source if the stored model needs more of it."""
+        """Also reopen the source if the stored model needs more of it, or keeps the file order."""
         plan = super().with_stored_model(learned, sample or self.sample)
         needs_columns = {*plan.examples.optional_columns} - {*self.examples.optional_columns}
         needs_strings = self.examples.id_columns - plan.examples.id_columns
-        if self.open_source is not None and (needs_columns or needs_strings):
-            return replace(plan, source=self.open_source(plan.examples))
+        needs_order = self.shuffles and not plan.recipe.shuffles
+        if self.open_source is not None and (needs_columns or needs_strings or needs_order):
+            shuffles = self.shuffles and not needs_order
+            return replace(plan, source=self.open_source(plan), shuffles=shuffles)
         return plan
 
 

@@ -27,6 +27,7 @@ from trilith.job.opening.runtime import (
 )
 from trilith.job.plan import AnyConfig, JobConfig, Plan
 from trilith.job.recipe.delay import check_delay_folder
+from trilith.job.recipe.shuffle import shuffle_rule
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.sources import CsvSource, TsvSource
@@ -35,9 +36,8 @@ from trilith.job.spec_builder import JobSpecBuilder, adapt_spec_to_stream, build
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.job.schema.train_section import TrainSection
-    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.ps.store.serving_record import ModelSource
     from trilith.serving.server.served_models import FollowedModel
 
@@ -99,24 +99,24 @@ def resolve_plan(
     parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
     parses_ids &= not (settings.stages or train.delay or getattr(settings.negatives, "draw", None))
     reopen = partial(
-        open_for_training, job, train, parses_ids=parses_ids, follow=follow, events_at=events_at
+        open_for_training, job, parses_ids=parses_ids, follow=follow, events_at=events_at
     )
     workers = train.workers if options.get("spread") is None else config.cluster.workers
     plan = Plan(
         **vars(config),
-        source=source or reopen(config.examples),
+        source=source or reopen(config),
         sample=sample,
         open_source=None if source else reopen,
         data_notes=partial(collect_data_warnings, job, config.examples, workers=workers),
         parses_ids=parses_ids,
+        shuffles=source is None and shuffle_rule(job, config) is not None,
     )
     return _validate_config(plan, job, options, is_live=as_live_source(plan.source) is not None)
 
 
 def open_for_training(
     job: LoadedJob,
-    train: TrainSection,
-    examples: ExampleSpec,
+    spec: ModelSpec,
     *,
     parses_ids: bool = False,
     follow: bool = False,
@@ -128,6 +128,7 @@ def open_for_training(
     from trilith.job.opening.stages import open_staged_source
     from trilith.worker.metrics.earnings import loop_traffic_columns
 
+    examples, train, shuffle = spec.examples, spec.train, shuffle_rule(job, spec)
     needed, errors = source_columns(examples, train), ErrorLocations(job.document)
     optional = dict.fromkeys(
         [*examples.optional_columns, *loop_traffic_columns(train.metrics.loop)]
@@ -138,7 +139,9 @@ def open_for_training(
         of_events = () if train.unique is None else (train.unique.column,)
         names = examples.id_columns.difference(optional, train.metrics.columns, of_events)
         opened = partial(open_source, ids=IdColumns(names, examples.features.missing))
-    return opened(job, needed, errors, also=also, follow=follow, events_at=events_at)
+    return opened(
+        job, needed, errors, also=also, follow=follow, events_at=events_at, shuffle=shuffle
+    )
 
 
 def _build_job_config(

@@ -16,6 +16,7 @@ from trilith.base.jit.parallel import run_with_parallel_jit
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.id_fields import warm_up_id_fields
 from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.parts import in_file_order
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live_source
 from trilith.job.plan import Plan
 from trilith.model.assembly.assemble import select_rows
@@ -227,7 +228,7 @@ def _warm_up_extraction(plan: JobConfig) -> None:
     has_more = True
     with suppress(StopIteration, IndexError, SourceError, FeatureError):  # the run reports them
         names = plan.source.partitions()
-        columns = (chunk := next(iter(plan.source.read(names[0], 0)))).columns
+        columns = (chunk := next(iter(plan.source.read(in_file_order(names[0]), 0)))).columns
         has_more = len(names) > 1 or chunk.span.end == DEFAULT_CHUNK_ROWS
         if plan.examples.explode is not None:
             columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns

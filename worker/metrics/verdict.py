@@ -126,7 +126,7 @@ def unreliable_reason(metrics: ProgressiveMetrics) -> str | None:
     if is_sorted or (share > _IN_BLOCKS and not is_beaten and not metrics.served):
         return (
             "the order of the rows predicts their labels without any feature; if the rows are "
-            "sorted or grouped by label, shuffle them"
+            "sorted or grouped by label, shuffle them (source.shuffle)"
         )
     return (
         _COPIES

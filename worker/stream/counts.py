@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ingest.sources.shuffled import COUNTS_BLOCK
 from trilith.ingest.stream.events import close_stream
 from trilith.ingest.stream.hashing import hash_uniform
 from trilith.model.assembly.assemble import concat_batches, select_rows
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     Schedule = tuple[I64, F32, Batch, I64, I64]
 
 # The records of a block, which is also its budget of repeats, and the bounds of the limit for one row.
-_BLOCK, _FEWEST, _MOST = 1 << 18, 8, 512
+_BLOCK, _FEWEST, _MOST = COUNTS_BLOCK, 8, 512
 # A larger multiple of the median count tells no more about its features, and would silence the other rows.
 _HEAVIEST = 32
 # Repeats that follow their row end at most this many offsets after its period.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -19,7 +19,9 @@ import numpy as np
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.sources.parts import FilePart
+from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ingest.stream.events import KEY_BITS, close_stream
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
 
 if TYPE_CHECKING:
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MOST_OPEN = 32
+# Each step of the merge visits all its partitions, so more shuffled files than this are read in groups.
+MOST_MIXED = 128
 _WAITING_RECORDS = 1 << 18
 
 
@@ -48,6 +52,24 @@ class MergeInput:
     begin: int
     earliest: int
     open: Callable[[int], Iterator[TimedChunk]]
+
+
+def mix_in_groups(feeds: Sequence[MergeInput], partitions: Sequence[str]) -> list[MergeInput]:
+    """Delay shuffled partitions so that they are merged in groups, each of which takes every nth partition."""
+    groups = -(-len(partitions) // MOST_MIXED)
+    starts = {name: rank % groups << KEY_BITS for rank, name in enumerate(partitions)}
+
+    def delay(feed: MergeInput) -> MergeInput:
+        start = starts[feed.partition]
+        if FilePart.from_name(strip_pass_suffix(feed.partition)).order is None:
+            return feed
+        return replace(
+            feed,
+            earliest=start,
+            open=lambda at: (replace(own, keys=own.keys + start) for own in feed.open(at)),
+        )
+
+    return [delay(feed) for feed in feeds]
 
 
 def merge_by_event_time(

@@ -7,16 +7,15 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+import pyarrow as pa
 
 from trilith.ingest.arrow import concat_batches, filter_rows
 from trilith.ingest.joiner.delayed import OFFSET, delay_column
 from trilith.ingest.stream.events import RejectedRecord, row_text
-from trilith.ps.stream import Span
+from trilith.ps.stream import FILE_RECORD, Span
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
-
-    import pyarrow as pa
 
     from trilith.base.arrays import I32, I64, Bool
     from trilith.ps.stream import Positions, Spans
@@ -104,6 +103,12 @@ class MicroBatch:
         if OFFSET in self.columns.schema.names:
             return numbers, delay_column(self.columns, OFFSET)
         return numbers, self.offsets_at(at)
+
+    def file_records(self) -> I64:
+        """Return the number in its file of each row's record if that file is shuffled, or else -1."""
+        if FILE_RECORD not in self.columns.schema.names:
+            return np.full(len(self.places), -1)
+        return np.asarray(self.columns[FILE_RECORD].fill_null(pa.scalar(-1)))
 
     def item_indices(self) -> I64:
         """Return each row's 0-based index in its record's lists, int64[n]."""
@@ -229,7 +234,7 @@ class MicroBatch:
         """
         if not reasons:
             return self
-        found = []
+        found, in_file = [], self.file_records()
         rejected, first = np.unique(self.places[sorted(reasons)], return_index=True)
         for place, row in zip(rejected.tolist(), np.sort([*reasons])[first].tolist(), strict=True):
             partition, offset = self.partition_and_offset_at(place)
@@ -239,6 +244,7 @@ class MicroBatch:
                 reasons[row],
                 row_text(self.columns, row),
                 None if values is None else values.get(row),
+                None if in_file[row] < 0 else int(in_file[row]),
             )
             found.append(InvalidRecord(place, record))
         good = ~np.isin(self.places, rejected)

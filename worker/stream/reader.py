@@ -36,7 +36,13 @@ from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.stream import min_positions
 from trilith.worker.stream.aligned import TICKS_PER_PASS, BatchingRules, align_to_windows
 from trilith.worker.stream.batching import iter_batches, iter_slate_batches
-from trilith.worker.stream.merge import MOST_OPEN, MergeInput, merge_by_event_time
+from trilith.worker.stream.merge import (
+    MOST_MIXED,
+    MOST_OPEN,
+    MergeInput,
+    merge_by_event_time,
+    mix_in_groups,
+)
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
 from trilith.worker.stream.slates import identify_slates
 from trilith.worker.stream.transient_errors import read_with_retries
@@ -235,6 +241,8 @@ class StreamReader:
             )
             for name in names
         ]
+        if len(begins) > MOST_MIXED:
+            feeds = mix_in_groups(feeds, list(begins))
         source = as_live_source(self._source) if limits is None else None
         wait = None if source is None else partial(self._wait_for_records, source)
         pieces = merge_by_event_time(

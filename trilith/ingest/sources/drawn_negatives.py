@@ -152,6 +152,7 @@ class NegativeSampler:
             skipped=span.end - span.begin - len(offsets) - len(rejected),
             is_silent=chunk.is_silent,
             order=chunk.order,
+            keys=None if chunk.keys is None else chunk.keys.repeat(stride)[first - span.end :],
         )
 
 

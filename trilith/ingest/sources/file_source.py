@@ -16,10 +16,13 @@ from trilith.ingest.sources.parts import (
     FilePart,
     PartReader,
     SortingReader,
+    count_complete_records,
+    in_file_order,
     sorted_file_parts,
     unsorted_file_parts,
 )
 from trilith.ingest.sources.recognition import KnownPartitions, assign_partition_names
+from trilith.ingest.sources.shuffled import Shuffler
 from trilith.ingest.stream.events import count_records
 
 if TYPE_CHECKING:
@@ -27,7 +30,9 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.fingerprint import Fingerprint, KnownFile
+    from trilith.ingest.sources.parts import RecordOrder
     from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.shuffled import ShuffleRule
     from trilith.ingest.stream.events import EventChunk
 
 logger = logging.getLogger(__name__)
@@ -44,7 +49,7 @@ class FileSource:
     """A source with one partition per file, in natural order (day-2 before day-10). Thread-safe.
 
     A partition's name combines the file's name and a hash of its first bytes, so a renamed file stays the
-    same partition. Empty files and copies are skipped. If records are sorted, a partition is a fixed range of
+    same partition. Empty files and copies are skipped. If records are sorted or shuffled, a partition is a fixed range of
     a file (ingest.sources.parts). Only the files that existed at the start are read.
     """
 
@@ -53,10 +58,12 @@ class FileSource:
         files: Sequence[DataFile],
         reader: Reader,
         find_again: Callable[[], Sequence[DataFile]] | None = None,
+        shuffle: ShuffleRule | None = None,
     ) -> None:
         """Create the source. `find_again` lists the files again after a rename, or is None if none occur."""
         self._sorting_reader = reader if isinstance(reader, SortingReader) else None
         self.reader: Reader = self._sorting_reader or PartReader(reader)
+        self._shuffler = Shuffler(shuffle)
         # The files found by the last scan, which may be none.
         self.files = files
         self._find_again = find_again
@@ -117,13 +124,27 @@ class FileSource:
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Yield chunks from record `begin`. Warns once if the file was truncated below that record."""
         try:
-            yield from self._read_across_renames(
-                partition, begin, lambda file: self.reader.read(file, begin)
-            )
+            if (plain := in_file_order(partition)) == partition:
+                yield from self._read_in_order(partition, begin)
+            else:
+                yield from self._shuffler.read(
+                    partition, begin, partial(self._read_unsorted, plain)
+                )
         except CutShortError as error:
             if partition not in self._truncated:
                 self._truncated.add(partition)
                 logger.warning("%s", error)
+
+    def _read_in_order(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        return self._read_across_renames(
+            partition, begin, lambda file: self.reader.read(file, begin)
+        )
+
+    def _read_unsorted(self, partition: str) -> Iterator[EventChunk]:
+        if self._sorting_reader is not None:
+            problem = "an earlier run began to shuffle this file; finish it without source.order_by"
+            raise SourceError(partition, 0, problem)
+        return self._read_in_order(partition, 0)
 
     def _read_across_renames(
         self, partition: str, begin: int, read: Callable[[DataFile], Iterator[EventChunk]]
@@ -169,38 +190,50 @@ class FileSource:
         known_parts: dict[str, list[FilePart]] = defaultdict(list)
         for part in map(FilePart.from_name, self._known_names):
             known_parts[part.file].append(part)
+        unread = [name for name in self._files if not known_parts[name]]
+        order = self._shuffler.choose_order(unread, self._known_names, self._read_in_order)
         self._parts = [
-            part.name for name in self._files for part in self._file_parts(name, known_parts[name])
+            part.name
+            for name in self._files
+            for part in self._file_parts(name, known_parts[name], order)
         ]
 
-    def _file_parts(self, name: str, known: Sequence[FilePart]) -> Sequence[FilePart]:
+    def _file_parts(
+        self, name: str, known: Sequence[FilePart], order: RecordOrder | None
+    ) -> Sequence[FilePart]:
         sorts = self._sorting_reader
-        if sorts is None:
+        if sorts is None and order is None:
             return unsorted_file_parts(name, known, self._trained_offsets)
 
         def trained_in_file_order(part: FilePart, records: int) -> bool:
-            return self._call_with_file(
+            return sorts is not None and self._call_with_file(
                 part.name, lambda file: sorts.was_trained_unsorted(file, records, self._until_us)
             )
 
         try:
-            return sorted_file_parts(
+            parts = sorted_file_parts(
                 name,
                 known,
                 self._trained_offsets,
-                partial(self._count_records, name, sorts),
+                partial(self._count_records, name),
                 trained_in_file_order,
             )
         except SourceError:
             # The error recurs and is reported when the file is read.
             return unsorted_file_parts(name, known, self._trained_offsets)
+        return [
+            part if order is None or part in known else self._shuffler.name_part(part, order)
+            for part in parts
+        ]
 
-    def _count_records(self, name: str, sorts: SortingReader) -> int:
+    def _count_records(self, name: str) -> int:
         """Return a file's record count as of the first call. Later records are left for the next run."""
         file = self._resolve_file(name, 0)
         seen = (file.path, file.fingerprint)
         if seen not in self._counts:
-            self._counts[seen] = self._call_with_file(name, sorts.count_records)
+            sorts = self._sorting_reader
+            count = sorts.count_records if sorts else partial(count_complete_records, self.reader)
+            self._counts[seen] = self._call_with_file(name, count)
         return self._counts[seen]
 
     def _rescan(self) -> None:

@@ -16,6 +16,7 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.errors import MovedError, SourceError
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import Bookmarks, ListingError, is_local
+from trilith.ingest.sources.parts import FilePart
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -81,6 +82,9 @@ class FollowedFiles(FileSource):
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Follow a partition until its file is deleted or compressed."""
+        if FilePart.from_name(partition).order is not None:  # a run without `follow` began it
+            yield from super().read(partition, begin)
+            return
         at, retries = begin, 0
         while True:
             file = self._file_with_bookmarks(partition, at)

@@ -11,13 +11,12 @@ import pyarrow.compute as pc
 
 from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.errors import CutShortError, SourceError
-from trilith.ingest.sources.parts import PartReader
+from trilith.ingest.sources.parts import PartReader, count_complete_records
 from trilith.ingest.stream.event_times import parsable_event_times
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
     EventChunk,
     RejectedRecord,
-    count_records,
     reject_rows,
 )
 from trilith.model.columns.times import ISO, parse_times
@@ -96,11 +95,7 @@ class OrderedReader:
             )
 
     def count_records(self, file: DataFile) -> int:
-        records = count_records(lambda at: self._reader.read(file, at), default=0)
-        end = max(0, records - 1)  # the last record may still be incomplete
-        for chunk in self._reader.read(file, end):
-            end = chunk.span.end
-        return end
+        return count_complete_records(self._reader, file)
 
     def was_trained_unsorted(self, file: DataFile, records: int, until_us: int) -> bool:
         """Return whether the first `records` records were trained on in file order, judging by event times."""

@@ -2,7 +2,8 @@
 
 An unsorted file is one partition, however much it grows. Sorting a grown file would change its offsets, so
 each run sorts only the new records, as a separate partition. For example, "orders.csv@0123456789ab~0-1000" is
-the first 1,000 records, and "…~1000-1200" is the records that were appended before the next run.
+the first 1,000 records, and "…~1000-1200" is the records that were appended before the next run. A shuffled
+part also has its order in its name, so that every later run can repeat it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Protocol, Self, runtime_checkable
 
 from trilith.ingest.errors import CutShortError
 from trilith.ingest.sources.reader import Reader
+from trilith.ingest.stream.events import count_records
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -21,7 +23,29 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.stream.events import EventChunk, Source
 
-_NAME = re.compile(r"(?P<file>.*)~(?P<first>[0-9]+)-(?P<end>[0-9]*)", re.DOTALL)
+_NAME = re.compile(
+    r"(?P<file>.*?)(~shuffled-(?P<seed>[0-9]+)-(?P<run>[0-9]+)-(?P<mixes>[01])-(?P<slate>([0-9a-f]{2})*))?"
+    r"~(?P<first>[0-9]+)-(?P<end>[0-9]*)",
+    re.DOTALL,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordOrder:
+    """A random order of a file's records (ingest.sources.shuffled).
+
+    run: The number of consecutive records that stay together. slate: The column whose equal values do.
+    mixes_files: Whether the source's files differ so much that one worker must interleave them.
+    """
+
+    seed: int
+    run: int = 1
+    mixes_files: bool = False
+    slate: str | None = None
+
+    def __str__(self) -> str:
+        slate = (self.slate or "").encode().hex()
+        return f"~shuffled-{self.seed}-{self.run}-{self.mixes_files:d}-{slate}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,13 +58,18 @@ class FilePart:
     file: str
     first: int = 0
     end: int | None = None
+    order: RecordOrder | None = None
 
     @classmethod
     def from_name(cls, partition: str) -> Self:
         found = _NAME.fullmatch(partition)
         if found is None:
             return cls(partition)
-        return cls(found["file"], int(found["first"]), int(found["end"]) if found["end"] else None)
+        end, order = int(found["end"]) if found["end"] else None, None
+        if found["seed"]:
+            slate = bytes.fromhex(found["slate"]).decode(errors="replace") or None
+            order = RecordOrder(int(found["seed"]), int(found["run"]), found["mixes"] == "1", slate)
+        return cls(found["file"], int(found["first"]), end, order)
 
     @property
     def is_whole_file(self) -> bool:
@@ -50,7 +79,23 @@ class FilePart:
     @property
     def name(self) -> str:
         end = "" if self.end is None else self.end
-        return self.file if self.is_whole_file else f"{self.file}~{self.first}-{end}"
+        return (
+            self.file if self.is_whole_file else f"{self.file}{self.order or ''}~{self.first}-{end}"
+        )
+
+
+def in_file_order(partition: str) -> str:
+    """Return the name of a shuffled partition's records in file order, which are cheaper to sample."""
+    part = FilePart.from_name(partition)
+    return partition if part.order is None else replace(part, order=None).name
+
+
+def count_complete_records(reader: Reader, file: DataFile) -> int:
+    """Return a file's record count, without a last record that is still incomplete. Raises SourceError."""
+    end = max(0, count_records(lambda at: reader.read(file, at), default=0) - 1)
+    for chunk in reader.read(file, end):
+        end = chunk.span.end
+    return end
 
 
 @runtime_checkable

@@ -132,14 +132,16 @@ def iter_timed_chunks(
     A time is implausible if it is more than `max_jump_us` ahead of most nearby records and is not part of a
     long run that agrees within that limit. None disables the checks. Records in such a run, or at a live
     partition's current end, are yielded without waiting for later ones. A stream without event times gets 0
-    everywhere and keeps its order. A SourceError is raised after the records read before it.
+    everywhere and keeps its order, or that of its shuffle. A SourceError is raised after the records read before it.
 
     read: Yields the partition's chunks from an offset, which may precede `begin` to provide context.
     """
     if isinstance(spec, OffsetClock):
         for chunk in read(begin):
             zeros = np.zeros(chunk.span.end - chunk.span.begin, np.int64)
-            yield TimedChunk(chunk, zeros[: len(chunk.offsets)], zeros)
+            yield TimedChunk(
+                chunk, zeros[: len(chunk.offsets)], zeros if chunk.keys is None else chunk.keys
+            )
         return
     reach = 0 if max_jump_us is None else _REACH
     end = max(0, begin - reach)

@@ -31,6 +31,7 @@ BEYOND = 1 << 60
 PREVIEWED_RECORDS = 16
 # The default number of records per chunk.
 DEFAULT_CHUNK_ROWS = 8_192
+KEY_BITS = 44
 # How many characters of a row are shown in the dead-letter file.
 _MAX_RECORD_CHARS = 1_000
 
@@ -65,6 +66,7 @@ class RejectedRecord:
     """A record that cannot be used for training, with its position, the reason and its text.
 
     `reason` is one of a few fixed strings, so that reasons can be counted. `value` is the offending value.
+    `in_file` is the record's number in its file, if that is shuffled.
     """
 
     partition: str
@@ -72,6 +74,7 @@ class RejectedRecord:
     reason: str
     record: str
     value: str | None = None
+    in_file: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +88,7 @@ class EventChunk:
     is_silent: For an empty chunk, whether the partition's server did not respond and may have more records.
     written_us: Each row's append time by the server's clock, int64[n], if it was requested and is known.
     order: If the partition is sorted, the position before sorting of each of its records, by offset.
+    keys: If it is shuffled, each record's ascending random key of KEY_BITS bits, by which partitions are merged.
     """
 
     span: Span
@@ -95,6 +99,7 @@ class EventChunk:
     is_silent: bool = False
     written_us: I64 | None = None
     order: I64 | None = None
+    keys: I64 | None = None
 
     @property
     def is_idle_marker(self) -> bool:

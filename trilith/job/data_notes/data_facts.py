@@ -11,6 +11,7 @@ import numpy as np
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import CutShortError, SourceError, UnusableDataError
+from trilith.ingest.sources.parts import in_file_order
 from trilith.ingest.stream.events import ContentAddressedSource
 from trilith.job.data_notes.ids import IdSample
 from trilith.job.data_notes.label_leakage import LeakageDetector
@@ -112,7 +113,7 @@ def profile_data(plan: Plan) -> DataFacts:
     total: int | None = 0
     failure: SourceError | None = None
     seen = _SampleTotals(plan)
-    for name in chosen:
+    for name in map(in_file_order, chosen):
         try:
             length = _partition_length(plan.source, name)
         except SourceError as error:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.parts import in_file_order
 from trilith.ingest.stream.events import PreviewableSource, close_stream
 from trilith.job.schema.event_source import FilesSource
 
@@ -41,7 +42,7 @@ class DataPreview:
         if not is_plain or self.source is None:
             return
         for head in self.heads:
-            chunks = self.source.read(head.span.partition, 0)
+            chunks = self.source.read(in_file_order(head.span.partition), 0)
             try:
                 first = next(iter(chunks), None)
             except SourceError:  # Training meets the error again and reports it.

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.id_fields import IdColumns
     from trilith.ingest.sources.log_source import LogSource
     from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.shuffled import ShuffleRule
     from trilith.ingest.sources.tables.lake_table import LakeTable
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.document import ErrorLocations
@@ -64,13 +65,14 @@ def open_source(
     follow: bool = False,
     events_at: str | None = None,
     ids: IdColumns | None = None,
+    shuffle: ShuffleRule | None = None,
 ) -> Source:
     """Open a job's data source. Raises JobFileError, or SourceError if there is nothing to read.
 
     columns: The required columns. also: Optional columns, which are read if present.
     follow: Wait for new records, unless the job file says otherwise.
     events_at: Read the job's streams through the events service at this host:port, not from disk.
-    ids: The columns of which only the feature IDs are used.
+    ids: The columns of which only the feature IDs are used. shuffle: How to shuffle files.
     """
     section = job.settings.source
     order_by = getattr(section, "order_by", None)
@@ -103,7 +105,7 @@ def open_source(
         if isinstance(section, ParquetSource):
             table = _try_open_table(section, path, wanted)
             if table is not None:
-                return _open_table_source(job, section, table, wanted, errors, also)
+                return _open_table_source(job, section, table, wanted, errors, also, shuffle)
         find = DataFileFinder(path)
         if also:
             present = {*_existing_columns(plain, find(), also), *_optional_impression_columns(job)}
@@ -131,7 +133,7 @@ def open_source(
         _check_group_by(job, reader, files[0], errors)
     if live is not None:
         return live
-    return FileSource(files, _apply_order_by(job, reader, errors), find)
+    return FileSource(files, _apply_order_by(job, reader, errors), find, shuffle)
 
 
 def _required_columns(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
@@ -169,6 +171,7 @@ def _open_table_source(
     wanted: Sequence[str],
     errors: ErrorLocations,
     also: Sequence[str],
+    shuffle: ShuffleRule | None,
 ) -> Source:
     """Open a Delta or Iceberg table as a source that reads the table's current data files."""
     from trilith.ingest.sources.tables.source import TableSource
@@ -187,6 +190,7 @@ def _open_table_source(
         ordered=lambda reader: _apply_order_by(job, reader, errors),
         event_time=time if isinstance(time, EventTimeSpec) else None,
         reopen=partial(_try_open_table, section, source_path(job) or "", wanted),
+        shuffle=shuffle,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from trilith.base.units import timestamp_us
@@ -28,6 +29,7 @@ from trilith.model.assembly.explode import LABEL
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from trilith.ingest.sources.shuffled import ShuffleRule
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
@@ -58,11 +60,12 @@ def open_staged_source(
     also: Sequence[str] = (),
     follow: bool,
     events_at: str | None = None,
+    shuffle: ShuffleRule | None = None,
 ) -> Source:
     """Open a job's source. If the job has historical data (stages.history), that data is read first."""
     section = job.settings.stages
     source = open_with_negatives(
-        job, columns, errors, also=also, follow=follow, events_at=events_at
+        job, columns, errors, also=also, follow=follow, events_at=events_at, shuffle=shuffle
     )
     if section is None:
         return source
@@ -173,14 +176,16 @@ def open_with_negatives(
     also: Sequence[str] = (),
     follow: bool,
     events_at: str | None = None,
+    shuffle: ShuffleRule | None = None,
 ) -> Source:
     """Open a job's source, adding generated negatives if configured. See open_source()."""
     draw = None if job.settings.negatives is None else job.settings.negatives.draw
+    open_plain = partial(open_source, follow=follow, events_at=events_at, shuffle=shuffle)
     if draw is None:
-        return open_source(job, columns, errors, also=also, follow=follow, events_at=events_at)
+        return open_plain(job, columns, errors, also=also)
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
-    source = open_source(job, list(wanted), errors, follow=follow, events_at=events_at)
+    source = open_plain(job, list(wanted), errors)
     return with_negatives(
         source, draw, None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
     )

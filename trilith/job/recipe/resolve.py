@@ -51,7 +51,9 @@ def resolve_recipe(
     initial_bias = Defaults(given.job).initial_bias(given.stored)
     floor = Defaults(given.job).shrinks_to_base_rate(given.stored)
     recipe = ModelRecipe(given.version, slates, statistics, stacking, initial_bias, pairs, floor)
-    return msgspec.structs.replace(recipe, labels=_label_encodings(given, features)), features
+    labels = _label_encodings(given, features)
+    shuffles = given.is_new or (given.stored is not None and given.stored.shuffles)
+    return msgspec.structs.replace(recipe, labels=labels, shuffles=shuffles), features
 
 
 def _label_encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:

@@ -40,6 +40,11 @@ def setting_warnings(job: Document, *uses: str) -> list[str]:
     ]
 
 
+def has_traits(job: Document, condition: str) -> bool:
+    """Return whether a job meets a condition in the notation of the compatibility table."""
+    return bool(_matching_keys(condition, job, ()))
+
+
 def _violated_rules(
     table: Mapping[str, Mapping[str, str]], job: Document, uses: Sequence[str], only: str = ""
 ) -> Iterator[tuple[KeyPath, str]]:

@@ -73,7 +73,7 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "second table": ("features.*.table", lambda name: name != "default"),
     "guard alarms": ("guard", lambda guard: isinstance(guard, dict) and guard.keys() - {"columns"}),
     "several servers": "serve.replicas|parts|processes > 1",
-    "file settings": "source.!lateness|unique",
+    "file settings": "source.!lateness|unique|shuffle",
     "frozen baseline": "train.metrics.frozen, train.metrics.frozen_share",
 }
 
@@ -208,6 +208,7 @@ REJECTED = {
         f"time, but events have no time; {_ADD_TIME}, or {{records_per_s: 1000}} to count records",
     },
     "stages": {
+        "stages.history.shuffle": "a history is read in time order",
         "train.passes > 1": "a live stream has no end; set stages.passes to repeat the history",
         "stages.history.follow": "the history must be finite",
         "stages.history.from: end, source.from: end": "this would lose the events from before the job starts",
@@ -261,6 +262,9 @@ REJECTED = {
     "followed source and no source.format: kafka": {
         "source.order_by": "a followed source cannot be sorted; remove order_by, or set source.follow: false",
         "train.passes > 1": "a followed source has no end; set train.passes: 1, or source.follow: false",
+    },
+    "event_time, source.format: avazu, source.order_by, source.follow": {
+        "source.shuffle": "only a finite source without event times or order_by can be shuffled",
     },
     "Delta or Iceberg table": {
         "source.follow": "a Delta or Iceberg table is read as it is when the run starts; leave follow out, and "

@@ -76,6 +76,12 @@ class FilesSource(EventSource):
 
     path: str = path_field()
     order_by: str | None = order_by_field()
+    shuffle: bool | None = key(
+        "Whether to train on records without event times in a random order. null: if they are sorted or "
+        "grouped (docs/reference/input-data.md#shuffling).",
+        False,
+        default=None,
+    )
     follow: bool = key(
         "Whether to keep reading as lines are appended, files are rotated and new files appear, "
         "instead of stopping at the end. Only complete lines are read.",

@@ -31,6 +31,7 @@ from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import NOT_TEXT, Rejection
 from trilith.model.fids import MISSING_IDENTITY, column_fids
+from trilith.ps.stream import FILE_RECORD
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -206,6 +207,8 @@ class ExplodeSpec:
         for name in self.repeated:
             made[name] = _repeat_per_example(self._require_column(columns, name), records)
         present = {*columns.schema.names}
+        if FILE_RECORD in present:
+            made[FILE_RECORD] = columns.column(FILE_RECORD).take(records)
         for name in self.optional:
             if name in present and not pt.is_null(columns.column(name).type):
                 beside = self._read_per_item_column(columns, name, sizes, rejections)

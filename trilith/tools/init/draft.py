@@ -106,12 +106,12 @@ class _LabelDrafter(Drafter):
 
     def build_draft(self) -> Draft:
         time = self._select_event_time()
-        self._add_label(is_timed=time is not None)
+        self._add_label()
         features = self._infer_features(time)
         self._add_model(features, is_timed=time is not None and time.has_calendar_dates)
         return self._build_draft(time, features, self._label, self._find_item_column(features))
 
-    def _add_label(self, *, is_timed: bool) -> None:
+    def _add_label(self) -> None:
         label = self._label
         if label.explode:
             self._sections["explode"] = label.explode
@@ -132,8 +132,6 @@ class _LabelDrafter(Drafter):
             self._notes.append(
                 "all sampled records have the same label, so leaks were not detected"
             )
-        elif changes < 3 and len(target) > 100 and not is_timed:
-            self._notes.append("the records are sorted by label; shuffle them before you train")
         rarer = int(min(target.sum(), len(target) - target.sum()))
         if label.is_binary and self._sample.is_complete and rarer < _ENOUGH_OF_A_CLASS:
             self._notes.append(

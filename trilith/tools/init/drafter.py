@@ -159,7 +159,7 @@ class Drafter:
                     "give --time-format with a unit or a pattern such as '%d/%m/%Y %H:%M'"
                 )
         if time is None:
-            self._reasons["event_time"] = "none; records are read in file order"
+            self._reasons["event_time"] = "none; sorted or grouped records are shuffled"
             return None
         check_day_month_order(time)
         self._sections["event_time"] = time.section

@@ -46,6 +46,7 @@ class _Rows(NamedTuple):
 
     partition: str
     offsets: I64
+    in_file: I64  # see MicroBatch.file_records()
     items: I64
     predictions: F32 | str
 
@@ -74,15 +75,23 @@ class ProgressivePredictions:
     def add(self, records: MicroBatch, predictions: F32 | None) -> None:
         """Collect a batch's predictions and rejected records. `predictions` is None if it was dropped."""
         numbers, offsets = records.sources()
-        items = records.item_indices()
+        items, in_file = records.item_indices(), records.file_records()
         found = [
-            _Rows(record.partition, np.array([record.offset]), np.array([_NO_ITEM]), record.reason)
+            _Rows(
+                record.partition,
+                np.array([record.offset]),
+                np.array([-1 if record.in_file is None else record.in_file]),
+                np.array([_NO_ITEM]),
+                record.reason,
+            )
             for record in records.rejected
         ]
         for number in np.unique(numbers).tolist():
             own = numbers == number
             values = _DROPPED if predictions is None else predictions[own]
-            found.append(_Rows(records.partitions[number], offsets[own], items[own], values))
+            found.append(
+                _Rows(records.partitions[number], offsets[own], in_file[own], items[own], values)
+            )
         with self._lock:
             self._pending += found
             self._pending_rows += len(offsets) + len(records.invalid_records)
@@ -129,7 +138,8 @@ class ProgressivePredictions:
         records, drawn = np.divmod(offsets, self._offsets_per_record)
         if numbering.order is not None:
             records = numbering.order[records]
-        records = records + numbering.first
+        in_file = np.concatenate([part.in_file for part in parts])
+        records = np.where(in_file < 0, records + numbering.first, in_file)
         items = np.concatenate([part.items for part in parts])
         values = np.full((len(offsets), width), np.nan, np.float32)
         reasons = np.full(len(offsets), None, object)

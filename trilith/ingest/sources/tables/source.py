@@ -11,7 +11,8 @@ import numpy as np
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.columnar import ParquetTable
 from trilith.ingest.sources.fingerprint import parse_partition_name
-from trilith.ingest.sources.parts import FilePart
+from trilith.ingest.sources.parts import FilePart, in_file_order
+from trilith.ingest.sources.shuffled import Shuffler
 from trilith.ingest.sources.table_logs import ICEBERG_DATA
 from trilith.ingest.sources.tables.reader import (
     LakeRowReader,
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
     from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.shuffled import ShuffleRule
     from trilith.ingest.sources.tables.columns import Opener
     from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
     from trilith.ingest.sources.tables.rewrites import Mask
@@ -54,7 +56,9 @@ class TableSource:
         ordered: Callable[[Reader], Reader] = lambda reader: reader,
         event_time: EventTimeSpec | None = None,
         reopen: Callable[[], LakeTable | None] = lambda: None,
+        shuffle: ShuffleRule | None = None,
     ) -> None:
+        self._shuffler = Shuffler(shuffle)
         self._select = select
         self._opener = opener
         self._ordered = ordered
@@ -69,7 +73,14 @@ class TableSource:
 
     def partitions(self) -> Sequence[str]:
         """List the table's files, preceded by any replaced files that an earlier run did not finish reading."""
-        return [*self._unfinished, *(self._names.get(name, name) for name in self._live_files)]
+        names, files = self._names, self._live_files
+        unread = [name for name in files if name not in names]
+        if order := self._shuffler.choose_order(unread, names.values(), self._read_in_order):
+            parts = (FilePart(name, 0, self._rows.count_records(files[name])) for name in unread)
+            names = names | {
+                part.file: self._shuffler.name_part(part, order).name for part in parts
+            }
+        return [*self._unfinished, *(names.get(name, name) for name in files)]
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
         self._names = {**self._names, **{self._live_file_name(name): name for name in known}}
@@ -92,13 +103,18 @@ class TableSource:
         return count_records(lambda at: self.read(partition, at))
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        chunks = self.read(partition, 0)
+        chunks = self._read_in_order(partition, 0)
         head = next(chunks, None)
         close_stream(chunks)
         if head is not None:
             yield head
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        if in_file_order(partition) == partition:
+            return self._read_in_order(partition, begin)
+        return self._shuffler.read(partition, begin, lambda: self._read_in_order(partition, 0))
+
+    def _read_in_order(self, partition: str, begin: int) -> Iterator[EventChunk]:
         with self._lock:
             file, removed_at = self._resolve_file(partition, begin)
             is_read = file.records is not None and begin >= file.records
