@@ -41,6 +41,14 @@ def run(*words, code=0):
     return result
 
 
+def test_weight_option_names_a_column():
+    Path("log.csv").write_text(
+        "ad,w,label\n" + "".join(f"a{n % 9},{n / 7},{n % 2}\n" for n in range(99))
+    )
+    assert "weight    w: as given" in run("init", "log.csv", "--weight", "w").stdout
+    assert load_job(Path("job.yaml")).settings.weight.column == "w"
+
+
 def test_the_job_validates_and_trains_from_another_folder():
     report = json.loads(
         run("init", RECIPES, "--label", "cooked", "-o", "jobs/a.yaml", "--json").stdout

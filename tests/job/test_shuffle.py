@@ -188,6 +188,26 @@ def test_store_of_an_earlier_release_keeps_the_file_order_even_of_new_files(tmp_
     assert read(plan.with_stored_model(earlier))[0] == list(range(500))
 
 
+def test_label_encoding_is_found_after_a_long_run_of_one_class(tmp_path):
+    write(
+        tmp_path / "data" / "a.csv",
+        table(20_000).set_column(2, "y", [1 + np.arange(20_000) // 17_000]),
+    )
+    assert plan_of(tmp_path).recipe.labels.value == {"y": "1/2"}
+
+
+def test_delta_table_is_read_once_although_it_is_compacted_during_the_shuffle(tmp_path):
+    deltalake = pytest.importorskip("deltalake")
+    for seed in range(2):
+        deltalake.write_deltalake(tmp_path / "data", table(3_000, "y", seed), mode="append")
+    plan = plan_of(tmp_path, {"format": "parquet"})
+    assert is_shuffled(plan)
+    first, at = read(plan, most=2_000)
+    deltalake.DeltaTable(tmp_path / "data").optimize.compact()
+    rest, _ = read(plan_of(tmp_path, {"format": "parquet"}, at), at)
+    assert sorted(first + rest) == list(range(6_000))
+
+
 def test_slates_stay_whole_and_in_their_own_order(tmp_path):
     rows = table(3_000, "x").append_column("query", [np.arange(3_000) // 5])
     write(tmp_path / "data" / "a.csv", rows)

@@ -119,7 +119,7 @@ def test_rates_are_learned_from_impressions_and_never_leak_into_metrics():
 
 
 @pytest.mark.parametrize("ads", [3, 60, 3_000])
-@pytest.mark.parametrize("kind", ["classes", "propensities", "values"])
+@pytest.mark.parametrize("kind", ["classes", "propensities", "values", "balanced", "sampled"])
 def test_per_event_weights_are_not_inferred_to_be_counts(ads, kind):
     rng = np.random.default_rng(1)
     y = rng.random(1_000) < 0.2
@@ -127,11 +127,28 @@ def test_per_event_weights_are_not_inferred_to_be_counts(ads, kind):
         "classes": np.where(y, 20, 1),
         "propensities": 1 / rng.uniform(0.01, 1, 1_000),
         "values": rng.integers(1, 1_000, 1_000),
+        "balanced": np.where(y, 4, 1) * rng.integers(1, 9, 1_000),
+        "sampled": np.where(y, 1, 10) * rng.integers(1, 9, 1_000),
     }
     log = {"ad": rng.integers(ads, size=1_000), "site": rng.integers(9, size=1_000), "y": y}
     log["n"] = weights[kind]
     inferred, relative = fitted(log)[0], fitted(log, {"column": "n", "counts": False})[0]
     np.testing.assert_array_equal(inferred.predict(CELLS), relative.predict(CELLS))
+
+
+@pytest.mark.parametrize("days", [7, 30])
+def test_daily_counts_without_rows_for_zero_are_inferred(days):
+    rates, _ = aggregated((1, 2), bias=-3.5)
+    rng, cells = np.random.default_rng(1), np.arange(len(AD)).repeat(days)
+    shown = np.ceil(rng.lognormal(2, 1.5, len(cells)))
+    clicks = rng.binomial(shown.astype(int), rates[cells])
+    log = CELLS.take(np.tile(cells, 2)).append_column("y", [np.repeat([1, 0], len(cells))])
+    counts = np.append(clicks, shown - clicks)
+    log = log.append_column("n", [counts]).filter(counts > 0)
+    inferred, warned = fitted(log)
+    assert inferred.digest() == fitted(log, {"column": "n", "counts": True})[0].digest()
+    assert not warned
+    assert "weight.counts: true" in fitted(log.set_column(3, "n", [rng.permutation(log["n"])]))[1]
 
 
 def test_few_features_balanced_by_chance_do_not_imply_count_weights():

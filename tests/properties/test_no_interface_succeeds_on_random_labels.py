@@ -73,7 +73,7 @@ def test_model_with_inferred_features_cannot_predict_random_labels(
         model.fit(tmp_path / "log.csv")
     else:
         model.fit(table, shuffle=way == "fit")
-    assert_no_success(model.metrics, order, shuffles=way == "fit")
+    assert_no_success(model.metrics, order, shuffles=way in ("fit", "file"))
 
 
 def test_label_time_is_not_inferred_as_a_feature():
@@ -91,4 +91,4 @@ def test_job_generated_by_init_cannot_predict_random_labels(tmp_path, monkeypatc
     for command in ("init log.csv --label click -o job.yaml", "train job.yaml --json out.json"):
         result = CliRunner().invoke(app, command.split())
         assert result.exit_code == 0, result.output
-    assert_no_success(json.loads(Path("out.json").read_text()), order, shuffles=False)
+    assert_no_success(json.loads(Path("out.json").read_text()), order, shuffles=True)

@@ -100,9 +100,8 @@ def init(
         list[str] | None,
         _option(
             "--weight",
-            "TYPE=NUMBER",
-            "The weight of a type of event; 0 ignores it, and -1 hides its item from the user. Repeatable.",
-            _RECOMMENDER,
+            "COLUMN|TYPE=NUMBER",
+            "The column of example weights or counts. For a recommender, the weight of a type of event; 0 ignores it, and -1 hides its item from the user. Repeatable.",
         ),
     ] = None,
     repeats: Annotated[
@@ -165,6 +164,9 @@ def init(
 
     if any("=" not in option for option in kind or ()):
         raise typer.BadParameter("write COLUMN=KIND, such as zip=categorical", param_hint="--kind")
+    weight_columns = [given for given in weight or () if "=" not in given]
+    if len(weight_columns) > 1:
+        raise typer.BadParameter("give one column, or TYPE=NUMBER", param_hint="--weight")
     options = Options(
         source=FormatOptions(
             file_format,
@@ -186,7 +188,8 @@ def init(
         user=user,
         guest=guest,
         event=event,
-        weights=dict(map(_parse_weight, weight or ())),
+        weight=next(iter(weight_columns), None),
+        weights=dict(_parse_weight(given) for given in weight or () if "=" in given),
         repeats=repeats,
         online=online,
     )
@@ -266,6 +269,8 @@ def _print_draft(draft: Draft, output: Path, notes: list[str], command: str) -> 
         label = draft.label.section or {}
         rule = f" {label['positive_if']}" if "positive_if" in label else ""
         print_line("label", f"{draft.label.column.name}{rule}: {draft.label.reason}")
+    if "weight" in sections:
+        print_line("weight", f"{sections['weight']['column']}: {reasons['weight']}")
     time = sections.get("event_time", {})
     unit = f" (--time-format {time['unit']})" if "unit" in time else ""
     column = f"{time['column']}{unit}: " if "column" in time else ""

@@ -14,7 +14,7 @@ from trilith.job.data_notes.data_facts import profile_data
 from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import parse_job
 from trilith.tools.init import job_text, sample
-from trilith.tools.init.draft import draft_job
+from trilith.tools.init.draft import add_pair_counts, draft_job
 from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError, NoLabelError
 
@@ -299,3 +299,53 @@ def test_options_override_inferred_settings(tmp_path):
     assert kinds(draft) == {"price": "categorical", "copy": "categorical"}
     assert "event_time" not in draft.sections
     assert draft.sections["model"] == {"kind": "dcn"}
+
+
+def daily_counts(days=7, zeros=False):
+    """Return the columns of a GROUP BY over ads, sites, days and outcomes, without the day."""
+    rng = random(0)
+    ad, site, _ = np.indices((20, 5, days)).reshape(3, -1)
+    views = np.ceil(rng.lognormal(3, 2, len(ad))).astype(int)
+    clicks = rng.binomial(views, 1 / (1 + np.exp(3.5 - rng.normal(0, 0.7, 20)[ad])))
+    counts = np.stack([views - clicks, clicks], axis=1).ravel()
+    columns = {"ad": ad.repeat(2), "site": site.repeat(2), "clicked": np.arange(len(counts)) % 2}
+    rows = (counts > 0) | zeros
+    return dict.fromkeys(BASE) | {k: v[rows] for k, v in columns.items()}, counts[rows]
+
+
+@pytest.mark.parametrize(
+    ("name", "days", "zeros", "kind"),
+    [("count", 7, False, int), ("n", 1, True, float), ("num_impressions", 30, False, int)],
+)
+def test_count_column_of_an_aggregated_log_becomes_the_weight(tmp_path, name, days, zeros, kind):
+    columns, counts = daily_counts(days, zeros)
+    columns[name] = counts.astype(kind)
+    draft, _ = draft_from_columns(tmp_path, columns)
+    assert draft.sections["weight"] == {"column": name, "counts": True}
+    assert {*kinds(draft)} == {"ad", "site"}
+    assert "pairs" not in add_pair_counts(draft).sections
+    assert "weight" not in draft_from_columns(tmp_path, columns, keep=[name])[0].sections
+
+
+def test_other_columns_are_weights_only_if_given(tmp_path):
+    columns = {"count": random(5).integers(1, 50, N) + 20 * Y}
+    draft, _ = draft_from_columns(tmp_path, columns)
+    assert "count" in kinds(draft)
+    assert any("--weight count" in note for note in draft.notes)
+    draft, _ = draft_from_columns(tmp_path, columns, weight="price")
+    assert draft.sections["weight"] == {"column": "price"}
+    assert "price" not in kinds(draft)
+    for options in ({"weight": "user"}, {"weight": "clicked"}, {"weight": "price", "online": True}):
+        with pytest.raises(InitError, match="--weight"):
+            draft_from_columns(tmp_path, columns, **options)
+
+
+@pytest.mark.parametrize("parsed", [20_000_000, 60_000])
+def test_rare_class_at_the_end_of_a_sorted_file_is_sampled(tmp_path, monkeypatch, parsed):
+    monkeypatch.setattr(sample, "_KEPT_RECORDS", 10_000)
+    monkeypatch.setattr(sample, "_PARSED_VALUES", parsed)
+    rows = [[f"a{n % 7}", f"s{n // 40_000}", "no" if n < 89_900 else "yes"] for n in range(90_000)]
+    (tmp_path / "log.csv").write_text(text(header=("ad", "site", "label"), rows=rows))
+    draft = draft_job(str(tmp_path / "log.csv"), Options())
+    assert draft.sections["label"]["positive_if"] == "== yes"
+    assert {*draft.sample.records["site"].to_pylist()} == {"s0", "s1", "s2"}

@@ -76,11 +76,12 @@ def _label_encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dic
         elif data and is_cheap and not settings.explode and name not in (settings.computed or ()):
             chunks = data.first_chunks([name], _CHUNKS_PER_FILE, is_unsorted=True)
             with suppress(JobFileError), closing(chunks):  # a feed's label is optional
-                for number, records in enumerate(islice(chunks, _CHUNKS)):
+                for records in islice(chunks, _CHUNKS):
                     rows = InputRows(records, np.empty(0, np.int64), features.missing)
                     found |= (own := infer_label_encoding(rows, name))
                     # Clicks that come first, with some double clicks, look like 1/2 until a 0 follows.
-                    if own.get(name, FROM_ONE if number else "") != FROM_ONE:
+                    # A file that is sorted by label shows no encoding until its second class begins.
+                    if own.get(name, FROM_ONE) != FROM_ONE:
                         break
     reason = "" if {*found.values()} <= {USUAL_ENCODING} else "negative/positive, as first read"
     return Decision(found or None, reason, "label.positive_if")

@@ -14,7 +14,7 @@ from trilith.ps.optimizers import RunningMean
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, F64
+    from trilith.base.arrays import F32, F64, I64
     from trilith.model.batch import Batch
     from trilith.model.features.rows import InputRows
     from trilith.model.loss import Loss
@@ -35,10 +35,13 @@ LARGEST_COUNT = 2.0**24  # metrics clip larger weights (Batch.example_counts)
 # Features have as many positive as negative rows in an aggregated log. Independent rows score above 0.5.
 # Fewer distinct features may be balanced by chance, so their limit is lower.
 _MOST_IMBALANCE, _ENOUGH_CELLS = 0.35, 20
-_GUESSED = "the weights are integers, so a row trains as that many examples; set weight.counts to true or false"
-_APART = (
-    "the weights look like counts, but rows with equal features are far apart, so only the ratios are used; "
-    "sort the rows by their features and train without shuffling, or set weight.counts: false"
+# In a log without rows for counts of 0, the rarer outcome is lighter by this factor and these standard errors,
+# and this share of its counts is 1. Without those ones, it must be much lighter.
+_LIGHTER, _SIGMAS, _ONES, _MUCH_LIGHTER = 1.4, 6, 0.05, 4
+_GUESSED = "the weights are integers, so a row trains as that many examples; set weight.counts: true or false"
+_UNSURE = (
+    "the weights are integers, but the rows do not show that they are counts, so only the ratios are used; "
+    "if a row stands for that many examples, set weight.counts: true, and otherwise weight.counts: false"
 )
 
 
@@ -80,19 +83,14 @@ class WeightSpec:
         if not np.isin(labels, (0, 1)).all():
             # Rows with continuous features are single events, unless their labels are rates.
             is_single = len(np.unique(np.nansum(batch.dense[used], axis=1))) > 0.9 * len(given)
-            is_rate = (labels % 1).any() and abs((labels * given + 0.5) % 1 - 0.5).mean() < 0.05
-            is_counted = are_integers and (is_rate or not is_single)
+            is_counted = are_integers and (are_rates(labels, given) or not is_single)
             return (weights, _GUESSED) if is_counted else (None, None)
         cells = np.unique(np.asarray(batch.hashes)[used], return_inverse=True)[1]
-        rarer = cells[signs * (signs.sum() + 0.5) < 0]
-        imbalance = (np.bincount(cells, signs) ** 2 / np.bincount(cells))[rarer]
-        evidence = np.log1p(np.bincount(cells, given) / given.min())[rarer]
-        most = _MOST_IMBALANCE * min(len(np.unique(rarer)) / _ENOUGH_CELLS, 1) ** 2
         # Only a whole block can tell the unit of fractional counts.
-        if imbalance @ evidence < most * evidence.sum() and (are_integers or is_block):
+        if (are_integers or is_block) and is_aggregated(cells, labels, given):
             unit = 1 if are_integers else max(given.min(), given.max() / LARGEST_COUNT)
             return weights / unit, None
-        return None, _APART if are_integers and given.max() > 100 * given.min() else None
+        return None, _UNSURE if are_integers and given.max() > 20 * given.min() else None
 
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without a valid weight are rejected and get 0.
@@ -106,6 +104,33 @@ class WeightSpec:
             rows.reject(bad, _FEATURE, self.column, "is not a finite, non-negative number")
         weights = np.clip(numbers.values, *_RANGE).astype(np.float32)
         return np.where(bad | (numbers.values == 0), np.float32(0), weights)
+
+
+def are_rates(labels: F64, weights: F64) -> bool:
+    """Return whether fractional labels are integers divided by their weights."""
+    return bool((labels % 1).any() and abs((labels * weights + 0.5) % 1 - 0.5).mean() < 0.05)
+
+
+def is_aggregated(cells: I64, labels: F64, weights: F64) -> bool:
+    """Return whether rows with binary labels and positive weights count outcomes. `cells` numbers their features."""
+    signs, sizes = np.where(labels == 0, -1, 1), np.bincount(cells)
+    is_rarer = signs * (signs.sum() + 0.5) < 0
+    rarer = cells[is_rarer]
+    imbalance = (np.bincount(cells, signs) ** 2 / sizes)[rarer]
+    evidence = np.log1p(np.bincount(cells, weights) / weights.min())[rarer]
+    most = _MOST_IMBALANCE * min(len(np.unique(rarer)) / _ENOUGH_CELLS, 1) ** 2
+    if imbalance @ evidence < most * evidence.sum():
+        return True
+    # Downsampling leaves the rarer outcome one weight, or gives the other a common factor.
+    if (weights % 1).any() or len(np.unique(weights[is_rarer])) < 3:
+        return False
+    if np.gcd.reduce(np.minimum(weights[~is_rarer], LARGEST_COUNT).astype(np.int64)) > 1:
+        return False
+    # This is a regression of the log weight on the outcome, among rows with equal features.
+    x, y = (own - (np.bincount(cells, own) / sizes)[cells] for own in (is_rarer, np.log(weights)))
+    noise = np.sqrt((x @ x) * (y @ y) / max(len(cells) - len(sizes), 1))
+    factor = _LIGHTER if (weights[is_rarer] == 1).mean() > _ONES else _MUCH_LIGHTER
+    return bool(-(x @ y) > max(np.log(factor) * (x @ x), _SIGMAS * noise))
 
 
 class ScaledBatch(NamedTuple):

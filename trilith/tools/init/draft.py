@@ -27,6 +27,7 @@ from trilith.tools.init.leaks import detect_leak, single_column_auc
 from trilith.tools.init.pairs import select_feature_crosses
 from trilith.tools.init.recommender import RecommenderDrafter
 from trilith.tools.init.sample import sample_data
+from trilith.tools.init.weight import counts_examples, has_count_name, has_count_values
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -85,6 +86,10 @@ def add_pair_counts(draft: Draft) -> Draft:
     loss = draft.sections.get("label", {}).get("loss", "logistic")
     if draft.label is None or not LOSSES[loss].stacked_labels or "bandit" in draft.sections:
         return draft
+    if (
+        "weight" in draft.sections
+    ):  # weighted rows are often aggregates, which pair counts cannot use
+        return draft
     records = draft.sample.records
     columns = dict(zip(records.schema.names, records.columns, strict=True))
     pairs = select_feature_crosses(
@@ -107,6 +112,7 @@ class _LabelDrafter(Drafter):
     def build_draft(self) -> Draft:
         time = self._select_event_time()
         self._add_label()
+        self._add_weight()
         features = self._infer_features(time)
         self._add_model(features, is_timed=time is not None and time.has_calendar_dates)
         return self._build_draft(time, features, self._label, self._find_item_column(features))
@@ -138,6 +144,61 @@ class _LabelDrafter(Drafter):
                 f"few records have the rarer label ({rarer}), so the model may not beat the base rate"
             )
 
+    def _add_weight(self) -> None:
+        """Make a column the weight if it is given or counts the examples, so that it is no feature."""
+        options, label = self._options, self._label
+        chosen = (*options.keep, *options.drop, *options.kinds)
+        if options.weight is not None:
+            found = [self._columns[self._find_column(options.weight, "--weight")]]
+        else:
+            found = [
+                column
+                for column in self._columns.values()
+                if has_count_name(column)
+                and has_count_values(column)
+                and column is not label.column
+            ]
+            taken = (
+                {self._find_column(name, "--keep, --drop or --kind") for name in chosen}
+                if found
+                else ()
+            )
+            found = (
+                [] if options.online else [column for column in found if column.name not in taken]
+            )
+        for column in found:
+            others = [
+                other
+                for other in self._columns.values()
+                if other not in (label.column, *found)
+                and not uselessness_reason(other, is_complete=self._sample.is_complete)
+            ]
+            is_counted = has_count_values(column) and counts_examples(column, label, others)
+            if is_counted or options.weight is not None:
+                is_counted |= has_count_values(column) and has_count_name(column)
+                self._set_weight(column, is_counted=is_counted)
+                return
+        self._notes += [
+            f"if each row stands for as many examples as {column.name} says, give --weight {column.name}"
+            for column in found
+        ]
+
+    def _set_weight(self, column: ColumnProfile, *, is_counted: bool) -> None:
+        name, numbers = column.name, column.numbers
+        if self._options.online:
+            raise InitError(
+                "the examples of a closed loop have no weights; leave out --weight or --online"
+            )
+        if column is self._label.column or numbers is None or not (numbers > 0).any():
+            raise InitError(
+                f"--weight needs a column of positive numbers other than the label, not {name}"
+            )
+        self._sections["weight"] = {"column": name} | ({"counts": True} if is_counted else {})
+        self._reasons["weight"] = (
+            "a row stands for that many examples" if is_counted else "as given"
+        )
+        self._set_max_unusable(1 - float((numbers >= 0).mean()), "weight")
+
     def _infer_features(self, time: TimeColumn | None) -> list[Feature]:
         options, label = self._options, self._label
         kinds = self._feature_kind_overrides()
@@ -154,7 +215,11 @@ class _LabelDrafter(Drafter):
         ):
             if name == next(iter(exploded), None):
                 features.append(list_item_feature(exploded[name], column, is_item=True))
-            elif column is label.column or (time and column is time.column and name not in kept):
+            elif (
+                column is label.column
+                or (time and column is time.column and name not in kept)
+                or (name == self._sections.get("weight", {}).get("column") and name not in kept)
+            ):
                 continue
             elif name in dropped:
                 self._excluded.append(ExcludedColumn(name, "as given"))

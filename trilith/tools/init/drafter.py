@@ -37,7 +37,7 @@ class Options:
 
     time: The event time column, or "none".
     kinds: Feature kinds by column. These columns are kept, like those in `keep`.
-    weights: A recommender's weights by type of event.
+    weight: The column of example weights. weights: A recommender's weights by type of event.
     online: Whether the job will serve, and so may start from a list of items.
     """
 
@@ -58,6 +58,7 @@ class Options:
     weights: Mapping[str, float] = field(default_factory=dict)
     repeats: bool | None = None
     online: bool = False
+    weight: str | None = None
 
     @property
     def wants_recommender(self) -> bool:

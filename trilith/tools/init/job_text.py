@@ -32,7 +32,7 @@ _PLAIN = re.compile(r"[A-Za-z_/][\w./-]*|\.\./[\w./-]*|\d+[dhms]", re.ASCII)
 _KEYWORDS = frozenset({"true", "false", "null"})
 _NUMBERED = re.compile(r"(.*?)([1-9]\d*|0)")
 _ORDER = (
-    ("source", "stages", "event_time", "explode", "label", "missing"),
+    ("source", "stages", "event_time", "explode", "label", "weight", "missing"),
     ("features",),
     ("statistics", "model", "bandit", "train"),
     ("pairs",),

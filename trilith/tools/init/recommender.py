@@ -79,6 +79,11 @@ class RecommenderDrafter(Drafter):
                 "a recommender has no label: leave out either --label, --positive-if, --loss and other "
                 "kinds of --model, or --model recommender, --user, --guest, --event, --weight and --repeats"
             )
+        if self._options.weight is not None:
+            raise InitError(
+                "a recommender weights its events by type, so write --weight TYPE=NUMBER, such as "
+                "purchase=5; a column of weights needs a --label"
+            )
         if self._options.online and (listed := self.item_list_column()) is not None:
             return self._draft_from_catalog(listed)
         user, item = self._find_user_and_item(are_named=are_named)

@@ -6,13 +6,14 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from pydantic import TypeAdapter
 
-from trilith.ingest.arrow import concat_batches
+from trilith.ingest.arrow import concat_batches, without_view_types
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_partition_values
 from trilith.ingest.sources.file_source import natural_key
@@ -44,6 +45,9 @@ if TYPE_CHECKING:
 # Limits on the values that are kept, and on those that are parsed to reach further into a text file.
 _KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
 _KEPT_RECORDS = 130_000
+# Many short runs of records represent a sorted file. Beyond the parsed records, a text file gives a few more
+# runs, each of which needs a scan, unless the file has more bytes than this.
+_RUN_RECORDS, _LATE_RUNS, _SCANNED_BYTES = 1_024, 3, 1 << 30
 _SIGNATURES = {b"PAR1": "parquet", b"ARRO": "arrow", b"\xff\xff\xff\xff": "arrow"}
 
 
@@ -87,7 +91,9 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
         reads: list[Read] = [
             partial(source.read, partition) for partition in partitions_to_sample(parts)
         ]
-        return _read_sample({"format": "parquet"}, reads, len(parts), len(names), can_seek=False)
+        return _read_sample(
+            {"format": "parquet"}, reads, len(parts), len(names), can_seek=False, can_scan=True
+        )
     files = _data_files(path)
     by_name = {file.partition: file for file in files}
     chosen = [by_name[name] for name in partitions_to_sample(sorted(by_name, key=natural_key))]
@@ -106,7 +112,10 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     alike = [file for file in chosen if file is first or _has_most_columns(reader, file, names)]
     reads = [partial(reader.read, file) for file in alike]
     can_seek = settings["format"] == "parquet"
-    sample = _read_sample(settings, reads, len(files), len(wanted), can_seek=can_seek)
+    can_scan = (first.filesystem.size(first.path) or 0) <= _SCANNED_BYTES
+    sample = _read_sample(
+        settings, reads, len(files), len(wanted), can_seek=can_seek, can_scan=can_scan
+    )
     if settings["format"] in ("csv", "tsv"):
         sample = _normalize_separators(sample, first, section.delimiter)
     suffix = PurePosixPath(first.path).suffix
@@ -157,7 +166,13 @@ def _infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, A
 
 
 def _read_sample(
-    source: dict[str, Any], reads: Sequence[Read], files: int, width: int, *, can_seek: bool
+    source: dict[str, Any],
+    reads: Sequence[Read],
+    files: int,
+    width: int,
+    *,
+    can_seek: bool,
+    can_scan: bool,
 ) -> Sample:
     kept = min(_KEPT_RECORDS, _KEPT_VALUES // width) // max(1, len(reads))
     parsed = _PARSED_VALUES // width // max(1, len(reads))
@@ -171,6 +186,8 @@ def _read_sample(
                 if can_seek
                 else _sample_by_scanning(read, kept, parsed, own)
             )
+            if can_scan and not can_seek and own and own[-1].span.end >= parsed:
+                _add_late_runs(read, kept, own)
         except SourceError as error:
             failures.append(error)
         chunks += [(number, chunk) for chunk in own]
@@ -204,20 +221,46 @@ def _sample_by_seeking(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
 
 
 def _sample_by_scanning(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
-    """Add evenly spaced chunks of a file's first `parsed` records. Return whether they are all of it."""
-    stream, stride = read(0), 1
+    """Add evenly spaced runs of a file's first `parsed` records, and the last. Return whether that is all of it."""
+    stream, stride, last = read(0), 1, None
     try:
-        for at, chunk in enumerate(stream):
+        for at, last in enumerate(run for chunk in stream for run in _split_runs(chunk)):
             if at % stride == 0:
-                chunks.append(chunk)
-                if len(chunks) > 2 and sum(chunk.columns.num_rows for chunk in chunks) > kept:
+                chunks.append(last)
+                if len(chunks) > 16 and sum(run.columns.num_rows for run in chunks) > kept:
                     del chunks[1::2]
                     stride *= 2
-            if chunk.span.end >= parsed:
+            if last.span.end >= parsed:
                 return False
     finally:
         close_stream(stream)
+        if last is not None and chunks[-1] is not last:
+            chunks.append(last)
     return stride == 1
+
+
+def _split_runs(chunk: EventChunk) -> Iterator[EventChunk]:
+    """Yield copies of a chunk's rows in short runs. The first has its rejected records."""
+    rows = without_view_types(chunk.columns)
+    for begin in range(0, rows.num_rows or 1, _RUN_RECORDS):
+        own = np.arange(begin, min(begin + _RUN_RECORDS, rows.num_rows))
+        yield replace(chunk, columns=rows.take(own), rejected=() if begin else chunk.rejected)
+
+
+def _add_late_runs(read: Read, kept: int, chunks: list[EventChunk]) -> None:
+    """Replace a share of the runs from a file's beginning with runs from the rest of it."""
+    parsed, length = chunks[-1].span.end, count_records(read, default=0)
+    if length > parsed:
+        size = min(
+            DEFAULT_CHUNK_ROWS,
+            max(1, kept * (length - parsed) // length // _LATE_RUNS),
+            (length - parsed) // _LATE_RUNS or 1,
+        )
+        chunks[:] = chunks[:: length // parsed]
+        for end in np.linspace(parsed, length, _LATE_RUNS + 1)[1:].astype(int).tolist():
+            stream = read(end - size)
+            chunks += [replace(run, columns=run.columns[:size]) for run in islice(stream, 1)]
+            close_stream(stream)
 
 
 def _normalize_separators(sample: Sample, file: DataFile, delimiter: str) -> Sample:
