@@ -13,7 +13,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.ps.store.creation import ExclusiveCreation
@@ -28,9 +28,11 @@ from trilith.ps.store.location import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from trilith.ps.store.location import Buffer, FileWriter, Listing
+
+R = TypeVar("R")
 
 # Smaller files are uploaded in one request, and larger ones in parts of this size (at most 10,000 parts, or
 # 320 GB).
@@ -40,8 +42,8 @@ _SMALL_BYTES = 8 << 20
 # S3 bills a listing like this many requests for a size.
 _SIZES_PER_LISTING = 12
 _RANGE_NOT_SATISFIABLE = 416
-# Deleting files concurrently takes about as long as deleting one.
-_DELETERS = 16
+# So many concurrent requests take about as long as one.
+_THREADS = 16
 # Makes exclusive creation atomic in a memory:// store, which only this process sees.
 _MEMORY_LOCK = threading.Lock()
 
@@ -78,7 +80,15 @@ class RemoteLocation(Location):
             first, *others = group
             if folder and len(others) >= _SIZES_PER_LISTING:
                 listed |= {info.name: info.size for info in self.list_after(folder, first)}
-        return {name: listed[name] if name in listed else self.size(name) for name in names}
+        unlisted = [name for name in names if name not in listed]
+        listed |= zip(unlisted, self._map_concurrently(self.size, unlisted), strict=True)
+        return {name: listed[name] for name in names}
+
+    def _map_concurrently(self, call: Callable[[str], R], names: Collection[str]) -> list[R]:
+        if len(names) < 2 or self._remote.in_memory:
+            return [call(name) for name in names]
+        with ThreadPoolExecutor(_THREADS, thread_name_prefix="store") as threads:
+            return list(threads.map(call, names))
 
     def _file_size(self, path: str) -> int:
         self._remote.fs.invalidate_cache(path)
@@ -147,8 +157,9 @@ class RemoteLocation(Location):
         query = {
             "Bucket": bucket,
             "Prefix": self._full_path(folder).removeprefix(f"{bucket}/") + "/",
-            "StartAfter": prefix + name,
         }
+        if name:  # SeaweedFS returns the keys of other folders if StartAfter is the parent folder
+            query["StartAfter"] = prefix + name
 
         def list_pages() -> Listing:
             found: Listing = []
@@ -183,13 +194,7 @@ class RemoteLocation(Location):
 
             self._remote.call(name, "deleted", remove)
 
-        if len(paths) < 2 or self._remote.in_memory:
-            for name in paths:
-                delete_file(name)
-            return
-        with ThreadPoolExecutor(_DELETERS, thread_name_prefix="delete") as deleters:
-            for _ in deleters.map(delete_file, paths):
-                pass
+        self._map_concurrently(delete_file, paths)
 
     def explain_why_empty(self) -> str:
         remote = self._remote

@@ -132,6 +132,7 @@ def test_listing_is_paginated_and_omits_unfinished_and_earlier_files(s3):
         "ContinuationToken": "next",
     }
     assert store.list_after("f", "") == []
+    assert "StartAfter" not in client.call_s3.call_args.kwargs
 
 
 def test_a_full_listing_has_only_the_files_of_the_store(s3):
