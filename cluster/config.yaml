@@ -4,22 +4,29 @@
 #   pip install boto3                       in the environment where you run `ray up`
 #   ray get-auth-token --generate           once; Ray rejects clients without this token
 #   ray up cluster/config.yaml              run from the root of the repository
-#   ray exec cluster/config.yaml 'trilith train ~/trilith/jobs/JOB.yaml --cluster auto'
+#   ray exec cluster/config.yaml 'trilith serve ~/trilith/jobs/JOB.yaml --cluster auto'
 #   ray down cluster/config.yaml            terminates all machines; the checkpoint store remains
 #
-# Ray starts the machines that a job's `cluster` section requires. This example holds 970 million
-# embeddings of the default FM (see docs/guides/sizing.md):
+# Ray starts the machines that a job's `cluster` section requires. They share no disk, so the store must be a
+# bucket, and the source a bucket, Kafka, or files in file_mounts. To try a job of the examples folder:
 #
-#   serve: {parts: 6}
+#   ray exec cluster/config.yaml 'trilith train ~/trilith/jobs/synthetic-cluster.yaml --cluster auto --store s3://BUCKET/synthetic'
+#
+# These settings of JOB.yaml hold 970 million embeddings of the default FM (see docs/guides/sizing.md):
+#
+#   serve: {parts: 6, listen: "0.0.0.0:8500", tokens: [{file: predict.token}]}    # CHANGE: put this file beside JOB.yaml
+#   store: {url: "s3://BUCKET/JOB"}                                 # CHANGE: a bucket of IamInstanceProfile below
 #   cluster:
 #     shards: 4
 #     standbys: 1
 #     workers: 4
 #     replicas: 2
 #     standby_apart: required
+#     replicas_apart: required                                      # Ray starts no machine for a mere preference
+#     start_timeout: 10m                                            # new machines take minutes to start
 #     resources:
-#       shard: {num_cpus: 4, memory: 32GiB, custom: {shard: 1}}      # on nodes of type shard
-#       worker: {num_cpus: 4, custom: {compute: 1}}                 # on nodes of type compute
+#       shard: {num_cpus: 4, memory: 32GiB, custom: {shard: 1}}       # on nodes of type shard
+#       worker: {num_cpus: 4, custom: {compute: 1}}                  # on nodes of type compute
 #       replica: {num_cpus: 2, memory: 32GiB, custom: {compute: 1}}
 
 cluster_name: trilith

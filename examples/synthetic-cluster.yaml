@@ -43,7 +43,7 @@ serve:
   listen: 127.0.0.1:8500    # the second replica uses 8501; for remote clients, use 0.0.0.0 and tokens
   sync_interval: 250ms
 
-# Every machine must reach the store. Use a shared folder or s3://bucket/folder.
+# Every machine must reach the store. On several machines, use a shared folder or --store s3://bucket/folder.
 store:
   url: ../runs/synthetic-cluster/store
   keep: {checkpoints: null, age: 1h, bytes: 20GiB}
@@ -56,6 +56,7 @@ cluster:
   standbys: 1
   workers: 2
   replicas: 2
+  start_timeout: 10m        # an autoscaler takes minutes to start a machine
   resources:                # reserved for each process; 4.1 CPUs in total
     shard: {num_cpus: 0.5}
     worker: {num_cpus: 0.5}
