@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import (
     BlockGapError,
+    FileMissingError,
     NonFiniteWeightsError,
     NotLeadingError,
+    NotSharedError,
     PsError,
     ShardUnavailableError,
     StaleTermError,
@@ -21,6 +23,7 @@ from trilith.cluster.coordinator.leaders import make_deadline_extender
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, is_throttled
 from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ps.store.names import parse_shard_number
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.worker.state import read_worker_state
 
@@ -258,7 +261,18 @@ class Checkpoints:
         n_bytes = sum(block.n_bytes for block in saved.blocks.values())
         rows = _sum_row_counts([self._rows[shard] for shard in sorted(self._rows)])
         written = WrittenEpoch(saved.heads(), n_bytes, saved.at, worker, skips, rows)
-        return self._store.commit(written)
+        try:
+            return self._store.commit(written)
+        except FileMissingError as error:
+            shard = parse_shard_number(error.name)
+            if shard not in saved.led:
+                raise
+            writer = saved.led[shard]
+            raise NotSharedError(
+                f"a checkpoint was not committed, because {error}; check that the machine of "
+                f"{writer.instance.name} ({writer.leader.address}) shares the store, and that nothing "
+                "else deletes its files"
+            ) from error
 
     def clear_row_counts(self) -> None:
         """Forget the row counts of the old shards after resharding."""

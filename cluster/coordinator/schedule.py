@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import NonFiniteWeightsError, PsError, error_signature
+from trilith.base.errors import NonFiniteWeightsError, NotSharedError, PsError, error_signature
 from trilith.cluster.coordinator.pace import (
     checkpoint_interval_s,
     heartbeat_interval_s,
@@ -69,7 +69,7 @@ class Schedule:
         self._job = job
         self._checkpoints = checkpoints
         self._is_worth_saving = is_worth_saving
-        self.state_error: WorkerStateError | NonFiniteWeightsError | None = None
+        self.state_error: WorkerStateError | NonFiniteWeightsError | NotSharedError | None = None
 
     def run_seal_loop(self) -> None:
         """Create a model version at every sync interval, unless a checkpoint has just created one.
@@ -136,6 +136,11 @@ class Schedule:
             do()
         except NonFiniteWeightsError as error:
             self.state_error = error
+        except NotSharedError as error:
+            # One lost file is written again, but a shard with its own disk loses them all.
+            if (status := self._job.store.status()) is not None and status.state == "failing":
+                self.state_error = error
+            return str(error)
         except PsError as error:
             return None if self._job.lifecycle.stop_if_replaced(error) else str(error)
         except WorkerStateError as error:

@@ -10,7 +10,7 @@ from trilith.base.errors import StoreError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.inventory import blocks_added
 from trilith.ps.store.manifest import Manifest, ShardChain, Skips, encode_manifest
-from trilith.ps.store.names import manifest_name
+from trilith.ps.store.names import base_name, block_name, manifest_name
 from trilith.ps.stream import min_positions
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class StoreWriter:
         self._model = model
         self._description = description
         # The checkpoint files from which each shard would currently be restored.
-        self.chains = tuple(chains)
+        self.chains = self._committed = tuple(chains)
         self._lock = threading.Lock()
         self._clock = clock
         self._last_manifest = restored
@@ -79,19 +79,21 @@ class StoreWriter:
         """Create a checkpoint from the change files that the shards have written. Safe to retry.
 
         1. Renew the checkpoint store's lock.
-        2. Check that no later writer has taken the lock.
+        2. Check that no later writer has taken the lock, and that this process can open the new files.
         3. Write the manifest, which makes the checkpoint exist.
 
         A crash before step 3 leaves unreferenced files, which pruning deletes. A shard without a new file
-        keeps its old ones. Raises FencedError, StoreUnavailableError, or StoreError if the files leave a gap.
+        keeps its old ones. Raises FencedError, StoreUnavailableError, FileMissingError, or StoreError if the
+        files leave a gap.
         """
         with self._lock:
             chains = self._extend_chains(written.headers)
             self._lease.renew()  # 1
             self._lease.check()  # 2
+            self._location.sizes(_added_files(self._committed, chains))
             manifest = self._build_manifest(chains, written)
             self._location.write(manifest_name(manifest.at), [encode_manifest(manifest)])  # 3
-            self.chains = chains
+            self.chains = self._committed = chains
             self._last_manifest = manifest
             return manifest
 
@@ -173,6 +175,18 @@ class StoreWriter:
             skips=dict(written.skips or {}),
             worker=worker,
         )
+
+
+def _added_files(before: Sequence[ShardChain], after: Sequence[ShardChain]) -> list[str]:
+    """Return the names of the files that only the later chains list."""
+    earlier = {chain.shard: chain for chain in before}
+    names = []
+    for chain in after:
+        known = earlier.get(chain.shard, ShardChain(chain.shard, None, ()))
+        if chain.base is not None and chain.base != known.base:
+            names.append(base_name(chain.shard, chain.base))
+        names += [block_name(chain.shard, at) for at in sorted({*chain.blocks} - {*known.blocks})]
+    return names
 
 
 def _rebase_chain(chain: ShardChain, base: Cursor) -> ShardChain:

@@ -165,6 +165,10 @@ class StoreInUseError(StoreError):
         )
 
 
+class NotSharedError(StoreError):
+    """A machine of a cluster does not see the store or the input that the job's other machines see."""
+
+
 class FencedError(StoreError):
     """A newer writer has taken over the checkpoint store, so this process must stop."""
 

@@ -49,6 +49,31 @@ def test_every_checkpoint_is_a_consistent_model(make_world: Callable[..., World]
             assert counted[partition] >= position
 
 
+@pytest.mark.parametrize(("lost", "ends_job"), [(1, False), (1_000, True)])
+def test_blocks_that_the_coordinator_cannot_read_are_not_committed(
+    make_world: Callable[..., World], lost: int, ends_job: bool
+) -> None:
+    world = make_world(shards=2, checkpoint_every_s=0.05)
+    store, dropped = world.cluster.store, list[str]()
+
+    def drop(name: str, is_written: bool) -> None:
+        if is_written and name.startswith("blocks/shard-0001") and len(dropped) < lost:
+            dropped.append(name)
+            del store._files[name]
+
+    store.observers.append(drop)
+    schedule = world.start().schedule
+    if ends_job:
+        world.until(lambda: schedule.state_error, "the job has failed")
+        assert f"{dropped[-1]} is missing; check that the machine of shard-1" in str(
+            schedule.state_error
+        )
+        assert world.checker.newest is None or not world.checker.newest.shards[1].blocks
+    else:
+        world.finish_and_check()
+        assert (len(dropped), schedule.state_error) == (1, None)
+
+
 def test_memory_for_a_checkpoint_is_allocated_before_the_workers_pause(
     make_world: Callable[..., World],
 ) -> None:

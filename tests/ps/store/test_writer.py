@@ -12,7 +12,7 @@ from tests.ps.store.blocks_by_hand import make_block
 from tests.ps.store.leases import take_lease
 from tests.ps.store.manifests import DESCRIPTION, chain
 from trilith.base.clock import ManualClock, SystemClock
-from trilith.base.errors import FencedError, StoreError, StoreInUseError
+from trilith.base.errors import FencedError, FileMissingError, StoreError, StoreInUseError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import block_header
 from trilith.ps.shard.shard import Shard
@@ -22,7 +22,7 @@ from trilith.ps.store.description import describe_model
 from trilith.ps.store.lease import StoreLease, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder, active_lease
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.names import merged_block_cursor
+from trilith.ps.store.names import block_name, merged_block_cursor
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.writer import StoreWriter, WrittenEpoch
@@ -110,6 +110,32 @@ def test_non_consecutive_header_is_rejected(saved: Saved) -> None:
     with pytest.raises(StoreError, match=r"shards \[2\]"):
         saved.writer.commit(WrittenEpoch({2: header}, n_bytes, 3))
     assert len(CheckpointCatalog(saved.location).checkpoints()) == 1
+
+
+@pytest.mark.parametrize("kind", ["block", "base", "merged"])
+def test_a_checkpoint_is_not_committed_without_its_new_files(saved: Saved, kind: str) -> None:
+    saved.learn(0, 0)
+    saved.writer.commit(WrittenEpoch({0: saved.write(0, 2)[0]}, 1, 2))
+    saved.learn(0, 1)
+    header, chain = saved.write(0, 3)[0], saved.writer.chains[0]
+    if kind == "block":
+        saved.location.delete([block_name(0, header.cursor)])
+    elif kind == "base":
+        saved.writer.use_base_snapshots({0: chain.cursor})
+    else:
+        saved.writer.use_merged_blocks(chain, (merged_block_cursor(Cursor(1, 1)), chain.cursor))
+    with pytest.raises(FileMissingError, match=rf"\.{kind} is missing"):
+        saved.writer.commit(WrittenEpoch({0: header}, 1, 3))
+    assert len(CheckpointCatalog(saved.location).checkpoints()) == 1
+
+
+def test_a_commit_checks_each_file_once(saved: Saved, monkeypatch: pytest.MonkeyPatch) -> None:
+    checked: list[str] = []
+    monkeypatch.setattr(saved.location, "size", checked.append)
+    for step in range(3):
+        saved.learn(0, step)
+        saved.writer.commit(WrittenEpoch({0: saved.write(0, step + 1)[0]}, 1, step + 1))
+    assert checked == [block_name(0, Cursor(epoch, 1)) for epoch in (1, 2, 3)]
 
 
 def test_a_fenced_writer_commits_nothing(saved: Saved) -> None:
