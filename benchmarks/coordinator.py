@@ -42,6 +42,8 @@ from trilith.cluster.fleet.ray.actors import make_coordinator
 from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.names import NAMESPACE
 from trilith.cluster.fleet.ray.placement import coordinator_placement, reserve_groups
+from trilith.cluster.fleet.ray.probe import check_nodes
+from trilith.cluster.fleet.ray.sharing import SharedPaths
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.cluster.status_page.history import EVERY_S
 from trilith.job.opening.runtime import ProcessCounts
@@ -142,7 +144,9 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
     plan, began_s = job.plan(), time.time()
     crowd = ray.remote(num_cpus=0, max_concurrency=10_000)(Crowd).remote(job, began_s)
     ray.get(crowd.call.remote("worker-0", "hello"))
-    given = (crowd, job, DataAccess.generate(clock, encrypt=False), ResumeSpec(), None, 0)
+    store = plan.store_url or ""
+    paths = SharedPaths(job.name, store, tuple(check_nodes(store, clock, _START_S)))
+    given = (crowd, job, paths, DataAccess.generate(clock, encrypt=False), ResumeSpec(), None, 0)
     reserve_groups([coordinator_placement(job.name, plan.cluster)], _START_S, notify)
     handle: Any = make_coordinator(
         job.name, MeasuredCoordinator, given, plan.cluster.resources.coordinator

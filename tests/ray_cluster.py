@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -37,16 +38,12 @@ NUM_CPUS = 4
 _ATTEMPTS = 8
 
 
-def add_machine(cluster: Cluster, num_cpus: int = NUM_CPUS, **options: object) -> None:
-    """Have another one; returns once it is part of the cluster."""
-    for attempt in range(_ATTEMPTS):
-        try:
-            cluster.add_node(num_cpus=num_cpus, **options)
-        except Exception:  # Ray has no type for it
-            if attempt == _ATTEMPTS - 1:
-                raise
-        else:
-            return
+def add_machine(cluster: Cluster, num_cpus: int = NUM_CPUS, **options: object) -> Any:
+    """Add a machine, and return its node once it is part of the cluster."""
+    for _ in range(_ATTEMPTS - 1):
+        with suppress(Exception):  # Ray has no type for it
+            return cluster.add_node(num_cpus=num_cpus, **options)
+    return cluster.add_node(num_cpus=num_cpus, **options)
 
 
 def add_head(cluster: Cluster, num_cpus: int = NUM_CPUS) -> None:

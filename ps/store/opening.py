@@ -19,14 +19,29 @@ if TYPE_CHECKING:
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 # Matches chained URLs such as "simplecache::s3://bucket", but not a folder called "a::b".
 _CHAIN = re.compile(r"\w+::(/|\w+://)")
+_checks: list[Callable[[str], None]] = []
+
+
+def check_stores_with(check: Callable[[str], None]) -> None:
+    """Have `check` approve the URL of every store that this process opens. Call it when the process starts."""
+    _checks[:] = [check]
 
 
 def open_location(url: str, *, deadline_s: float = DEADLINE_S) -> Location:
     """Return the Location for a path or fsspec URL, without reading or creating anything.
 
     Raises SpecError for an invalid URL or a missing library, and StoreUnavailableError if a client that
-    connects eagerly fails.
+    connects eagerly fails. A process on a cluster first proves that it shares the store, or raises
+    NotSharedError.
     """
+    location = open_unchecked(url, deadline_s)
+    for check in _checks:
+        check(url)
+    return location
+
+
+def open_unchecked(url: str, deadline_s: float = DEADLINE_S) -> Location:
+    """Return the Location for a URL without the check of check_stores_with(), which itself needs this."""
     scheme = _SCHEME.match(url)
     is_local = scheme is None or scheme[1] in {"file", "local"}
     if is_malformed_credential_url(url):

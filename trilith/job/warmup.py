@@ -302,8 +302,8 @@ def _warm_up_store(spec: ShardSpec) -> None:
     from trilith.ps.store.block_file import write_block
     from trilith.ps.store.compaction import compact
     from trilith.ps.store.description import describe_model
+    from trilith.ps.store.local import LocalLocation
     from trilith.ps.store.manifest import Manifest, ShardChain
-    from trilith.ps.store.opening import open_location
     from trilith.ps.store.restore import restore_shards
 
     shard = Shard(spec)
@@ -314,7 +314,7 @@ def _warm_up_store(spec: ShardSpec) -> None:
     blocks = [shard.seal(sealed_us=0), shard.seal(sealed_us=0)]
     merge_blocks(blocks)
     with TemporaryDirectory(prefix="trilith-") as folder:
-        location = open_location(folder)
+        location = LocalLocation(folder)
         for block in blocks:
             write_block(location, block)
         chain = ShardChain(0, None, tuple(block.cursor for block in blocks))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.cluster.fleet.ray.events_place import EventsPlace
+    from trilith.cluster.fleet.ray.sharing import SharedPaths
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.job.model_spec import TrainedModel
     from trilith.job.plan import JobConfig
@@ -59,13 +60,13 @@ class JobActorFactory:
 
     Every actor has hello(), whose result has `process`, and stay(), which returns after a graceful stop.
 
-    access: The job's internal credentials. store: The store's URL. events: Where the events service runs.
+    access: The job's internal credentials. paths: Has the store's URL. events: Where the events service runs.
     run: The run number, which distinguishes new replicas from those they replace.
     learned: The resumed model, which fixes the feature slots. Set it before creating workers or replicas.
     """
 
     job: JobText
-    store: str = field(repr=False)
+    paths: SharedPaths
     access: DataAccess
     events: EventsPlace | None = None
     run: int = 0
@@ -82,43 +83,29 @@ class JobActorFactory:
         has_readers = plan.cluster.replicas or plan.cluster.standbys
         spec = ShardActorSpec(
             instance,
-            self.store,
+            self.paths.store,
             self.access,
             limits=ShardServerLimits() if has_readers else ShardServerLimits(log_blocks=1),
             tracing=plan.tracing,
             seal_every_s=plan.serve.sync_interval_s,
             memory_bytes=plan.cluster.resources.shard.memory_bytes,
         )
-        return JobShardActor, (spec, plan.shards[0])
+        return JobShardActor, (spec, plan.shards[0], self.paths)
 
     def worker_spec(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        return WorkingWorker, (
-            self.job,
-            self._require_model(),
-            self.access,
-            self._events_address,
-            number,
-        )
+        model = self._require_model()
+        return WorkingWorker, (self.job, self.paths, model, self.access, self.events, number)
 
     def replica_spec(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        arguments = (
-            self.job,
-            self._require_model(),
-            self.access,
-            self._events_address,
-            number,
-            self.run,
-        )
+        model = self._require_model()
+        arguments = (self.job, self.paths, model, self.access, self.events, number, self.run)
         return ServingReplica, arguments
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
         """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""
         needs = self.job.config().cluster.resources.events
-        return make_events_actor(self.job.name, EventsActor, (self.job,), needs, place.node_id())
-
-    @property
-    def _events_address(self) -> str | None:
-        return None if self.events is None else self.events.address
+        arguments = (self.job, place.token, False)
+        return make_events_actor(self.job.name, EventsActor, arguments, needs, place.node_id())
 
     def _require_model(self) -> TrainedModel:
         if self.learned is None:
@@ -135,13 +122,18 @@ class WorkingWorker(WorkerActor):
     def __init__(
         self,
         job: JobText,
+        paths: SharedPaths,
         learned: TrainedModel,
         access: DataAccess,
-        events_at: str | None,
+        events: EventsPlace | None,
         number: int,
     ) -> None:
-        """Create the worker and start training. Raises job-file errors or SourceError."""
+        """Create the worker and start training. Raises job-file errors, SourceError or NotSharedError."""
         set_up_process(self)
+        paths.guard_stores()
+        events_at = reachable_events_address(events)
+        for kind, path in job.local_inputs(events_at):
+            paths.require(kind, path)
         super().__init__(partial(_make_worker, job, learned, access, events_at, number))
         self.run()
 
@@ -152,14 +144,17 @@ class ServingReplica(ReplicaActor):
     def __init__(
         self,
         job: JobText,
+        paths: SharedPaths,
         learned: TrainedModel,
         access: DataAccess,
-        events_at: str | None,
+        events: EventsPlace | None,
         number: int,
         run: int,
     ) -> None:
-        """Create the replica and start it. Raises job-file errors or ServerStartError."""
+        """Create the replica and start it. Raises job-file errors, ServerStartError or NotSharedError."""
         set_up_process(self)
+        paths.guard_stores()
+        events_at = reachable_events_address(events)
         self._plan = plan = job.config().with_stored_model(learned)
         self._claims = ExitStack()
         start_tracing(plan.tracing, plan.name)
@@ -193,6 +188,14 @@ def node_name_and_address() -> tuple[str, str]:
     """Return this machine's display name and its address in the cluster."""
     address: str = ray.util.get_node_ip_address()
     return f"{socket.gethostname()} ({address})", address
+
+
+def reachable_events_address(events: EventsPlace | None) -> str | None:
+    """Return the events service's host:port, if any. Raises RunError if this machine cannot reach it."""
+    if events is None:
+        return None
+    events.check_reachable(*node_name_and_address())
+    return events.address
 
 
 def _machine_memory_and_roles(plan: JobConfig, shards: int) -> list[tuple[int, list[str]]]:

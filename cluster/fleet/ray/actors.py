@@ -20,6 +20,7 @@ from trilith.cluster.fleet.ray.names import (
     belongs_to_job,
     coordinator_name,
     events_name,
+    member_name,
 )
 from trilith.cluster.fleet.ray.placement import group_node_id
 from trilith.job.schema.operator_sections import ResourcesSection
@@ -79,6 +80,13 @@ def make_events_actor(
     """Get or create the events service's actor, pinned to one machine."""
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
     return _create_actor(actor, args, needs, events_name(job), _THREADS, strategy)
+
+
+def make_witness(job: str, actor: type, node_id: str) -> ActorHandle:
+    """Get or create the actor that checks the job's paths on one machine."""
+    strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
+    name = member_name(job, f"witness-{node_id[:8]}")
+    return _create_actor(actor, (), ResourcesSection(num_cpus=0), name, _THREADS, strategy)
 
 
 def find_coordinator(job: str) -> ActorHandle | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -14,6 +15,9 @@ if TYPE_CHECKING:
 
     from ray import ObjectRef
     from ray.actor import ActorHandle
+
+# Ray reports the error of a constructor as a traceback, whose last line starts with the class.
+_TRILITH_ERROR = re.compile(r"^trilith\.[\w.]+Error: ")
 
 
 def call_actor(
@@ -82,4 +86,4 @@ def ray_error_reason(error: BaseException) -> str:
     if isinstance(error, OutOfMemoryError):
         return "Ray killed it because its machine ran out of memory"
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
-    return lines[-1] if lines else type(error).__name__
+    return _TRILITH_ERROR.sub("", lines[-1]) if lines else type(error).__name__

@@ -7,6 +7,7 @@ import sys
 import threading
 import uuid
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -15,6 +16,7 @@ from ray.exceptions import RayError
 from trilith.base.clock import SystemClock
 from trilith.base.errors import (
     JobBusyError,
+    NotSharedError,
     PsError,
     StoreError,
     StoreUnavailableError,
@@ -29,7 +31,7 @@ from trilith.cluster.coordinator.pace import heartbeat_scan_interval_s
 from trilith.cluster.coordinator.status import replica_heartbeats
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
-from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
+from trilith.cluster.fleet.ray.actor_factory import JobActorFactory, reachable_events_address
 from trilith.cluster.fleet.ray.exits import exit_causes
 from trilith.cluster.fleet.ray.followers import FollowerRegistry
 from trilith.cluster.fleet.ray.internals import is_current_process, swap_recorded_process
@@ -47,6 +49,7 @@ from trilith.worker.heartbeat_deltas import DeltaReceiver
 
 if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
+    from trilith.cluster.fleet.ray.sharing import SharedPaths
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.ps.net.access import DataAccess
     from trilith.ps.store.resume import ResumeSpec
@@ -84,6 +87,7 @@ class CoordinatorActor:
     def __init__(
         self,
         job: JobText,
+        paths: SharedPaths,
         access: DataAccess,
         wanted: ResumeSpec,
         events: EventsPlace | None,
@@ -99,18 +103,16 @@ class CoordinatorActor:
         self._plan = job.config()
         start_tracing(self._plan.tracing, job.name)
         self._events_address = None if events is None else events.address
-        if self._plan.store is None:
-            raise ValueError(
-                "a job on a cluster needs a checkpoint store; set store.url in the job file"
-            )
-        self._store_url = self._plan.store.url
+        self._paths = paths
         self._is_successor = bool(ray.get_runtime_context().was_current_actor_reconstructed)
         self._process = uuid.uuid4().hex
         self._clock = SystemClock()
         self._wanted = wanted
         self._messages: list[str] = []
         self._incidents = IncidentLog(self._clock)
-        self._factory = JobActorFactory(job, self._store_url, access, events, run)
+        # Workers must see the inputs that this process lists.
+        readers = (ray.get_runtime_context().get_node_id(), *paths.readers)
+        self._factory = JobActorFactory(job, replace(paths, readers=readers), access, events, run)
         self._take_over = ReplicaTakeover(job.name, run, self._clock, self._notify)
         self._is_handed_over = False
         spreader = Spreader(job.name, self._plan.serve.parts)
@@ -188,7 +190,7 @@ class CoordinatorActor:
             said=messages,
             progress=progress,
             ended=ended,
-            failure=self._failure or _job_failure(coordinator),
+            failure=self._failure or _job_failure(coordinator) or self._fleet.restart_failure(),
             serving=tuple(beat.status.address for beat in replicas if beat.status.address),
             http=tuple(beat.http_url for beat in replicas if beat.http_url),
             admin=running.admin_address,
@@ -282,7 +284,8 @@ class CoordinatorActor:
                 self._start()
             except Exception as error:
                 logger.exception("the coordinator could not start")
-                if not self._is_successor or not isinstance(error, PsError | SourceError):
+                may_pass = self._is_successor and isinstance(error, PsError | SourceError)
+                if not may_pass or isinstance(error, NotSharedError):
                     self._failure = _to_picklable_error(error)
                     return
                 self._notify(f"{error}; retrying")
@@ -308,10 +311,14 @@ class CoordinatorActor:
 
     def _start_with_ports(self, ports: JobPorts) -> None:
         limit_s = self._plan.cluster.start_timeout_s
+        self._paths.guard_stores()
+        self._paths.require("store", self._paths.store)
+        for kind, path in self._job.local_inputs(reachable_events_address(self._factory.events)):
+            self._paths.require(kind, path)
         self._fleet.start_events()  # 2
         self._step = "opening the source"
         self._plan = plan = self._job.plan(self._events_address)
-        self._step = f"opening {redact_url(self._store_url)}"
+        self._step = f"opening {redact_url(self._paths.store)}"
         coordinator = Coordinator(  # 1
             plan,
             self._fleet,

@@ -11,19 +11,27 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+import ray
 from ray.exceptions import RayError
 
 from trilith.base.clock import SystemClock
+from trilith.base.errors import NotSharedError
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.ray.actors import find_coordinator, local_actor_resources
+from trilith.cluster.fleet.ray.probe import this_node_name
 from trilith.cluster.fleet.ray.shard_actor import set_up_process
 from trilith.ingest.errors import EventsStartError
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.ingest.joiner.status import JoinStatus
 
 logger = logging.getLogger(__name__)
+
+# A file in the streams folder with the token of the run that uses it. No stream can have this name.
+_RUN_FILE = ".run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,8 +43,11 @@ class EventsHello:
 class EventsActor:
     """The events service and joiner as a Ray actor. If killed, it resumes from the event streams on disk."""
 
-    def __init__(self, job: JobText) -> None:
-        """Start the events service and the joiner. Raises job-file errors."""
+    def __init__(self, job: JobText, token: str, is_first: bool) -> None:
+        """Start the events service and the joiner. Raises job-file errors or NotSharedError.
+
+        token: See EventsPlace. is_first: Whether this is the first actor of its run.
+        """
         set_up_process(self)
         self._hello = EventsHello(uuid.uuid4().hex, os.getpid())
         self._ended = threading.Event()
@@ -44,7 +55,10 @@ class EventsActor:
         plan = job.config()
         self._required_resources = plan.cluster.resources.events
         self._loop = ClosedLoop(plan, SystemClock(), partial(_notify, job.name))
+        is_first &= not ray.get_runtime_context().was_current_actor_reconstructed
         try:
+            if plan.streams is not None:
+                (_mark_streams if is_first else _check_streams)(plan.streams, token)
             self._loop.start()
         except EventsStartError as error:
             self._error = error
@@ -74,6 +88,27 @@ class EventsActor:
         """Finish the requests in flight, commit the joined examples, and stop."""
         self._loop.close()
         self._ended.set()
+
+
+def _mark_streams(folder: Path, token: str) -> None:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / _RUN_FILE).open("w") as file:
+            print(token, file=file, flush=True)
+            os.fsync(file.fileno())
+    except OSError as error:
+        raise EventsStartError(f"cannot write to {folder}: {error}; check events.path") from error
+
+
+def _check_streams(folder: Path, token: str) -> None:
+    """Raise NotSharedError if the machine has come back with another disk."""
+    with suppress(OSError):
+        if (folder / _RUN_FILE).read_text(errors="replace").strip() == token:
+            return
+    raise NotSharedError(
+        f"{this_node_name()} no longer has the job's streams in {folder}; mount their disk there, or "
+        "restart the job without them"
+    )
 
 
 def _notify(job: str, message: str) -> None:

@@ -5,6 +5,7 @@ The events actor is pinned to that machine, because on another machine it would 
 
 from __future__ import annotations
 
+import secrets
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -44,10 +45,21 @@ class EventsPlace:
 
     machine: The machine's name and address, which survive a restart.
     address: The service's host:port for the job's processes, or None if the machine only runs the joiner.
+    ip: The machine's address. token: A random string with which the run marks the folder of its streams.
     """
 
     machine: str
     address: str | None
+    ip: str
+    token: str
+
+    def check_reachable(self, machine: str, ip: str) -> None:
+        """Raise RunError if a machine cannot connect to the service, because it listens on loopback."""
+        if self.address is not None and is_loopback(host_of(self.address)) and ip != self.ip:
+            raise RunError(
+                f"events.listen is {self.address}, which is reachable only from {self.machine}, but the "
+                f"job's processes may run on {machine}; listen on 0.0.0.0 and set events.tokens"
+            )
 
     def node_id(self) -> str:
         """Return the machine's current Ray node ID. Raises MachineGoneError."""
@@ -74,7 +86,11 @@ def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
             f"the events service ({format_resources(needs.to_ray_bundle())}); lower cluster.resources.events, or "
             "move the folder to another machine"
         )
-    return EventsPlace(node_name(node), _events_address(plan.events, node))
+    ip = node["NodeManagerAddress"]
+    place = EventsPlace(node_name(node), _events_address(plan.events, ip), ip, secrets.token_hex(8))
+    for other in _live_nodes():
+        place.check_reachable(node_name(other), other["NodeManagerAddress"])
+    return place
 
 
 def last_written_node(written_s: Mapping[str, float | None], here: str) -> str | None:
@@ -86,17 +102,11 @@ def last_written_node(written_s: Mapping[str, float | None], here: str) -> str |
     return max(found, key=lambda node: (found[node], node == here), default=None)
 
 
-def _events_address(events: EventsServiceSection | None, node: Mapping[str, Any]) -> str | None:
+def _events_address(events: EventsServiceSection | None, ip: str) -> str | None:
     if events is None:
         return None
-    host = host_of(events.listen)
-    if is_loopback(host) and len({node["NodeManagerAddress"] for node in _live_nodes()}) > 1:
-        raise RunError(
-            f"events.listen is {events.listen}, which is reachable only from {node_name(node)}, but the "
-            "job's processes may run on any machine; listen on 0.0.0.0 and set events.tokens"
-        )
-    if host in _ANY_ADDRESS:
-        return join_host_port(node["NodeManagerAddress"], int(events.listen.rpartition(":")[2]))
+    if host_of(events.listen) in _ANY_ADDRESS:
+        return join_host_port(ip, int(events.listen.rpartition(":")[2]))
     return events.listen
 
 

@@ -209,8 +209,8 @@ class _JobLauncher:
             run = max((replica.run + 1 for replica in old), default=0)
             return self._start_run(plan, nodes, events, run=run)  # 3
 
-    def _inspect_cluster(self, plan: JobConfig) -> tuple[int, EventsPlace | None]:
-        """Check the cluster's machines, and return their number and the location of the events service."""
+    def _inspect_cluster(self, plan: JobConfig) -> tuple[list[str], EventsPlace | None]:
+        """Check the cluster's machines, and return their IDs and the location of the events service."""
         from trilith.cluster.fleet.ray.events_place import choose_events_location
         from trilith.cluster.fleet.ray.probe import check_nodes
 
@@ -226,7 +226,7 @@ class _JobLauncher:
         return nodes, choose_events_location(plan, plan.cluster.start_timeout_s)
 
     def _start_run(
-        self, plan: JobConfig, nodes: int, events: EventsPlace | None, *, run: int
+        self, plan: JobConfig, nodes: list[str], events: EventsPlace | None, *, run: int
     ) -> ClusterRun:
         """Start the processes of a run, and leave none running on failure.
 
@@ -237,12 +237,15 @@ class _JobLauncher:
         from trilith.cluster.fleet.ray.actors import make_coordinator
         from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
         from trilith.cluster.fleet.ray.ending import kill_run
+        from trilith.cluster.fleet.ray.names import coordinator_name
         from trilith.cluster.fleet.ray.placement import (
             coordinator_placement,
+            group_node_id,
             job_placements,
             replica_groups,
             reserve_groups,
         )
+        from trilith.cluster.fleet.ray.sharing import SharedPaths
         from trilith.cluster.fleet.ray.spreading import Spreader
 
         name, cluster, clock = plan.name, plan.cluster, self.clock
@@ -253,17 +256,22 @@ class _JobLauncher:
             if events is not None:
                 self._start_events(plan, events)  # 1
                 num_cpus += cluster.resources.events.num_cpus
-            self.step(f"reserving resources on {nodes} machine(s)")
+            self.step(f"reserving resources on {len(nodes)} machine(s)")
             others = job_placements(name, cluster, replica_groups(name))
             waiting = cluster.start_timeout_s, self.notify, clock
             reserve_groups([coordinator_placement(name, cluster)], *waiting, num_cpus=num_cpus)  # 2
             Spreader(name, plan.serve.parts).reserve(
-                others, *waiting, num_cpus=num_cpus, machines_before=nodes
+                others, *waiting, num_cpus=num_cpus, machines_before=len(nodes)
             )
             self.step("starting the coordinator")
             encrypt = uses_tls() if cluster.encrypt is None else cluster.encrypt
+            # The first machine is the witness. A joiner without an events service writes the job's source.
+            first = group_node_id(coordinator_name(name))
+            machines = tuple(sorted(nodes, key=lambda node: node != first))
+            readers = (events.node_id(),) if events and events.address is None else ()
             given = (
                 self.job,
+                SharedPaths(name, plan.store_url or "", machines, readers),
                 DataAccess.generate(clock, encrypt=encrypt),
                 self.wanted,
                 events,
@@ -285,7 +293,8 @@ class _JobLauncher:
 
         self.step(f"starting the events service on {place.machine}")
         needs = plan.cluster.resources.events
-        handle = make_events_actor(plan.name, EventsActor, (self.job,), needs, place.node_id())
+        arguments = (self.job, place.token, True)
+        handle = make_events_actor(plan.name, EventsActor, arguments, needs, place.node_id())
         try:
             call_actor("the events service", handle, "hello", plan.cluster.start_timeout_s)
         except ShardUnavailableError as error:

@@ -7,7 +7,8 @@ import re
 NAMESPACE = "trilith"
 
 _MEMBER = re.compile(
-    r"(coordinator|events|shard-\d+(\.\d+)?|worker-\d+|replica-\d+(\.\d+)?|workers|replicas(-from-\d+)?)"
+    r"(coordinator|events|shard-\d+(\.\d+)?|worker-\d+|replica-\d+(\.\d+)?|workers|replicas(-from-\d+)?"
+    r"|witness-[0-9a-f]+)"
 )
 
 

@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Any
 
 
-def describe_node(store: str) -> dict[str, Any]:
+def describe_node(store: str, marker: str) -> dict[str, Any]:
     """Describe this machine's Python, code, and view of the store at the given URL.
 
-    The `store` entry is the store's creation time in microseconds, or None if there is no store.
-    `trilith_fault` and `store_fault` are error messages or None.
+    `trilith_fault` and `store_fault` are error messages, or None if the code loads and the store has the marker.
     """
     import platform
     import socket
@@ -24,7 +23,6 @@ def describe_node(store: str) -> dict[str, Any]:
         "python": platform.python_version(),
         "host": socket.gethostname(),
         "fingerprint": None,
-        "store": None,
         "trilith_fault": None,
         "store_fault": None,
     }
@@ -40,12 +38,11 @@ def describe_node(store: str) -> dict[str, Any]:
         found["trilith_fault"] = format_error(error)
         return found
     try:
-        from trilith.ps.store.identity import read_identity
+        from trilith.ps.store.identity import MARKER_DEADLINE_S, marker_fault
         from trilith.ps.store.opening import open_location
 
-        # On a busy machine, an object store's client takes seconds to import.
-        identity = read_identity(open_location(store, deadline_s=20.0))
-        found["store"] = None if identity is None else identity.created_us
+        location = open_location(store, deadline_s=MARKER_DEADLINE_S)
+        found["store_fault"] = marker_fault(location, marker)
     except Exception as error:  # noqa: BLE001
         found["store_fault"] = format_error(error)
     return found

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from trilith.base.fingerprint import code_fingerprint, format_fingerprint
 from trilith.cluster.errors import NodeFault, UnfitNodesError
 from trilith.cluster.fleet.ray import node_check
-from trilith.ps.store.identity import ensure_identity, read_identity
+from trilith.ps.store.identity import ensure_identity, marker_fault, remove_marker, write_marker
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -18,10 +18,11 @@ if TYPE_CHECKING:
 
 # Machines get at least this long, because a short cluster.start_timeout is meant for missing resources.
 PROBE_S = 30.0
+STORE_ADVICE = "set store.url to a shared folder or a URL that every machine can reach, such as s3://bucket/folder"
 
 
-def check_nodes(store: str, clock: Clock, timeout_s: float) -> int:
-    """Check all machines in parallel and return their number. Initializes the store if it is new.
+def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
+    """Check all machines in parallel and return their node IDs. Initializes the store if it is new.
 
     Raises UnfitNodesError for all failing machines, or StoreError or SpecError for this machine's store
     access.
@@ -31,19 +32,25 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> int:
     from ray.exceptions import GetTimeoutError, RayError
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    created_us, timeout_s = _ensure_store_created_us(store, clock), max(timeout_s, PROBE_S)
+    timeout_s = max(timeout_s, PROBE_S)
+    location = open_location(store)
+    ensure_identity(location, clock.now_us())
+    marker = write_marker(location)
     cloudpickle.register_pickle_by_value(node_check)
     try:
         task = ray.remote(num_cpus=0, max_retries=0)(node_check.describe_node)
         requested = {
             task.options(
                 scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-            ).remote(store): node
+            ).remote(store, marker): node
             for node in ray.nodes()
             if node["Alive"]
         }
         ready, late = ray.wait([*requested], num_returns=len(requested), timeout=timeout_s)
+        # The run that is being replaced may have pruned the marker. Each process checks the store again.
+        has_marker = marker_fault(location, marker) is None
     finally:
+        remove_marker(location, marker)
         cloudpickle.unregister_pickle_by_value(node_check)
     faults = [
         NodeFault(
@@ -61,10 +68,14 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> int:
         except (RayError, GetTimeoutError) as error:
             faults.append(NodeFault(name, f"cannot be checked: {first_line(error)}"))
             continue
-        faults += [NodeFault(name, fault) for fault in _node_faults(response, store, created_us)]
+        if fault := _code_fault(response):
+            faults.append(NodeFault(name, fault))
+        elif has_marker and (fault := response["store_fault"]):
+            message = f"does not share the job's store {location.url} ({fault}); {STORE_ADVICE}"
+            faults.append(NodeFault(name, message))
     if faults:
         raise UnfitNodesError(sorted(faults, key=str))
-    return len(requested)
+    return [node["NodeID"] for node in requested.values()]
 
 
 def node_name(node: Mapping[str, Any]) -> str:
@@ -73,45 +84,35 @@ def node_name(node: Mapping[str, Any]) -> str:
     return f"{name if name and name != address else host} ({address})"
 
 
+def this_node_name() -> str:
+    import ray
+
+    here = ray.get_runtime_context().get_node_id()
+    return next(node_name(node) for node in ray.nodes() if node["NodeID"] == here)
+
+
 def first_line(error: BaseException) -> str:
     """Return the first line of an error message, without Ray's traces."""
     lines = [line for line in str(error).splitlines() if line.strip()]
     return lines[0].strip() if lines else type(error).__name__
 
 
-def _ensure_store_created_us(store: str, clock: Clock) -> int | None:
-    location = open_location(store)
-    ensure_identity(location, clock.now_us())
-    identity = read_identity(location)
-    return None if identity is None else identity.created_us
-
-
-def _node_faults(response: Mapping[str, Any], store: str, created_us: int | None) -> list[str]:
+def _code_fault(response: Mapping[str, Any]) -> str | None:
     python = platform.python_version()
     if response["python"].split(".")[:2] != python.split(".")[:2]:
-        return [
-            (
-                f"runs Python {response['python']}, but this machine runs {python}; install the same version "
-                "there"
-            )
-        ]
+        return (
+            f"runs Python {response['python']}, but this machine runs {python}; install the same version "
+            "there"
+        )
     if response["trilith_fault"] is not None:
-        return [f"trilith cannot be loaded ({response['trilith_fault']}); install the wheel there"]
+        return f"trilith cannot be loaded ({response['trilith_fault']}); install the wheel there"
     if response["fingerprint"] != code_fingerprint():
         other, own = (
             format_fingerprint(response["fingerprint"]),
             format_fingerprint(code_fingerprint()),
         )
-        return [
-            (
-                f"runs different code: {other}, but this machine runs {own}. Install the same wheel on "
-                "every machine"
-            )
-        ]
-    if response["store_fault"] is not None:
-        return [f"cannot read the store {store} ({response['store_fault']})"]
-    if response["store"] != created_us:
-        found = "nothing" if response["store"] is None else "another store"
-        advice = "use a shared folder, or a URL that every machine can reach"
-        return [f"finds {found} at {store}, where this machine has the job's store; {advice}"]
-    return []
+        return (
+            f"runs different code: {other}, but this machine runs {own}. Install the same wheel on "
+            "every machine"
+        )
+    return None

@@ -12,7 +12,7 @@ from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import is_throttled
-from trilith.cluster.errors import ClusterTooSmallError
+from trilith.cluster.errors import ClusterTooSmallError, ProcessStartError
 from trilith.cluster.fleet.ray.actors import kill_actor, make_member_actor
 from trilith.cluster.fleet.ray.calls import call_actor, submit_call
 from trilith.cluster.fleet.ray.capacity import check_capacity, describe_free, describe_requests
@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 _JOINED_S = 1.0
 # How often a wait for processes checks for cancellation.
 _ROUND_S = 0.1
+# A job that trains to the end of its stream fails once so many replacements of a process have failed to start.
+_RESTARTS = 3
 
 
 class ActorInstance:
@@ -267,12 +269,21 @@ class RayFleet:
 
     @property
     def run_store_tasks(self) -> RayTasks:
-        return RayTasks(self._job, self._factory.store, self._clock, lambda: self._watch.is_closed)
+        return RayTasks(
+            self._job, self._factory.paths.store, self._clock, lambda: self._watch.is_closed
+        )
 
     def down_reasons(self) -> Mapping[str, str]:
         """Return why each failed actor is down. Actors that are starting for the first time are omitted."""
         faults = ((member.name, self._watch.actor_fault(member)) for member in self.watched_actors)
         return {name: fault for name, fault in faults if fault is not None}
+
+    def restart_failure(self) -> ProcessStartError | None:
+        """Return the error of a process that has exited, and whose replacements keep failing to start."""
+        for member in self.watched_actors:
+            if member.failed_restarts >= _RESTARTS and member.fault:
+                return ProcessStartError(member.name, member.fault)
+        return None
 
     def request_heartbeat(self) -> None:
         """Wake the workers, which may be resting. Other heartbeats keep their intervals."""

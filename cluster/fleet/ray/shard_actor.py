@@ -13,6 +13,7 @@ from trilith.ps.actor import ShardActor
 from trilith.ps.server.warmup import warm_up
 
 if TYPE_CHECKING:
+    from trilith.cluster.fleet.ray.sharing import SharedPaths
     from trilith.ps.actor import ShardActorSpec
     from trilith.ps.shard.spec import ShardSpec
 
@@ -20,9 +21,11 @@ if TYPE_CHECKING:
 class JobShardActor(ShardActor):
     """The Ray actor for a shard server. It starts without any weights."""
 
-    def __init__(self, spec: ShardActorSpec, holds: ShardSpec) -> None:
-        """Compile the numba kernels that the ShardSpec `holds` needs, then start the shard server."""
+    def __init__(self, spec: ShardActorSpec, holds: ShardSpec, paths: SharedPaths) -> None:
+        """Check the store, compile the kernels that `holds` needs, and start. Raises NotSharedError."""
         set_up_process(self)
+        paths.guard_stores()
+        paths.require("store", spec.store)
         warm_up(holds)
         super().__init__(spec)
 

@@ -12,17 +12,21 @@ from trilith.base.local_path import resolve_local_path
 from trilith.job import parse_job
 from trilith.job.opening.access import token_env_variables
 from trilith.job.opening.base import read_base_model_source
+from trilith.job.opening.events import resolve_events_section
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.plan import JobConfig, with_cli_overrides
 from trilith.job.planner import resolve_job_config, resolve_plan
-from trilith.job.schema.document import ErrorLocations, referenced_variables
+from trilith.job.schema.document import ErrorLocations, referenced_variables, url_or_path
+from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.cluster.fleet.ray.sharing import PathKind
     from trilith.job.model_spec import AnySpec
     from trilith.job.plan import Plan
+    from trilith.job.schema.job_file import LoadedJob
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +97,32 @@ class JobText:
         """Resolve the job and open its source."""
         return self._parse_and_resolve(partial(resolve_plan, events_at=events_at, only_trains=True))
 
-    def _parse_and_resolve(self, resolver: Callable[..., AnySpec]) -> AnySpec:
-        job = parse_job(
-            self.text,
-            file=self.file,
-            folder=Path(self.folder),
-            environment=dict(self.environment),
+    def local_inputs(self, events_at: str | None) -> list[tuple[PathKind, str]]:
+        """Return the kind and the path of each source that plan() reads from this machine's disks."""
+        from trilith.job.opening.source import is_events_stream
+
+        job = self._parse()
+        events = events_at and resolve_events_section(job, ErrorLocations(job.document))
+        history = job.settings.stages and job.settings.stages.history
+        inputs: list[tuple[PathKind, str]] = []
+        for section in (job.settings.source, history):
+            written = getattr(section, "path", None)
+            if written is None or "://" in (path := url_or_path(written, job.document.folder)):
+                continue
+            if not isinstance(section, EmbeddedLogSource):
+                inputs.append(("input", path))
+            elif not (events and is_events_stream(path, events)):
+                inputs.append(("event log", path))
+        return inputs
+
+    def _parse(self) -> LoadedJob:
+        environment = dict(self.environment)
+        return parse_job(
+            self.text, file=self.file, folder=Path(self.folder), environment=environment
         )
+
+    def _parse_and_resolve(self, resolver: Callable[..., AnySpec]) -> AnySpec:
+        job = self._parse()
         spread = self.spread
         if spread.replicas is None and job.settings.cluster.replicas is None:
             spread = replace(spread, replicas=job.settings.serve.replicas if self.serve else 0)

@@ -22,14 +22,14 @@ from trilith.base.priority import deprioritize_below_training
 from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.fleet.ray.calls import ray_error_reason, unwrap_task_error
 from trilith.cluster.fleet.ray.names import shard_group_name
-from trilith.ps.store.identity import read_identity
+from trilith.cluster.fleet.ray.probe import STORE_ADVICE
+from trilith.ps.store.identity import marker_fault, remove_marker, write_marker
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.ps.store.identity import StoreIdentity
     from trilith.ps.store.location import Location
     from trilith.ps.store.tasks import OnWritten, StoreTask
 
@@ -49,7 +49,7 @@ class _Expected:
     """The store and the code version that a task checks before it runs. The URL may contain credentials."""
 
     url: str = field(repr=False)
-    identity: StoreIdentity | None
+    marker: str
     fingerprint: str
 
 
@@ -104,7 +104,7 @@ class RayTasks:
         on_written: OnWritten | None = None,
     ) -> list[R]:
         """Run the tasks in parallel. Raises StoreUnavailableError if every attempt at a task fails."""
-        expected = _Expected(self._url, read_identity(location), code_fingerprint())
+        expected = _Expected(self._url, write_marker(location), code_fingerprint())
         attention = Stopwatch(self._clock)
         attempts: list[_Attempt[R]] = []
         try:
@@ -127,6 +127,7 @@ class RayTasks:
         finally:
             for attempt in attempts:
                 _cancel(attempt)
+            remove_marker(location, expected.marker)
         return [attempt.last.result for attempt in attempts]
 
     def _start(
@@ -209,9 +210,8 @@ def _open_verified_store(expected: _Expected, task: StoreTask[R]) -> Location:
         raise CodeMismatchError(str(task), node, expected.fingerprint, code_fingerprint())
     location = open_location(expected.url)
     # Otherwise missing files would be mistaken for a damaged checkpoint.
-    if read_identity(location) != expected.identity:
+    if fault := marker_fault(location, expected.marker):
         raise StoreUnavailableError(
-            f"node {node} cannot find the job's checkpoint store at {location.url}; use a store that "
-            "every node can reach"
+            f"{node} does not share the job's store {location.url} ({fault}); {STORE_ADVICE}"
         )
     return location

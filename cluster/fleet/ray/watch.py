@@ -92,6 +92,7 @@ class WatchedActor:
     greeting: Its latest hello() response. missed_s: When it went down. has_hung: It was killed as hung.
     requested_s: When hello_call was sent. begun_s: When its process was first seen running but unresponsive.
     where: The machine and PID of its latest process. cause: Why its process has exited, if it is down.
+    failed_restarts: How many of its replacements in a row have raised an error while starting.
     """
 
     name: str
@@ -104,6 +105,7 @@ class WatchedActor:
     greeting: Any = None
     missed_s: float | None = None
     has_hung: bool = False
+    failed_restarts: int = 0
     where: ActorProcess | None = None
     cause: str | None = None
     stay_call: ObjectRef | None = field(default=None, repr=False)
@@ -367,6 +369,8 @@ class ActorWatcher:
             for_good = isinstance(error, ActorDiedError | ActorUnschedulableError)
             member.is_broken = for_good
             self._handle_exit(member, error, _ANEW_S if for_good else _AGAIN_S)
+            if isinstance(error, ActorDiedError) and error.actor_init_failed:
+                self._record_failed_start(member)
             return
         if ref == member.stay_call:
             self._handle_exit(member, None, _ANEW_S)  # it stopped gracefully
@@ -377,7 +381,7 @@ class ActorWatcher:
         with self._changed:
             is_new = member.process != process
             member.greeting, member.fault, member.is_broken = response, None, False
-            member.process = process
+            member.process, member.failed_restarts = process, 0
             if is_new:
                 self._signal_change()
         if member.missed_s is not None:
@@ -385,6 +389,13 @@ class ActorWatcher:
             self._notify(f"{member.name} is up again")
         if is_new:
             member.where = actor_process(member.handle)
+
+    def _record_failed_start(self, member: WatchedActor) -> None:
+        """Count and report a failed restart. The operation that adds a process reports its first start."""
+        if member.missed_s is not None:
+            member.failed_restarts += 1
+            if member.failed_restarts == 1:
+                self._notify(f"{member.name} cannot be restarted: {member.fault}")
 
     def _kill_process(self, member: WatchedActor) -> None:
         if member.handle is not None and not self._is_ending:

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.ingest.events_service.served_log import ServedLogSource
+    from trilith.ingest.events_service.settings import EventsServiceSection
     from trilith.ingest.sources.columnar import ColumnarReader
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.id_fields import IdColumns
@@ -258,13 +259,9 @@ def _open_log(
         require_compatible(job.document, "followed source")
     names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY]))
     skip_lost = section.on_lost == "skip"
-    folder, events = Path(os.path.normpath(path)), resolve_events_section(job, errors)
+    events = resolve_events_section(job, errors)
     source: LogSource | ServedLogSource
-    if (
-        events_at is None
-        or events is None
-        or folder.parent != Path(os.path.normpath(events.folder))
-    ):
+    if events_at is None or events is None or not is_events_stream(path, events):
         from trilith.ingest.sources.log_source import LogSource
 
         source = LogSource(
@@ -275,7 +272,7 @@ def _open_log(
 
         source = ServedLogSource(
             events_address(events, events_at),
-            folder.name,
+            Path(os.path.normpath(path)).name,
             names,
             follow=follow,
             begin=section.begin,
@@ -283,6 +280,11 @@ def _open_log(
         )
     _check_columns(job, columns, source.known_columns(), errors)
     return source
+
+
+def is_events_stream(path: str, events: EventsServiceSection) -> bool:
+    """Return whether the events service can serve the log at this path."""
+    return Path(os.path.normpath(path)).parent == Path(os.path.normpath(events.folder))
 
 
 def _check_columns(

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
+from trilith.cluster.fleet.ray.sharing import SharedPaths
 
 
 @pytest.mark.parametrize(("replicas", "standbys", "blocks"), [(0, 0, 1), (1, 0, 600), (0, 1, 600)])
@@ -16,6 +17,8 @@ def test_shard_keeps_a_delta_log_only_for_replicas_or_standbys(replicas, standby
         tracing=None,
         shards=[None],
     )
-    factory = JobActorFactory(SimpleNamespace(config=lambda: plan), "store", None)
-    _, (spec, _) = factory.shard_actor_spec("shard-0.0")
+    factory = JobActorFactory(
+        SimpleNamespace(config=lambda: plan), SharedPaths("job", "store", ()), None
+    )
+    _, (spec, *_) = factory.shard_actor_spec("shard-0.0")
     assert spec.limits.log_blocks == blocks

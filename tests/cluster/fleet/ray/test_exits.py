@@ -69,7 +69,7 @@ def test_node_check_waits_for_the_start_timeout(monkeypatch, tmp_path, start_s, 
         def options(self, **_):
             return self
 
-        def remote(self, _):
+        def remote(self, *_):
             return "call"
 
     waits = []

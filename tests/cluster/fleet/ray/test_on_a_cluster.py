@@ -29,7 +29,7 @@ from tests.e2e.test_pair_counts import mean_error, paired_job
 from tests.e2e.test_recipe import SLATES, fitted, job_in, recipe_in, reported_recipe, saved_recipe
 from tests.e2e.tiers import WEEKLY, train_base_model, write_weekly
 from tests.more import extra_cases
-from tests.ray_cluster import NUM_CPUS
+from tests.ray_cluster import NUM_CPUS, add_machine
 from trilith.base.clock import SystemClock
 from trilith.base.errors import ShardUnavailableError, UnknownTableError
 from trilith.cli.app import app
@@ -37,6 +37,7 @@ from trilith.cluster.errors import (
     ClusterTooSmallError,
     JobNotRunningError,
     JobRunningError,
+    ProcessStartError,
     UnfitNodesError,
 )
 from trilith.cluster.fleet.local.run import LocalRun
@@ -588,7 +589,59 @@ def test_machines_that_cannot_join_the_job_are_reported(
         cluster.remove_node(other_store, allow_graceful=False)
     messages = {fault.node.split()[0]: fault.message for fault in caught.value.faults}
     assert "runs different code: trilith" in messages["old"]
-    assert "finds nothing at dir://kept" in messages["lonely"]
+    assert "does not share the job's store dir://kept" in messages["lonely"]
+
+
+@pytest.mark.parametrize("is_restart", [False, *extra_cases([True])])
+def test_a_late_machine_with_a_copy_of_the_store_fails_the_job(
+    cluster: Cluster,
+    shared_folder: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_restart: bool,
+) -> None:
+    folder = {"path": str(shared_folder), "target_protocol": "file"}
+    monkeypatch.setitem(fsspec.config.conf, "dir", folder)
+    name, copy, nodes, copied = f"late-{is_restart}", tmp_path / "copy", [], []
+    job = small_job(
+        tmp_path,
+        ProcessCounts(),
+        source={"format": "synthetic", "records": 10**9},
+        store={"url": f"dir://{name}"},
+        cluster={"resources": {"shard": {"custom": {"disk": 1}}}},
+    )
+
+    def add_machine_with_copy() -> None:
+        shutil.copytree(shared_folder / name, copy / name, ignore=shutil.ignore_patterns("*.tmp-*"))
+        copied.extend(sorted(copy.rglob("*")))
+        options = {"node_name": "late", "env_vars": {"FSSPEC_DIR_PATH": str(copy)}}
+        nodes.append(add_machine(cluster, 1, resources={"disk": 1}, **options))
+
+    def on_step(step: str) -> None:
+        if step.startswith("reserving") and not is_restart:
+            add_machine_with_copy()
+
+    def on_progress(progress: RunProgress) -> None:
+        if progress.examples and not copied:
+            add_machine_with_copy()
+            cluster.remove_node(nodes.pop(0), allow_graceful=False)
+
+    if is_restart:
+        nodes.append(add_machine(cluster, 1, resources={"disk": 1}))
+    message = rf"shard-0.0 did not start: late \(.*\) does not share the job's store dir://{name} "
+    try:
+        with (  # a failed start raises, whereas a later failure is returned
+            pytest.raises(ProcessStartError, match=message),
+            launch_job(
+                job, cluster.address, wanted=ResumeSpec(), notify=print, step=on_step
+            ) as run,
+        ):
+            raise run.monitor(threading.Event(), on_progress).failure
+    finally:
+        for node in nodes:
+            cluster.remove_node(node, allow_graceful=False)
+    assert sorted(copy.rglob("*")) == copied
+    assert not list((shared_folder / name).glob("marker-*"))
 
 
 def test_job_that_cannot_run_on_a_cluster_is_rejected_before_startup(tmp_path: Path) -> None:

@@ -94,7 +94,8 @@ def test_changed_options_or_job_file_count_as_a_different_job(
 
 
 def test_actor_names_identify_their_job() -> None:
-    for name in (coordinator_name("a"), shard_group_name("a", 3), member_name("a", "shard-3.1")):
+    members = (member_name("a", member) for member in ("shard-3.1", "witness-0f3a"))
+    for name in (coordinator_name("a"), shard_group_name("a", 3), *members):
         assert belongs_to_job("a", name)
         assert not belongs_to_job("b", name)
     assert not belongs_to_job("a", coordinator_name("a.b"))

@@ -138,7 +138,7 @@ def test_hung_task_is_retried_and_repeated_failures_raise(tmp_path: Path) -> Non
         assert len(pids(log)) == 2
     finally:
         os.kill(pids(log)[0], signal.SIGKILL)
-    with pytest.raises(StoreUnavailableError, match=r"failed 3 times.* cannot find the job's"):
+    with pytest.raises(StoreUnavailableError, match=r"failed 3 times.* does not share the job's"):
         make_ray_tasks(tmp_path / "elsewhere")(location, [task])
     with pytest.raises(StoreUnavailableError, match="cancelled"):
         make_ray_tasks(tmp_path / "store", is_closed=True)(location, [task])

@@ -1,0 +1,150 @@
+"""Prove that this machine sees the job's stores and inputs (docs/design/control-plane.md#shared-paths).
+
+A process asks a witness on another machine to write a marker into a folder, and then looks for it. Input files
+need not be writable, and a complete copy of them is enough, so the witness reports their sizes instead.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+import ray
+
+from trilith.base.errors import NotSharedError, ShardUnavailableError, StoreError
+from trilith.base.redaction import redact_url
+from trilith.cluster.fleet.ray.calls import call_actor
+from trilith.cluster.fleet.ray.probe import STORE_ADVICE, this_node_name
+from trilith.ps.store.identity import MARKER_DEADLINE_S, marker_fault, remove_marker, write_marker
+from trilith.ps.store.names import IDENTITY
+from trilith.ps.store.opening import check_stores_with, open_unchecked
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+PathKind = Literal["store", "event log", "input"]
+
+# This includes the start of the witness, and its calls to a store that does not respond.
+_CALL_S = 60.0
+_ATTEMPTS = 3
+_HEAD = "node:__internal_head__"
+_ADVICE = {
+    "store": STORE_ADVICE,
+    "event log": "mount one folder at this path on every machine, or keep the streams in Kafka",
+    "input": "put the same files at this path on every machine, or read them from a URL such as s3://bucket/folder",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class SharedPaths:
+    """Checks that a process shares the job's paths. Methods raise NotSharedError or ShardUnavailableError.
+
+    store: The URL of the job's store. machines: The IDs of the nodes that the command has found to share it.
+    readers: The nodes that have the job's inputs, if they are not simply the first of `machines`.
+    """
+
+    job: str
+    store: str = field(repr=False)
+    machines: tuple[str, ...]
+    readers: tuple[str, ...] = ()
+    _proven: set[str] = field(default_factory=set, init=False, repr=False)
+
+    def __reduce__(self) -> tuple[type[SharedPaths], tuple[object, ...]]:
+        """Pickle without the proofs, which hold only on this machine."""
+        return SharedPaths, (self.job, self.store, self.machines, self.readers)
+
+    def guard_stores(self) -> None:
+        """Check every store that this process opens from now on, including those of other jobs."""
+        check_stores_with(lambda url: self.require("store", url))
+
+    def require(self, kind: PathKind, url: str) -> None:
+        """Check that this machine sees what the witness sees at a path or URL."""
+        if url in self._proven:
+            return
+        is_own_store = url == self.store
+        if is_own_store and ray.get_runtime_context().get_node_id() in self.machines:
+            faults: list[str] | None = []
+        else:
+            faults = self._ask_witness(kind, url)
+        # A machine may have lost its mount since the command's check, and so may the witness.
+        if is_own_store and not faults and (location := open_unchecked(url)).is_local:
+            faults = [fault] if (fault := marker_fault(location, IDENTITY)) else faults
+        if faults:
+            raise NotSharedError(
+                f"{this_node_name()} does not share the job's {kind} {redact_url(url)} ({faults[0]}); "
+                f"{_ADVICE[kind]}"
+            )
+        if faults is not None:
+            self._proven.add(url)
+
+    def _ask_witness(self, kind: PathKind, url: str, attempt: int = 1) -> list[str] | None:
+        """Return how this machine's view differs from the witness's, or None if the witness has no view."""
+        alive = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
+        heads = [node_id for node_id, node in alive.items() if _HEAD in node["Resources"]]
+        wanted = (*(() if kind == "store" else self.readers), *self.machines, *heads)
+        here = ray.get_runtime_context().get_node_id()
+        if (chosen := next((node_id for node_id in wanted if node_id in alive), here)) == here:
+            return []
+        from trilith.cluster.fleet.ray.actors import make_witness  # slow to import
+
+        witness, where = make_witness(self.job, Witness, chosen), f"the check of {redact_url(url)}"
+        try:
+            if not (offered := call_actor(where, witness, "offer", _CALL_S, kind, url)):
+                return None
+            missed = _missing_files(kind, url, offered)
+            return list(call_actor(where, witness, "withdraw", _CALL_S, kind, url, offered, missed))
+        except ShardUnavailableError:
+            ray.kill(witness)  # nothing else replaces it if it hangs
+            if attempt == _ATTEMPTS:
+                raise
+            return self._ask_witness(kind, url, attempt + 1)
+
+
+class Witness:
+    """A Ray actor with which the processes on other machines compare their view of a path."""
+
+    def offer(self, kind: PathKind, url: str) -> dict[str, int]:
+        """Return the names and sizes of files that the caller must find. Call withdraw() afterward.
+
+        The result is empty if this machine lacks the path or cannot write to it, as during a store's outage.
+        """
+        if kind == "input":
+            from trilith.ingest.errors import SourceError
+            from trilith.ingest.sources.files import find_files
+
+            with suppress(SourceError):
+                return {file.path: _file_size(file.path) for file in find_files(url)}
+            return {}
+        with suppress(StoreError):
+            location = open_unchecked(url, MARKER_DEADLINE_S)
+            if not location.is_local or Path(location.url).is_dir():
+                return {write_marker(location): 0}
+        return {}
+
+    def withdraw(
+        self, kind: PathKind, url: str, offered: Mapping[str, int], missed: Mapping[str, str]
+    ) -> list[str]:
+        """Delete the marker. Return the faults in `missed` for the files that this machine still has."""
+        gone = _missing_files(kind, url, {name: offered[name] for name in missed})
+        if kind != "input":
+            remove_marker(open_unchecked(url, MARKER_DEADLINE_S), *offered)
+        return [fault for name, fault in missed.items() if name not in gone]
+
+
+def _missing_files(kind: PathKind, url: str, offered: Mapping[str, int]) -> dict[str, str]:
+    """Return the fault of each offered file that this machine lacks, by name."""
+    if kind == "input":
+        short = (name for name, size in offered.items() if _file_size(name) < size)
+        return {name: f"{name} is missing or shorter there" for name in short}
+    location = open_unchecked(url, MARKER_DEADLINE_S)
+    return {name: fault for name in offered if (fault := marker_fault(location, name))}
+
+
+def _file_size(name: str) -> int:
+    """Return a file's size, or 0 if it is unreadable. Opening the file bypasses NFS's cache of sizes."""
+    with suppress(OSError), Path(name).open("rb") as file:
+        return file.seek(0, os.SEEK_END)
+    return 0
