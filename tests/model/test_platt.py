@@ -151,3 +151,31 @@ def test_a_batch_with_an_outlier_gets_calibrated_predictions() -> None:
     assert step.probabilities == pytest.approx([0.8] * 4)
     # Only the other three examples count as evidence.
     assert step.dense[SCALING][0, 0] == pytest.approx(3 * 0.8 * 0.2)
+
+
+def trained_scaling(batches, known=None) -> np.ndarray:
+    """Return the state of one segment after some batches, each of logits and labels."""
+    scaling = PlattScaling()
+    shape = scaling.dense_shape()
+    store = DenseStore([DenseSpec(SCALING, shape.shape, shape.optimizer, initial=known)], 1)
+    for logits, labels in batches:
+        batch, known = batch_of([WEB] * len(logits), np.float32(labels)), store.copy_weights()
+        update = {SCALING: scaling.batch_update(batch, np.float32(logits), known[SCALING])}
+        store.check(update)
+        store.apply(update)
+    return store.copy_weights()[SCALING]
+
+
+@pytest.mark.parametrize("logit", [-1e6, -95, -30, 30, 95, 1e6])
+def test_confidently_wrong_logits_are_corrected_within_bounds(logit: float) -> None:
+    [state] = trained_scaling([([logit] * 8, [logit < 0] * 8)] * 40)
+    assert -np.sign(logit) * state[1] > 10  # the offset
+    assert np.abs(state[[1, 2, 4]]).max() <= 12.001  # also the mean and the slope
+
+
+def test_a_calibration_that_loses_to_its_input_is_halved() -> None:
+    random = np.random.default_rng(3)
+    logits = random.normal(-3, 1, 256)
+    known = np.float32([[500, 2, -3, 1, 1]])
+    [state] = trained_scaling([(logits, random.logistic(size=256) < logits)], known)
+    assert state[[1, 4]] == pytest.approx([1, 0.5], rel=0.1)

@@ -7,6 +7,7 @@ that is fitted to progressive-validation predictions, and is pushed and replicat
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -14,10 +15,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.features.candidates import Candidates
-from trilith.model.loss import sigmoid
 from trilith.model.model import DenseShape
 from trilith.model.stages.stage import OutputStage, PipelineSpec
 from trilith.ps.optimizers import RunningMean
+from trilith.ps.optimizers.kernels.stacking import LARGEST_LOGIT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -38,6 +39,8 @@ _LEAST_VARIANCE = 0.25
 # The largest change of the offset or the slope per batch.
 _LARGEST_MOVE = 1.0
 _LEAST_SLOPE, _LARGEST_SLOPE = -0.8, 4.0
+# A correct calibration loses this many nats to its input in at most one of a million batches (Markov's inequality).
+_LARGEST_LOSS = math.log(1e6)
 
 
 @dataclass(frozen=True)
@@ -105,7 +108,8 @@ class PlattScaling:
         """Return the scaling update for a batch, in the form that RunningMean merges. logits: float32[size].
 
         This is one Newton step on each segment's logistic loss, separately for the offset and the slope. The
-        slope pivots around the mean logit, which decouples the two.
+        slope pivots around the mean logit, which decouples the two. A segment whose correction clearly loses
+        to its input on this batch has it halved instead (docs/design/optimizers.md#bounds).
         """
         assert batch.labels is not None  # noqa: S101  # training batches have labels
         found = np.zeros_like(known)
@@ -117,9 +121,13 @@ class PlattScaling:
             logits if batch.sampling is None else logits + np.float32(batch.sampling.logit_shift)
         )
         segments = self.segments(batch)
-        predicted = sigmoid(self.apply_correction(whole, segments, known)).astype(np.float64)
-        surplus = weights * (batch.labels - predicted)
-        spread = weights * predicted * (1 - predicted)
+        calibrated = self.apply_correction(whole, segments, known).astype(np.float64)
+        losses = np.logaddexp(0, calibrated) - np.logaddexp(0, whole)
+        losses -= batch.labels * (calibrated - whole)
+        surplus = weights * (batch.labels - 0.5 - 0.5 * np.tanh(0.5 * calibrated))
+        # With bounded logits, a prediction that rounds to 0 or 1 still counts, and can be corrected.
+        spread = weights / (2 + 2 * np.cosh(calibrated.clip(-LARGEST_LOGIT, LARGEST_LOGIT)))
+        whole = whole.clip(-LARGEST_LOGIT, LARGEST_LOGIT)
         rows = len(known)
 
         def sum_by_segment(values: F64) -> F64:
@@ -133,14 +141,26 @@ class PlattScaling:
         middle[active] = np.where(before, known[active, _MEAN], means)
         apart = whole - middle[segments]
         variances = sum_by_segment(spread * apart**2)[active] / more[active]
-        least = _LARGEST_MOVE * (known[active, _KNOWN] + more[active] + _PRIOR) / more[active]
         found[active, _KNOWN] = more[active]
         found[active, _MEAN], found[active, _VARIANCE] = means, variances
-        step = sum_by_segment(surplus)[active] / more[active]
-        found[active, _OFFSET] = known[active, _OFFSET] + np.clip(step, -least, least)
+        shares = more[active] / (known[active, _KNOWN] + more[active] + _PRIOR)
         varies = np.maximum(known[active, _VARIANCE], _LEAST_VARIANCE)
-        step = sum_by_segment(surplus * apart)[active] / more[active] / varies
-        found[active, _SLOPE] = known[active, _SLOPE] + np.clip(step, -least, least)
+        for column, gradients, limits in (
+            (_OFFSET, sum_by_segment(surplus)[active], (-LARGEST_LOGIT, LARGEST_LOGIT)),
+            (
+                _SLOPE,
+                sum_by_segment(surplus * apart)[active] / varies,
+                (_LEAST_SLOPE, _LARGEST_SLOPE),
+            ),
+        ):
+            current = known[active, column]
+            moves = np.clip(shares * gradients / more[active], -_LARGEST_MOVE, _LARGEST_MOVE)
+            found[active, column] = current + (np.clip(current + moves, *limits) - current) / shares
+        # Heavy weights are no more evidence than their effective sample size.
+        unit = max(weights @ weights / (weights.sum() or 1), 1)
+        is_losing = sum_by_segment(weights * losses) > unit * _LARGEST_LOSS
+        found[is_losing, _KNOWN] += known[is_losing, _KNOWN] + _PRIOR
+        found[is_losing, _OFFSET] = found[is_losing, _SLOPE] = 0
         return found
 
 
