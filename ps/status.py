@@ -51,6 +51,9 @@ class ShardStatus:
         "Time until a growing shard reaches its limit.",
         default=None,
     )
+    failed_solves: int = counter(
+        "shard_failed_solves", "Steps of a stacked regression that failed, and kept its weights."
+    )
 
 
 @status_record

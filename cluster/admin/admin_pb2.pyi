@@ -409,6 +409,7 @@ class ShardStatus(google.protobuf.message.Message):
     MEMORY_LIMIT_BYTES_FIELD_NUMBER: builtins.int
     MEMORY_FILL_FIELD_NUMBER: builtins.int
     MEMORY_FULL_IN_S_FIELD_NUMBER: builtins.int
+    FAILED_SOLVES_FIELD_NUMBER: builtins.int
     shard: builtins.int
     generation: builtins.int
     epoch: builtins.int
@@ -429,6 +430,8 @@ class ShardStatus(google.protobuf.message.Message):
     """The memory limit for the shard's rows, the share of it in use, and the time left if the shard grows."""
     memory_fill: builtins.float
     memory_full_in_s: builtins.float
+    failed_solves: builtins.int
+    """Steps of a stacked regression on this shard that failed, and kept its weights."""
     @property
     def positions(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
     def __init__(
@@ -450,9 +453,10 @@ class ShardStatus(google.protobuf.message.Message):
         memory_limit_bytes: builtins.int | None = ...,
         memory_fill: builtins.float = ...,
         memory_full_in_s: builtins.float | None = ...,
+        failed_solves: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "standby_epoch", b"standby_epoch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "generation", b"generation", "gradient_delay", b"gradient_delay", "memory_fill", b"memory_fill", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "failed_solves", b"failed_solves", "generation", b"generation", "gradient_delay", b"gradient_delay", "memory_fill", b"memory_fill", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_memory_full_in_s", b"_memory_full_in_s"]) -> typing.Literal["memory_full_in_s"] | None: ...
     @typing.overload

@@ -147,6 +147,14 @@ class DenseStore:
         wanted = self._variables if names is None else names
         return {name: self._get_variable(name).weights.copy() for name in wanted}
 
+    def failure_count(self) -> int:
+        """Return the number of failed solves of all variables since training began."""
+        return sum(
+            variable.spec.optimizer.failure_count(variable.weights)
+            for variable in self._variables.values()
+            if isinstance(variable.spec.optimizer, SampleMerger)
+        )
+
     def storage_view(self, name: str) -> F32:
         """Return a view of a variable's weights and optimizer state."""
         return self._get_variable(name).words

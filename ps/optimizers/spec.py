@@ -132,6 +132,10 @@ class SampleMerger(Optimizer, ABC):
     def merge(self, weights: F32, state: F32, samples: F32, /) -> None:
         """Merge samples that have passed check() into a variable's weights and optimizer state, in place."""
 
+    def failure_count(self, weights: F32) -> int:  # noqa: ARG002
+        """Return the number of merges that failed, and so left the weights unchanged."""
+        return 0
+
 
 def pad_hyperparameters(*values: float) -> F32:
     """Pad the values with zeros to a float32[HYPER_WIDTH] array."""

@@ -3,12 +3,17 @@
 The regression is an extended Kalman filter with a full covariance, in information form. It keeps weighted means
 and co-moments of its terms, and solves a ridge regression after each step. Besides linear terms, it has decision
 stumps (x > threshold), which are chosen by boosting on the latest examples.
+
+Each step's examples test the regression before they train it (docs/design/optimizers.md#bounds).
 """
 
 from __future__ import annotations
 
+import logging
+import math
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
@@ -17,6 +22,7 @@ from trilith.ps.optimizers.kernels.stacking import (
     INPUT,
     INPUTS,
     INTERCEPT,
+    LARGEST_INPUT,
     LARGEST_LOGIT,
     LOGIT,
     MEAN,
@@ -27,14 +33,16 @@ from trilith.ps.optimizers.kernels.stacking import (
     write_bins,
     write_centered,
 )
+from trilith.ps.optimizers.links import Link, LinkLoss
 from trilith.ps.optimizers.spec import SampleMerger
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import F32, F64, I64
 
-Link = Literal["logit", "identity", "log"]
+logger = logging.getLogger(__name__)
+
 # The rows of a sample, which has one column per example. Row 1 + i belongs to row i of the variable.
 _LABEL, _IMPORTANCE, _LOGIT = 1, 0, 1 + LOGIT
 # The state starts with the number of buffered examples, the number of full buffers so far, and the sums of
@@ -45,6 +53,8 @@ BUFFERED = 2_048
 _STEPS = (256,) * 2 + (512,) * 4 + (1_024,) * 10 + (2_048,)
 # With `is_eager`, the first of those steps is split, so that a small table is fitted too.
 FIRST_STEP = 64
+# A few numeric labels already determine a slope, so their first step is split again.
+_FIRST_NUMERIC_STEP = 4
 # The number of examples after which old examples fade.
 _HORIZON = 3e5
 # The prior precisions of the intercept, of the logit's weight and of a stump's weight. A linear term's
@@ -59,10 +69,18 @@ _MANY_TERMS = 64
 # A numeric label's priors grow with the running variance of its errors, which takes an unused cell of the variable.
 # Its lower bound keeps the priors above the rounding errors of the sums.
 _NOISE, _LEAST_NOISE = (INTERCEPT, THRESHOLD), 0.01
-# The smallest weight of a step whose errors are unusually large.
-_LEAST_TRUST = 0.02
-# An example asks to move its logit by at most this much. Without the limit, a rare label could cause overshoot.
-_LARGEST_MOVE = 5.0
+# Other unused cells hold the share of the fitted weights that is stored and applied (0 in the variables of earlier
+# releases), the recent loss against the input in nats, the previous step's best offset, and the failed solves.
+INFLUENCE, _DEFICIT = (LOGIT, THRESHOLD), (LOGIT, INPUT)
+_OFFSET, _FAILURES = (INTERCEPT, MEAN), (INTERCEPT, INPUT)
+# A loss of up to this many nats, which is odds of 20 to 1, may be due to chance.
+_CHANCE_LOSS = math.log(20)
+# The deficit covers about the last five steps.
+_DEFICIT_DECAY = 0.8
+# The shares of its correction that a losing regression can keep. Powers of two can be undone exactly.
+_SHARES = 0.5 ** np.arange(8)
+# A bound on the relative rounding error of the sums. A prior of this size keeps duplicate columns solvable.
+_ROUNDING = 1e-5
 # A curvature is large if it exceeds the mean of its step by this factor.
 _LARGE = 3.0
 # Each full buffer adds this many stumps. Once all are in use, every _RENEWAL-th buffer replaces the weakest.
@@ -111,7 +129,7 @@ class StackedRegression(SampleMerger):
         buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)
         while samples.shape[1]:
             filled, rounds = int(state[_FILLED]), int(state[_ROUNDS])
-            step = _examples_per_step(state, is_eager=self.is_eager)
+            step = _examples_per_step(state, self.link, is_eager=self.is_eager)
             end = min(filled + samples.shape[1], (filled // step + 1) * step)
             buffer[:, filled:end], samples = samples[:, : end - filled], samples[:, end - filled :]
             state[_FILLED] = end % BUFFERED
@@ -119,7 +137,9 @@ class StackedRegression(SampleMerger):
                 return
             fit = _RegressionFit(self, weights, state)
             # The store of an earlier release may have buffered several first steps.
-            begin = 0 if step == FIRST_STEP and not state[_MASS] else end - step
+            begin = 0 if step <= FIRST_STEP and not state[_MASS] else end - step
+            weights[:, WEIGHT] /= weights[INFLUENCE] or 1
+            weights[INFLUENCE] = 1
             fit.add(buffer, begin, end, step // _STEPS[0] | 1)
             fit.solve()
             if end == BUFFERED:
@@ -127,18 +147,24 @@ class StackedRegression(SampleMerger):
                 state[_ROUNDS] = rounds + 1 if rounds + 1 < 2 * _RENEWAL else _RENEWAL
                 if rounds * _ADDED < self.stumps or (rounds + 1) % _RENEWAL == 0:
                     fit.replace_weak_stumps(buffer)
+            weights[:, WEIGHT] *= weights[INFLUENCE]
+
+    def failure_count(self, weights: F32) -> int:
+        return int(weights[_FAILURES])
 
 
-def examples_until_update(state: F32) -> int:
+def examples_until_update(state: F32, link: Link) -> int:
     """Return a number of further examples before which a regression with this state does not change."""
-    step = min(_examples_per_step(state, is_eager=True), _STEPS[0])
+    step = min(_examples_per_step(state, link, is_eager=True), _STEPS[0])
     return step - int(state[_FILLED]) % step
 
 
-def _examples_per_step(state: F32, *, is_eager: bool) -> int:
+def _examples_per_step(state: F32, link: Link, *, is_eager: bool) -> int:
     """Return the number of examples in the current step."""
     if is_eager and not state[_ROUNDS] and state[_FILLED] < _STEPS[0]:
-        return FIRST_STEP
+        return (
+            _FIRST_NUMERIC_STEP if link != "logit" and state[_FILLED] < FIRST_STEP else FIRST_STEP
+        )
     return _STEPS[min(int(state[_ROUNDS]), len(_STEPS) - 1)]
 
 
@@ -180,37 +206,64 @@ class _RegressionFit:
         write_centered(buffer, begin, self._rows, self._variable, x)
         return x, self._variable[INTERCEPT, WEIGHT] + self._variable[self._rows, WEIGHT] @ x
 
+    def _loss(self, samples: F32) -> LinkLoss:
+        return LinkLoss(self._link, samples[_LABEL], samples[_IMPORTANCE])
+
     @property
     def _noise_variance(self) -> float:
         return 1.0 if self._link == "logit" else max(self._variable.item(_NOISE), _LEAST_NOISE)
 
+    def _test(self, loss: LinkLoss, logits: F32, corrections: F32) -> tuple[float, F32]:
+        """Compare the corrections of new examples with no correction, and set the regression's influence.
+
+        Returns the share of the old evidence to keep, and the corrections at which to linearize the loss.
+        """
+        unit, variable = self._noise_variance, self._variable
+        plain, corrected = loss.total(logits) / unit, loss.total(logits + corrections) / unit
+        deficit = _DEFICIT_DECAY * variable[_DEFICIT] + corrected - plain
+        variable[_DEFICIT] = min(deficit, 2 * _CHANCE_LOSS)  # so that one good step can end it
+        if variable[_DEFICIT] > _CHANCE_LOSS:
+            losses = [loss.total(logits + share * corrections) for share in _SHARES]
+            variable[INFLUENCE] = _SHARES[np.argmin(losses)]
+        # The model beneath follows the level of numeric labels slowly, so both may have missed a change.
+        simple, simple_loss = np.zeros_like(corrections), plain
+        if self._link != "logit":
+            offsets = np.full_like(logits, variable[_OFFSET])
+            variable[_OFFSET] = loss.best_offset(logits)
+            if (shifted := loss.total(logits + offsets) / unit) < plain:
+                simple, simple_loss = offsets, shifted
+        if corrected <= simple_loss + _CHANCE_LOSS:
+            return 1.0, corrections
+        return (simple_loss + _CHANCE_LOSS) / corrected, simple
+
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
-        """Linearize the examples' loss at the current weights, and add it to the sums."""
-        samples = buffer[:, begin:end]
+        """Test the weights on some examples, linearize their loss, and add it to the sums."""
+        samples, state = buffer[:, begin:end], self._state
+        loss, logits = self._loss(samples), samples[_LOGIT]
         x, corrections = self._centered_terms(buffer, begin, end)
-        errors, curvatures, noise = _loss_derivatives(
-            samples, samples[_LOGIT] + corrections, self._link
-        )
-        if self._link != "logit" and self._state[_MASS]:
-            # A step counts less if most of its errors are large, as after a change of scale. A rare large label
-            # must not have this effect, or the mean would be too low.
-            typical = 2 * np.median(errors**2 / np.maximum(curvatures, 1e-30)).item()
-            trust = np.float32(
-                max(self._noise_variance / max(typical, self._noise_variance), _LEAST_TRUST)
-            )
-            errors, curvatures = trust * errors, trust * curvatures
-        # A sample of the curvatures is enough. They only scale the steps, and all errors still count.
-        # It holds every large one, because the error of a rare label would overshoot without its curvature.
+        kept = np.float32(1 - samples.shape[1] / _HORIZON)
+        if state[_MASS]:
+            share, corrections = self._test(loss, logits, corrections)
+            kept *= np.float32(share)
+        # With bounded logits, large weights cannot cause larger targets, and so cannot feed their own growth.
+        corrections = np.clip(corrections, -LARGEST_LOGIT - logits, LARGEST_LOGIT - logits)
+        errors, curvatures, noise = loss.derivatives(logits + corrections)
+        # A sample of the curvatures is enough. They only scale the steps, and all errors still count. It holds
+        # every example with a rare label or a rare input, whose error would overshoot without its curvature.
         is_large = curvatures > _LARGE * curvatures.mean()
+        if stride > 1:
+            variances = 1 / (kept * self._moments.diagonal() + self._prior_precisions())
+            is_large |= stride * curvatures * (variances.astype(np.float32) @ np.square(x)) > 1
         chosen = np.flatnonzero(is_large | (np.arange(len(errors)) % stride == 0))
         curvatures = np.where(is_large, curvatures, stride * curvatures)[chosen]
-        kept, state = np.float32(1 - samples.shape[1] / _HORIZON), self._state
         mass, target = kept * state[_MASS], kept * state[_TARGET]
         total = mass + curvatures.sum()
         if total < 1e-6:
             return
         if self._link != "logit":
-            self._variable[_NOISE] += (noise - self._variable[_NOISE]) * (1 - mass / total)
+            self._variable[_NOISE] += (noise - self._variable[_NOISE]) * (
+                1 - min(mass / total, kept)
+            )
         # Center on the new means first, because uncentered sums would lose too much precision in float32.
         some, targets = x.take(chosen, axis=1), errors
         moved = some @ (curvatures / total)
@@ -226,12 +279,10 @@ class _RegressionFit:
         self._variable[self._rows, MEAN] += moved
         state[_MASS], state[_TARGET] = total, target
 
-    def solve(self) -> None:
-        """Set the weights to the most probable ones."""
-        mass, linear = float(self._state[_MASS]), len(self._linear)
-        used = len(self._rows) if self._stumps[:, INPUT].any() else linear
-        rows, matrix = self._rows[:used], self._moments[:used, :used].astype(np.float64)
-        prior = _PER_VARIANCE * (matrix.diagonal() / max(mass, 1e-6) + _LEAST_VARIANCE)
+    def _prior_precisions(self) -> F64:
+        """Return the precision of each weight's prior, on the scale of the sums."""
+        diagonal, linear = self._moments.diagonal().astype(np.float64), len(self._linear)
+        prior = _PER_VARIANCE * (diagonal / max(self._state.item(_MASS), 1e-6) + _LEAST_VARIANCE)
         if self._is_eager:
             prior *= min(linear / _MANY_TERMS, 1)
         prior[0], prior[linear:] = _OF_LOGIT, _OF_STUMP
@@ -239,12 +290,32 @@ class _RegressionFit:
             prior[1:linear] *= _OF_COUNTS
             prior[self._slopes] = _OF_SLOPE
         if self._is_eager:
-            # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM.
-            prior[1:] /= 1 + prior[1:] * self._variable[rows[1:], WEIGHT] ** 2
-        matrix[np.diag_indices_from(matrix)] += prior * self._noise_variance
-        self._variable[rows, WEIGHT] = np.linalg.solve(matrix, self._target_moments[:used])
-        mass += _OF_INTERCEPT * self._noise_variance
-        self._variable[INTERCEPT, WEIGHT] = self._state[_TARGET] / mass
+            # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM. A weight
+            # counts as at most 1, or it could remove its own prior.
+            prior[1:] /= 1 + prior[1:] * self._variable[self._rows[1:], WEIGHT].clip(-1, 1) ** 2
+        return prior * self._noise_variance + _ROUNDING * diagonal
+
+    def solve(self) -> None:
+        """Set the weights to the most probable ones. A failure keeps the weights, and restarts the sums."""
+        state, variable = self._state, self._variable
+        used = len(self._rows) if self._stumps[:, INPUT].any() else len(self._linear)
+        matrix = self._moments[:used, :used].astype(np.float64)
+        with np.errstate(all="ignore"), suppress(np.linalg.LinAlgError):
+            matrix[np.diag_indices_from(matrix)] += self._prior_precisions()[:used]
+            weights = np.linalg.solve(matrix, self._target_moments[:used])
+            intercept = state[_TARGET] / (state.item(_MASS) + _OF_INTERCEPT * self._noise_variance)
+            if np.abs(np.append(weights, intercept)).max() < LARGEST_INPUT:  # false for NaN
+                variable[self._rows[:used], WEIGHT] = weights
+                variable[INTERCEPT, WEIGHT] = intercept
+                return
+        state[_MASS] = state[_TARGET] = self._target_moments[:] = self._moments[:] = 0
+        variable[_FAILURES] += 1
+        if (failures := int(variable[_FAILURES])).bit_count() == 1:
+            logger.warning(
+                "the stacked regression could not be solved (%d times so far); it keeps its last weights "
+                "and is fitted again from the next examples, so nothing needs to be done",
+                failures,
+            )
 
     def replace_weak_stumps(self, samples: F32) -> None:
         """Replace the least useful stumps with those that fit the examples' remaining errors best."""
@@ -255,39 +326,13 @@ class _RegressionFit:
         noise = np.float32(self._noise_variance)
         use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP * noise)
         weakest = np.argsort(use, kind="stable")[:_ADDED]
-        errors, curvatures, _ = _loss_derivatives(samples, logits, self._link)
+        errors, curvatures, _ = self._loss(samples).derivatives(logits)
         stumps = _boost_stumps(samples, errors / noise, curvatures / noise)
         for at, (row, threshold, mean) in zip(weakest, stumps, strict=False):
             self._stumps[at] = 0, mean, INPUTS + row, threshold
             term = linear + at
             self._target_moments[term] = self._moments[term] = self._moments[:, term] = 0
         self.solve()
-
-
-def _loss_derivatives(samples: F32, logits: F32, link: Link) -> tuple[F32, F32, float]:
-    """Return each example's weighted error (label minus prediction) and curvature, and the errors' dispersion.
-
-    The weights are scaled to sum to the effective sample size, so that their unit does not weaken the prior.
-    """
-    weights = samples[_IMPORTANCE].astype(np.float64)
-    weights *= weights.sum() / (weights @ weights or 1.0)
-    predictions = logits.astype(np.float64)
-    if link == "identity":
-        errors, curvatures = samples[_LABEL] - predictions, np.ones_like(predictions)
-    else:
-        if link == "log":
-            predictions = curvatures = np.exp(predictions.clip(-LARGEST_LOGIT, LARGEST_LOGIT))
-        else:
-            predictions = 0.5 + 0.5 * np.tanh(0.5 * predictions)
-            curvatures = predictions * (1 - predictions)
-        errors = samples[_LABEL] - predictions
-        curvatures = np.maximum(curvatures, np.abs(errors) / _LARGEST_MOVE)
-    dispersion = float(weights @ errors**2 / (weights @ curvatures or 1.0))
-    return (
-        (weights * errors).astype(np.float32),
-        (weights * curvatures).astype(np.float32),
-        dispersion,
-    )
 
 
 def _boost_stumps(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, float, float]]:

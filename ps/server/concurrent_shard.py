@@ -514,6 +514,7 @@ def _read_status(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
             batches_behind=batches_behind,
             memory_limit_bytes=shard.budget.limit_bytes,
             memory_fill=shard.budget.used_fraction,
+            failed_solves=shard.dense.failure_count(),
         ),
         shard.owners().get(_ROLLBACK, 0),
     )

@@ -1,6 +1,7 @@
 """The stacked regression finds the weights that a batch fit would, however its examples arrive."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -153,3 +154,63 @@ def test_kernels_with_and_without_the_gil_give_bit_identical_results():
     add_terms_holding_gil(wide, columns, terms, expected)
     add_terms_to_logits(wide, columns, terms, logits)
     np.testing.assert_array_equal(logits, expected)
+
+
+def merged(spec, samples, variable=None):
+    """Return the weights and the state of a regression after it has merged the samples."""
+    weights, state = variable or (
+        np.zeros(spec.shape, np.float32),
+        np.zeros(spec.state_width(0), np.float32),
+    )
+    spec.merge(weights, state, samples)
+    return weights, state
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_weight_of_a_rare_input_stays_small(seed):
+    """Most steps sample their curvatures, and so would see only the error of such an input."""
+    random, n = np.random.default_rng(seed), 60_000
+    x, logits, _, labels = stream(n, seed)
+    x[:, 2] = np.where(random.random(n) < 0.0005, random.normal(9, 2, n), np.nan)
+    spec, variable = replace(SPEC, is_eager=True), None
+    for samples in np.array_split(pack_examples(x, COLUMNS, logits, labels, None), 60, axis=1):
+        variable = merged(spec, samples, variable)
+        assert abs(variable[0][4, 0]) < 0.5  # the true weight is 0
+
+
+def test_a_correction_that_has_become_harmful_loses_its_influence_and_is_learned_again():
+    x, logits, _, labels = stream(163_840)
+    x[:102_400, :2] = x[:102_400, 1::-1]  # The old examples have the opposite effect.
+    samples = pack_examples(x, COLUMNS, logits, labels, None)
+    variable = merged(SPEC, samples[:, :102_400])
+    assert excess_loss(variable[0]) > 2
+    assert excess_loss(merged(SPEC, samples[:, 102_400:112_640], variable)[0]) < 1.02
+    assert excess_loss(merged(SPEC, samples[:, 112_640:], variable)[0]) < 0.7
+
+
+@pytest.mark.parametrize("fault", ["singular", "not finite"])
+def test_a_failed_solve_keeps_the_weights_and_is_counted(fault, monkeypatch, caplog):
+    x, logits, _, labels = stream(40_000)
+    samples = pack_examples(x, COLUMNS, logits, labels, None)
+    store = DenseStore([DenseSpec("stacking", SPEC.shape, SPEC)], seed=0)
+    store.apply({"stacking": samples[:, :5_120]})
+    before = store.copy_weights()["stacking"][:, 0]
+    with monkeypatch.context() as patch:
+        if fault == "singular":
+            patch.setattr(np.linalg, "solve", Mock(side_effect=np.linalg.LinAlgError))
+        else:
+            store.storage_view("stacking")[before.size * 4 + 5] = np.nan  # one of the sums
+        store.apply({"stacking": samples[:, 5_120:5_632]})
+    np.testing.assert_array_equal(store.copy_weights()["stacking"][:, 0], before)
+    assert "could not be solved" in caplog.text
+    store.apply({"stacking": samples[:, 5_632:]})
+    assert store.failure_count() == 1
+    assert excess_loss(store.copy_weights()["stacking"]) < 0.2
+
+
+def test_a_regression_that_diverged_in_an_earlier_release_recovers():
+    x, logits, _, labels = stream(60_000)
+    samples = pack_examples(x, COLUMNS, logits, labels, None)
+    weights, state = variable = merged(SPEC, samples[:, :20_480])
+    weights[2, 0], state[5] = 3e9, 1e12
+    assert excess_loss(merged(SPEC, samples[:, 20_480:], variable)[0]) < 0.3

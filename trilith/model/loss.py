@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64
     from trilith.model.graph import Value
-    from trilith.ps.optimizers.stacking import Link
+    from trilith.ps.optimizers.links import Link
 
 _ONE = np.float32(1)
 # The number of labels after which running statistics start to forget. It is large, for a precise mean.

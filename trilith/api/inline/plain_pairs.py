@@ -11,6 +11,7 @@ import numpy as np
 from trilith.base.jit.direct import compiled_for
 from trilith.model.batch import Inputs
 from trilith.model.features.kernels.pair_counts import read_and_count, write_pair_keys
+from trilith.model.labeling.outliers import extremes_variable_name
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.kernels.pull import pull
 from trilith.ps.optimizers.kernels.stacking import add_terms_holding_gil
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.loss import NumericLoss
     from trilith.model.pipeline import Pipeline
+    from trilith.ps.optimizers.links import Link
     from trilith.ps.shard.example_push import ShardSteps
     from trilith.ps.shard.shard import Shard
 
@@ -35,6 +37,8 @@ class PlainPairs:
 
     Values are read and written through memoryviews, which are several times faster to index than arrays.
     """
+
+    _link: Link = "logit"
 
     def __init__(
         self, features: FeatureSpec, shard: Shard, steps: ShardSteps, fids: U64, numbers: F32
@@ -144,7 +148,7 @@ class PlainPairs:
         pending, self._pending = self._pending, []
         if pending:
             self._steps.apply({STACKING: self._pending_samples(pending)})
-        self._until_step = examples_until_update(self._steps.dense_state(STACKING))
+        self._until_step = examples_until_update(self._steps.dense_state(STACKING), self._link)
         self._removed = self._rows.reserve_removals(3 * len(self._keys) * self._until_step)
 
     def _pending_samples(self, pending: list[Any]) -> F32:
@@ -160,15 +164,19 @@ class NumericPairs(PlainPairs):
     def __init__(
         self, model: Pipeline, batch: Batch, dense: Mapping[str, F32], *given: Any
     ) -> None:
+        self._link = model.loss.link
         super().__init__(*given)
         self._loss, [self._stage] = cast("NumericLoss", model.loss), model.corrections
         # The stage needs the label statistics from before the core trains on the record.
-        self._known = dense[self._loss.variable]
-        self._before = self._known.copy()
-        self._given_to_stage = Inputs(batch, {}, {}, {**dense, self._loss.variable: self._before})
+        self._current = {
+            name: dense[name] for name in (self._loss.variable, extremes_variable_name())
+        }
+        self._before = {name: values.copy() for name, values in self._current.items()}
+        self._given_to_stage = Inputs(batch, {}, {}, {**dense, **self._before})
 
     def fill_pair_counts(self) -> None:
-        self._before[:] = self._known
+        for name, values in self._current.items():
+            self._before[name][:] = values
         super().fill_pair_counts()
 
     def apply_correction(self, prediction: float) -> float:
@@ -179,9 +187,8 @@ class NumericPairs(PlainPairs):
         found, given = self.apply_correction(prediction), self._given_to_stage
         self._pending.append(self._stage.update(self._logit, given.batch, given.dense)[STACKING])
         labels = np.array([label], np.float32)
-        known = (
-            self._before if self._before[0] >= 1 else self._loss.updated_stats(labels, self._before)
-        )
+        known = self._before[self._loss.variable]
+        known = known if known[0] >= 1 else self._loss.updated_stats(labels, known)
         self._positive[2::3] = self._loss.to_unit_interval(labels, known)
         self._count_record(self._positive, event_ts_us)
         return found

@@ -76,6 +76,20 @@ def is_inlier_label(label: float, extremes: F32) -> bool:
     return 2 * _PER_SIDE <= extremes.item(0, SEEN) < _PERIOD and low <= label <= high
 
 
+def prediction_range(extremes: F32, loss: Loss) -> tuple[float, float] | None:
+    """Return the range beyond which a label would be an outlier, or None if too few labels are known.
+
+    Amounts have no room below 0, so their range extends downward by the same factor as upward.
+    """
+    rows = [_stored_extremes(row) for row in extremes if row[SEEN]]
+    if sum(map(len, rows)) < _YOUNG:
+        return None
+    low, high = min(row.item(0) for row in rows), max(row.item(-1) for row in rows)
+    if not (margin := _WIDTHS * (high - low)):
+        return None
+    return low * high / (high + margin) if loss.is_of_amounts else low - margin, high + margin
+
+
 def neutralize_outliers(
     batch: Batch, loss: Loss, dense: Mapping[str, F32]
 ) -> tuple[Batch, dict[str, F32]]:

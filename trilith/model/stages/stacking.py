@@ -15,12 +15,18 @@ import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.features.statistic import VIEW
+from trilith.model.labeling.outliers import extremes_variable_name, prediction_range
 from trilith.model.loss import NumericLoss
 from trilith.model.model import DenseShape
 from trilith.model.stages.normalized import Normaliser
 from trilith.model.stages.stage import InputStage, OutputStage, PipelineSpec
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, add_terms_to_logits, pack_examples
+from trilith.ps.optimizers.stacking import (
+    INFLUENCE,
+    StackedRegression,
+    add_terms_to_logits,
+    pack_examples,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,7 +38,7 @@ if TYPE_CHECKING:
     from trilith.model.features.statistic import Statistic
     from trilith.model.features.statistics import Statistics
     from trilith.model.graph import GraphInputs, Value
-    from trilith.ps.optimizers.stacking import Link
+    from trilith.ps.optimizers.links import Link
 
 STACKING = "stacking"
 # The cost of the regression grows with the square of its terms. Further statistics have only stumps.
@@ -244,9 +250,20 @@ class NumericStackingStage(StackingStage):
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         known = given.dense[self._loss.variable]
         scores = self._logits_to_scores(logits, known)
-        return logits + np.float32(self._loss.logit_per_unit_score(known)) * (
-            super().apply(scores, given) - scores
-        )
+        unit = np.float32(self._loss.logit_per_unit_score(known))
+        corrected: F32 = logits + unit * (super().apply(scores, given) - scores)
+        if limits := self._logit_limits(given.dense):
+            np.minimum(np.maximum(corrected, limits[0], out=corrected), limits[1], out=corrected)
+        return corrected
+
+    def _logit_limits(self, dense: Mapping[str, F32]) -> list[float] | None:
+        """Return the smallest and the largest logit, if any. A model never predicts an outlier of its labels."""
+        if not dense[self.variable].item(
+            INFLUENCE
+        ):  # an earlier release's store predicts as before
+            return None
+        limits = prediction_range(dense[extremes_variable_name()], self._loss)
+        return [self._loss.base_logit(limit) for limit in limits] if limits else None
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
@@ -270,7 +287,9 @@ class NumericStackingStage(StackingStage):
         base, unit = self._loss.base_logit(known.item(1)), self._loss.logit_per_unit_score(known)
         scores = (logits - np.float32(base)).scaled(1 / (unit or np.inf), 0.0)
         given = given._replace(numbers=self._normaliser.to_onnx(given.numbers, given.dense))
-        return super().to_onnx(scores, given).scaled(unit, base)
+        corrected = super().to_onnx(scores, given).scaled(unit, base)
+        limits = self._logit_limits(given.dense)
+        return corrected.apply("Clip", *limits) if limits else corrected
 
 
 def get_stacking(model: object) -> Stacking | None:

@@ -1,0 +1,71 @@
+"""The losses of generalized linear models, by which the stacked regression is tested and fitted."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Literal
+
+import numpy as np
+
+from trilith.ps.optimizers.kernels.stacking import LARGEST_LOGIT
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, F64
+
+Link = Literal["logit", "identity", "log"]
+# An example asks to move its logit by at most this much. Without the limit, a rare label could cause overshoot.
+_LARGEST_MOVE = 5.0
+
+
+class LinkLoss:
+    """The loss of a generalized linear model on some labels, as a function of their logits (float32[n])."""
+
+    def __init__(self, link: Link, labels: F32, weights: F32) -> None:
+        """Scale the weights to sum to the effective sample size, so that their unit does not matter."""
+        self._link, self._labels = link, labels.astype(np.float64)
+        self._weights = weights.astype(np.float64)
+        self._weights *= self._weights.sum() / (self._weights @ self._weights or 1.0)
+
+    def _predictions(self, logits: F32 | F64) -> F64:
+        values = logits.astype(np.float64)
+        if self._link == "identity":
+            return values
+        if self._link == "log":
+            return np.exp(values.clip(-LARGEST_LOGIT, LARGEST_LOGIT))
+        return 0.5 + 0.5 * np.tanh(0.5 * values)
+
+    def total(self, logits: F32 | F64) -> float:
+        """Return half the deviance, which is 0 for exact predictions. It is in nats if the dispersion is 1."""
+        labels = self._labels
+        if self._link == "logit":
+            losses = np.logaddexp(0, logits) - labels * logits
+        elif self._link == "log":
+            means = self._predictions(logits)
+            losses = labels * np.log(np.maximum(labels, 1e-30) / means) - labels + means
+        else:
+            losses = 0.5 * (labels - logits) ** 2
+        return float(self._weights @ losses)
+
+    def derivatives(self, logits: F32) -> tuple[F32, F32, float]:
+        """Return each example's weighted error (label minus prediction) and curvature, and the dispersion."""
+        predictions, weights = self._predictions(logits), self._weights
+        errors, curvatures = self._labels - predictions, np.ones_like(predictions)
+        if self._link != "identity":
+            curvatures = predictions * (1 if self._link == "log" else 1 - predictions)
+            curvatures = np.maximum(curvatures, np.abs(errors) / _LARGEST_MOVE)
+        dispersion = float(weights @ errors**2 / (weights @ curvatures or 1.0))
+        return (
+            (weights * errors).astype(np.float32),
+            (weights * curvatures).astype(np.float32),
+            dispersion,
+        )
+
+    def best_offset(self, logits: F32) -> float:
+        """Return the constant that, added to the logits, fits numeric labels best."""
+        labels, predictions = (
+            self._weights @ self._labels,
+            self._weights @ self._predictions(logits),
+        )
+        if self._link == "log":
+            return math.log((labels + 1e-30) / (predictions + 1e-30))
+        return float((labels - predictions) / (self._weights.sum() or 1))
