@@ -11,6 +11,9 @@ from trilith.ps.stream import display_name
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+# The advice for deleted records. It also identifies their error, of which the events service sends only the text.
+SKIP_DELETED = "on_lost: skip to resume at the oldest remaining"
+
 
 class WorkerError(TrilithError):
     """The base class of training and ingestion errors."""
@@ -29,13 +32,21 @@ class JoinStoreError(WorkerError, OperationalError):
 
 
 class SourceError(WorkerError, DataError):
-    """A partition of a source cannot be read past an offset."""
+    """A partition of a source cannot be read past an offset. `is_outage` is true if no broker responded."""
 
-    def __init__(self, partition: str, offset: int, reason: str) -> None:
+    def __init__(
+        self, partition: str, offset: int, reason: str, *, is_outage: bool = False
+    ) -> None:
         self.partition = partition
         self.offset = offset
         self.reason = reason
+        self.is_outage = is_outage
         super().__init__(f"{display_name(partition)} at record {offset}: {reason}")
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether retention has deleted the record."""
+        return SKIP_DELETED in self.reason
 
 
 class MovedError(SourceError):

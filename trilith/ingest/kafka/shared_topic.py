@@ -73,7 +73,7 @@ class SharedTopic(KafkaTopicSource):
             self._switch_to_all_partitions("it read all partitions before its restart")
         if error := self._poll_misrouting_reports(_CALL_TIMEOUT_S):
             reason = f"consumer group {self._share.group} does not respond: {error}"
-            raise SourceError(self._topic.topic, 0, f"{reason}; check the broker")
+            raise SourceError(self._topic.topic, 0, f"{reason}; check the broker", is_outage=True)
         if not numbers and not self._reads_all:
             self._check_other_partitions()
         return super().match_partitions(known)
@@ -175,6 +175,7 @@ class SharedTopic(KafkaTopicSource):
                 "this Kafka partition holds records of another joiner process, which cannot be "
                 f"notified: {error.str()}. Allow the joiners to commit offsets in consumer group "
                 f"{self._share.group}",
+                is_outage=error.code() != kafka.KafkaError.GROUP_AUTHORIZATION_FAILED,
             )
         self._has_reported = True
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.clock import SystemClock
 from trilith.base.stopwatch import Stopwatch
-from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.errors import SKIP_DELETED, SourceError, SourceSpecError
 from trilith.ingest.kafka.connection import import_kafka
 from trilith.ingest.kafka.consumer import TopicConsumer
 from trilith.ingest.kafka.identity import TopicIdentity
@@ -65,6 +65,7 @@ class KafkaSettings:
     skip_lost: Skip deleted messages instead of raising an error.
     vouch: Keep confirming that a partition is idle. Otherwise a broker outage can look like idleness.
     counted_us: An Avro or Protobuf timestamp field to return as microseconds since the Unix epoch.
+    section: The section of the job file that holds `on_lost`.
     """
 
     payload: PayloadFormat | SchemaFormat = "json"
@@ -75,6 +76,7 @@ class KafkaSettings:
     vouch: bool = False
     registry: Registry | None = None
     counted_us: str | None = None
+    section: str = "source"
 
 
 class KafkaTopicSource:
@@ -271,6 +273,11 @@ class KafkaTopicSource:
                         )
                         begin = max(begin, end)
                         opened = self._consumer.open(number, oldest)
+                elif (end := (opened.end - first) * stride) > begin and not opened.messages:
+                    # Pass transaction markers and aborted messages now. Once retention has deleted them, they
+                    # look like lost messages.
+                    yield from chunks_for_lost_range(partition, begin, end, self._payload.columns)
+                    begin = end
                 elif not self._view.follow and opened.is_at_end and not opened.messages:
                     return
                 if self._identity is not None:
@@ -289,7 +296,9 @@ class KafkaTopicSource:
                 elif now_s > heard_s + _MOST_SILENT_S:
                     fault = self._consumer.fault(number)
                     reason = f": {fault}; check source.topic, tls and sasl" if fault else ""
-                    raise SourceError(partition, begin, f"the broker stopped responding{reason}")
+                    raise SourceError(
+                        partition, begin, f"the broker stopped responding{reason}", is_outage=True
+                    )
                 else:
                     self._consumer.wait(_AGAIN_S)
         finally:
@@ -317,7 +326,7 @@ class KafkaTopicSource:
                 partition,
                 offset,
                 f"the next {lost:,} messages were deleted before they were read; increase the topic's "
-                "retention, or set source.on_lost: skip to resume at the oldest remaining message",
+                f"retention, or set {self._view.section}.{SKIP_DELETED} message",
             )
         logger.warning("%s: skipping %d messages that were deleted unread", partition, lost)
         return oldest
@@ -343,7 +352,7 @@ class KafkaTopicSource:
             raise SourceError(
                 partition,
                 offset,
-                f"{lost}. Set source.on_lost: skip to skip those new messages, or rename the job",
+                f"{lost}. Set {self._view.section}.on_lost: skip to skip those new messages, or rename the job",
             )
         if (partition, offset) not in self._truncated:
             self._truncated.add((partition, offset))
@@ -360,6 +369,7 @@ class KafkaTopicSource:
                     0,
                     f"no broker responds at {self._topic.servers} ({reason}); check source.servers, tls "
                     "and sasl",
+                    is_outage=True,
                 ) from error
             if not numbers and not self._names:
                 raise SourceError(
@@ -382,6 +392,7 @@ class KafkaTopicSource:
                 f"{self._topic.topic}/{number}",
                 0,
                 f"the broker does not respond: {error.args[0].str()}",
+                is_outage=True,
             ) from error
 
     def _parse_partition_name(self, partition: str) -> tuple[int, int]:

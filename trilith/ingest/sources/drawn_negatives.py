@@ -9,6 +9,7 @@ no label and no negatives, and is never drawn.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from trilith.ingest.stream.events import (
     EventChunk,
     match_partitions,
     preview,
+    read_with_context,
 )
 from trilith.ingest.stream.hashing import hash_uniform, salted_hash
 from trilith.model.assembly.explode import LABEL
@@ -94,8 +96,9 @@ class NegativeSampler:
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Read from offset `begin`, first rereading the earlier records that negatives are sampled from."""
-        first = max(0, begin // self._record_offsets - self._spec.pool)
-        return self._sample_chunks(partition, begin, self._source.read(partition, first))
+        read = partial(self._source.read, partition)
+        chunks = read_with_context(read, begin // self._record_offsets, self._spec.pool)
+        return self._sample_chunks(partition, begin, chunks)
 
     def _sample_chunks(
         self, partition: str, begin: int, chunks: Iterator[EventChunk]

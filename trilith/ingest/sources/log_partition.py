@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import (
+    SKIP_DELETED,
     CorruptSegmentError,
     CutShortError,
     NewerSegmentError,
@@ -144,7 +145,7 @@ class LogPartition:
 
 def _error_advice(error: Exception) -> str:
     if isinstance(error, RecordsGoneError):
-        return "; keep records longer, or set source.on_lost: skip to resume at the oldest remaining record"
+        return f"; keep records longer, or set source.{SKIP_DELETED} record"
     if isinstance(error, CorruptSegmentError) and not isinstance(error, NewerSegmentError):
         return "; restore the file from a backup, or set source.on_lost: skip to resume after the damage"
     return ""

@@ -29,6 +29,7 @@ from trilith.ingest.stream.events import (
     NOT,
     count_only_mask,
     counting_mode_mask,
+    read_with_context,
     reject_rows,
 )
 from trilith.ingest.stream.time_units import find_wrong_time_units
@@ -148,7 +149,9 @@ def iter_timed_chunks(
     behind, largest = np.empty((3, 0), np.int64), BEFORE_ALL
     context = context or TimeContext()
     first_times = None if max_jump_us is None else context.first_times
-    chunks = (_extract_times(chunk, spec, first_times) for chunk in read(end))
+    chunks = (
+        _extract_times(chunk, spec, first_times) for chunk in read_with_context(read, begin, reach)
+    )
 
     def are_times_consistent(held: Iterable[Read]) -> bool:
         """Return whether the buffered records' times are consistent enough to skip the outlier checks."""

@@ -13,7 +13,7 @@ import pyarrow.types as pt
 
 from trilith.base.formatting import summarize_reasons
 from trilith.ingest.arrow import filter_rows
-from trilith.ingest.errors import CutShortError
+from trilith.ingest.errors import CutShortError, SourceError
 from trilith.model.columns.values import python_value
 from trilith.ps.stream import Span
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64, Bool
-    from trilith.ingest.errors import SourceError
 
 # More records than any partition has.
 BEYOND = 1 << 60
@@ -140,6 +139,30 @@ def close_stream(items: object) -> None:
     close = getattr(items, "close", None)
     if close is not None:
         close()
+
+
+def read_with_context(
+    read: Callable[[int], Iterator[EventChunk]], begin: int, context: int
+) -> Iterator[EventChunk]:
+    """Yield a partition's chunks from `context` records before `begin`, or fewer if retention deleted them.
+
+    Deleted records before `begin` leave a gap, and are no error.
+    """
+    at = max(0, begin - context)
+    while True:
+        chunks = read(at)
+        try:
+            for chunk in chunks:
+                at = chunk.span.end
+                yield chunk
+        except SourceError as error:
+            if at >= begin or not error.is_deleted:
+                raise
+            at = begin - (begin - at) // 8
+        else:
+            return
+        finally:
+            close_stream(chunks)
 
 
 class Source(Protocol):
