@@ -43,6 +43,7 @@ class ClosedLoop:
     def __init__(self, plan: JobConfig, clock: Clock, notify: Callable[[str], None]) -> None:
         """Set up the services without starting them. Any thread may call `notify` with a user message."""
         self._plan = plan
+        self._open_join = None if plan.has_separate_joiners else plan.open_join
         self._clock = clock
         self._notify = notify
         self._stack = ExitStack()
@@ -54,8 +55,8 @@ class ClosedLoop:
 
     @property
     def join_status(self) -> JoinStatus | None:
-        """The joiner's status, or None if the job has no joiner."""
-        return None if self._plan.open_join is None else self._watch.state
+        """The joiner's status, or None if this process runs no joiner."""
+        return None if self._open_join is None else self._watch.state
 
     @property
     def address(self) -> str | None:
@@ -69,7 +70,7 @@ class ClosedLoop:
         out.
         """
         plan = self._plan
-        if plan.open_join is not None:
+        if self._open_join is not None:
             thread = threading.Thread(target=self._run_joiner, name="join", daemon=True)
             thread.start()
             self._stack.callback(thread.join, _JOIN_S)
@@ -103,9 +104,9 @@ class ClosedLoop:
         reported: set[str] = set()
         failed_s = float("-inf")
         self._watch.mark_started(_BEYOND_IDLE_S)  # the disk may hang before anything is open
-        while not self._stop.is_set() and self._plan.open_join is not None:
+        while not self._stop.is_set() and self._open_join is not None:
             try:
-                with self._plan.open_join() as plan:
+                with self._open_join() as plan:
                     self._has_opened.set()
                     with JoinerProcess(plan, self._clock) as process:
                         # While a partition is idle, the others wait for it.

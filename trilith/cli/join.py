@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 # The interval between progress lines.
 _REPORT_EVERY_S = 10.0
+_RETRY_S = 2.0
 
 
 def join(
@@ -39,7 +40,8 @@ def join(
     """Join impressions with user actions into labeled examples, until Ctrl-C or SIGTERM.
 
     Each impression yields exactly one example. The job file's join section defines the streams, the labels
-    and their time windows. The command is safe to kill, and resumes where it stopped.
+    and their time windows. The command is safe to kill, and resumes where it stopped. Set join.joiners to
+    the number of these processes, so that the server runs no joiner.
 
     \b
     Examples:
@@ -51,6 +53,7 @@ def join(
         raise typer.BadParameter(f"--part {part}: give K/N, as in 2/4, with K from 1 to N")
     from trilith.base.clock import SystemClock
     from trilith.cli.signals import StopOnSignal
+    from trilith.ingest.errors import SinkError, SourceError
     from trilith.ingest.joiner.process import JoinerProcess
     from trilith.job import load_job
     from trilith.job.opening.join import open_join
@@ -59,11 +62,12 @@ def join(
         exit_on_error(str(job_file)),
         on_first_compile(lambda line: None if quiet else typer.echo(line, err=True)),
         StopOnSignal() as signals,
-        open_join(load_job(job_file), int(number) - 1, int(parts), follow=not to_end) as plan,
-        JoinerProcess(plan) as process,
     ):
-        clock = SystemClock()
+        job, clock = load_job(job_file), SystemClock()
+        kafka = None if job.settings.join is None else job.settings.join.kafka
         reported_s = clock.monotonic_s()
+        # A failure at the first start is not retried, because its usual cause is a wrong setting.
+        give_up_s: float | None = reported_s
 
         def report_progress() -> None:
             nonlocal reported_s
@@ -71,7 +75,24 @@ def join(
                 reported_s = clock.monotonic_s()
                 typer.echo(_format_progress(process), err=True)
 
-        process.run(signals.stop, report_progress)
+        while True:
+            try:
+                with (
+                    open_join(job, int(number) - 1, int(parts), follow=not to_end) as plan,
+                    JoinerProcess(plan) as process,
+                ):
+                    give_up_s = None
+                    process.run(signals.stop, report_progress)
+                break
+            except (SinkError, SourceError) as error:
+                if kafka is None or (isinstance(error, SourceError) and not error.is_outage):
+                    raise
+                now_s = clock.monotonic_s()
+                give_up_s = now_s + kafka.max_outage if give_up_s is None else give_up_s
+                if now_s >= give_up_s or signals.stop.wait(_RETRY_S):
+                    raise
+                waiting = f"retrying for {give_up_s - now_s:,.0f} s more (join.kafka.max_outage)"
+                typer.echo(f"{job_file}: {error}; {waiting}", err=True)
         if not quiet:
             typer.echo(f"{job_file}: stopped\n{_format_progress(process)}", err=True)
 

@@ -34,6 +34,7 @@ class Deployment:
     The defaults describe a run in one process without a store. A section is None if the job does not use it.
     streams: The folder of the event logs that the events service and the joiner use.
     actions: The stream that receives feedback.
+    has_separate_joiners: Whether the user starts the joiners, so that the job runs none.
     """
 
     serve: ServingConfig = field(default_factory=ServingConfig)
@@ -46,6 +47,7 @@ class Deployment:
     events: EventsServiceSection | None = None
     streams: Path | None = None
     actions: str = "actions"
+    has_separate_joiners: bool = False
     cluster: ClusterSection = field(default_factory=ClusterSection)
 
     @property

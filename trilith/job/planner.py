@@ -186,6 +186,7 @@ def _build_job_config(
         events=resolve_events_section(job, errors),
         streams=streams_folder(job) if settings.events or settings.join else None,
         actions="actions" if settings.join is None else settings.join.actions,
+        has_separate_joiners=settings.join is not None and settings.join.joiners is not None,
         cluster=cluster,
         open_join=None if settings.join is None else partial(open_join, job, workers=workers),
         open_topic=impressions_producer_factory(job, errors),

@@ -95,6 +95,7 @@ class JoinPlan:
         So are the events that a feed did not cause.
     event_time: Set if impressions have the job's time as a timestamp in another column. Updates then get it too.
     is_feed: Whether the copied records are marked as OUTSIDE.
+    before_append: Receives the state of each commit before its examples are appended, and may raise.
     """
 
     spec: JoinSpec
@@ -115,6 +116,7 @@ class JoinPlan:
     updates: UpdateRule | None = None
     event_time: EventTimeSpec | None = None
     is_feed: bool = False
+    before_append: Callable[[JoinState], None] | None = None
 
     @property
     def consumer_name(self) -> str:
@@ -326,7 +328,10 @@ class JoinerProcess(CloseOnExit):
             self._commit_source_offsets()
 
     def _append_examples(self, examples: pa.RecordBatch, state: JoinState) -> None:
+        if self._plan.before_append is not None:
+            self._plan.before_append(state)
         self._outputs.append(examples, state.sequence, state.partitions, state.partitioned_by)
+        self._store.record_append(state.sequence)
 
     def _commit_source_offsets(self) -> None:
         self._retention_updated_s = self._clock.monotonic_s()

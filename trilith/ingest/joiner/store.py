@@ -10,16 +10,18 @@ time of a deleted key or action ("f").
 from __future__ import annotations
 
 import fcntl
+import os
 import struct
 import tempfile
 from bisect import bisect_left
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field
 from typing import IO, TYPE_CHECKING, Any, Self
 
 import msgpack
 import numpy as np
 import pyarrow as pa
+from xxhash import xxh3_64_digest
 
 from trilith.ingest.arrow import arrow_array, concat_batches, split_batch, without_view_types
 from trilith.ingest.errors import JoinStoreError
@@ -52,6 +54,8 @@ _PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
 # This time is not a field of JoinState, because earlier releases reject unknown fields.
 _FORGOTTEN = b"f"
 _DATA = "data.mdb"
+# A file with the last sequence number that reached all sinks. It is not synced, because sinks ignore a repeat.
+_APPENDED, _SEQUENCE = "appended", struct.Struct(">Q")
 _PLACE = struct.Struct(">II")
 _LAST = 0xFFFFFFFF
 _KEY = np.dtype([("low", "<u8"), ("high", "<u8"), ("shown_us", "<i8")])
@@ -116,6 +120,12 @@ class JoinState:
     partitions: int = 1
     partitioned_by: str = REQUEST
     partitioner: str | None = None
+
+    @property
+    def mark(self) -> bytes:
+        """A digest of the input that this state covers, which determines the examples of its commit."""
+        read = sorted((name, sorted(at.items())) for name, at in self.positions.items())
+        return xxh3_64_digest(msgpack.packb([read, self.watermark_us]))
 
     def encode(self) -> bytes:
         found = {"version": _WITH_REPORTS, **asdict(self)}
@@ -228,7 +238,20 @@ class JoinStore:
         """Return the examples of the last commit, or None if they are known to have reached the sinks."""
         with self._database.read_transaction() as transaction:
             data = transaction.get(_EXAMPLES)
+        with suppress(OSError):
+            state = self.state()
+            if state and (self._folder / _APPENDED).read_bytes() == _SEQUENCE.pack(state.sequence):
+                return None
         return None if data is None else _decode_rows(data)
+
+    def record_append(self, sequence: int) -> None:
+        """Record that a commit's examples are in the sinks, which forget that once retention deletes them."""
+        flags = os.O_WRONLY | os.O_CREAT  # truncating the file would wait for the disk
+        with (
+            suppress(OSError),
+            os.fdopen(os.open(self._folder / _APPENDED, flags, 0o666), "wb") as file,
+        ):
+            file.write(_SEQUENCE.pack(sequence))
 
     def clear_pending_examples(self) -> None:
         """Delete the saved copy of the last commit's examples, so that a restart does not append them again."""
@@ -400,6 +423,12 @@ def read_saved_state(folder: Path) -> JoinState | None:
         return None
     with closing(JoinStore(folder)) as store:
         return store.state()
+
+
+def has_pending_examples(folder: Path) -> bool:
+    """Return whether the last commit of a stopped joiner may be missing from its sinks. Raises JoinStoreError."""
+    with closing(JoinStore(folder)) as store:
+        return store.pending_examples() is not None
 
 
 def _make_key(kind: bytes, segment: int, part: int) -> bytes:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_PRODUCER, _NUMBER = "trilith.producer", "trilith.number"
+_PRODUCER, _NUMBER, _MARK = "trilith.producer", "trilith.number", "trilith.mark"
 # The sequence number, the record's index in its append, and the append's record count.
 _Number = struct.Struct("<QII")
 _CALL_TIMEOUT_S = 30.0
@@ -49,17 +49,22 @@ class _Append:
     sequence: int = 0
     count: int = 0
     places: Collection[int] = ()
+    mark: bytes | None = None
 
 
 class KafkaSink:
     """An EventSink that writes records to a Kafka partition as JSON objects.
 
     Producers that share a partition need distinct names. `topic_partitions` is the topic's partition count.
+    `mark` is sent with the first record of an append, to distinguish appends with the same sequence number.
     """
 
-    def __init__(self, topic: KafkaTopic, producer: str, partition: int = 0) -> None:
+    def __init__(
+        self, topic: KafkaTopic, producer: str, partition: int = 0, *, takes_over: bool = True
+    ) -> None:
         """Connect to the partition. `producer` is a unique name that must stay the same across restarts.
 
+        takes_over: If false, only read the last append, and leave an earlier producer running until take_over().
         Raises SinkError if no broker responds or the partition does not exist.
         """
         self._kafka = import_kafka()
@@ -80,17 +85,34 @@ class KafkaSink:
         self._rejected: dict[int, Any] = {}
         self._newest = _Append()
         self.topic_partitions = 0
-        self._start_producer()
+        self.mark: bytes | None = None
+        if takes_over:
+            self.take_over()
+        else:
+            self._newest = self._recover_last_append()
 
     @property
     def last_sequence(self) -> int:
         newest = self._newest
         return newest.sequence if len(newest.places) == newest.count else newest.sequence - 1
 
+    def is_ahead_of(self, sequence: int, mark: bytes | None) -> bool:
+        """Return whether the partition has a later append, or one with this number and another mark."""
+        newest = self._newest
+        is_another = mark is not None and newest.mark not in (None, mark)
+        return newest.sequence > sequence or (newest.sequence == sequence and is_another)
+
+    def newest_producer(self, partition: int) -> str | None:
+        """Return the name of the sink that last wrote to any partition of the topic, if one did so recently."""
+        reader = self._make_consumer("read_committed")
+        oldest, end = self._call_broker(reader.offset_range, partition)
+        found = [*self._scan_headers(reader, partition, max(oldest, end - _FIRST_STEP), end)]
+        return found[-1][_PRODUCER].decode() if found else None
+
     def append(self, records: pa.RecordBatch, sequence: int) -> None:
         """Append records exactly once. A record that is too large for the topic is dropped and logged."""
         if self._producer is None:
-            self._start_producer()
+            self.take_over()
         elif self._pending_producer is not None:
             self._poll_pending_transactions()
         if sequence <= self.last_sequence:
@@ -108,8 +130,8 @@ class KafkaSink:
                     len(too_large),
                 )
                 values = {place: value for place, value in values.items() if place not in too_large}
-            self._start_producer()
-        self._newest = _Append(sequence, count, range(count))
+            self.take_over()
+        self._newest = _Append(sequence, count, range(count), self.mark)
 
     def _write_missing_records(
         self, values: Mapping[int, bytes], sequence: int, count: int
@@ -156,19 +178,21 @@ class KafkaSink:
         """Discard the client and return an error. The next client recovers its state from the topic."""
         self._producer.purge()
         self._producer = None
-        return SinkError(f"cannot write records to {self._partition_label}: {reason}; retrying")
+        return SinkError(f"cannot write records to {self._partition_label}: {reason}")
 
     def _produce(self, value: bytes, number: bytes) -> None:
         if self._has_transactions and not self._in_transaction:
             self._producer.begin_transaction()
             self._in_transaction = True
+        place = _Number.unpack(number)[1]
+        marks = [(_MARK, self.mark)] if self.mark is not None and place == 0 else []
         produce(
             self._producer,
             self._topic.topic,
             value,
             partition=self._partition,
-            headers=[(_PRODUCER, self._name.encode()), (_NUMBER, number)],
-            on_delivery=partial(self._on_delivery, _Number.unpack(number)[1]),
+            headers=[(_PRODUCER, self._name.encode()), (_NUMBER, number), *marks],
+            on_delivery=partial(self._on_delivery, place),
         )
 
     def _on_delivery(self, place: int, error: Any, message: Any) -> None:
@@ -176,7 +200,7 @@ class KafkaSink:
         if error is not None:
             self._rejected[place] = error
 
-    def _start_producer(self) -> None:
+    def take_over(self) -> None:
         """Take over from the previous producer of this name. After a SinkError, the next append retries."""
         own: dict[str, Any] = {"linger_ms": 1, "compression_type": "zstd"}
         if self._sends_singly:
@@ -275,48 +299,51 @@ class KafkaSink:
             )
         oldest, end = self._call_broker(reader.offset_range, self._partition)
         sequence, count, places = 0, 0, set[int]()
-        step, has_earlier = _FIRST_STEP, False
+        step, has_earlier, marks = _FIRST_STEP, False, dict[int, bytes]()
         while end > oldest:
             begin = max(oldest, end - step)
-            for number, place, of in self._scan_sequences(reader, begin, end):
+            for headers in self._scan_headers(reader, self._partition, begin, end):
+                if headers[_PRODUCER] != self._name.encode():
+                    continue
+                number, place, of = _Number.unpack(headers[_NUMBER])
+                if _MARK in headers:
+                    marks[number] = headers[_MARK]
                 has_earlier |= sequence not in (0, number)
                 if number > sequence:
                     sequence, count, places = number, of, set()
                 if number == sequence:
                     places.add(place)
             if has_earlier or (sequence and len(places) == count):
-                return _Append(sequence, count, places)
+                return _Append(sequence, count, places, marks.get(sequence))
             end, step = begin, step * 2
         if places and self._call_broker(reader.offset_range, self._partition)[0] > 0:
             # Retention has deleted the start of the append.
             places.update(range(min(places)))
-        return _Append(sequence, count, places)
+        return _Append(sequence, count, places, marks.get(sequence))
 
-    def _scan_sequences(
-        self, reader: TopicConsumer, at: int, end: int
-    ) -> Iterator[tuple[int, ...]]:
-        """Yield (sequence, record index, record count) for this producer's messages from offset `at` to
-        `end`.
-        """
-        reader.open(self._partition, at)
-        clock, name = SystemClock(), self._name.encode()
+    def _scan_headers(
+        self, reader: TopicConsumer, partition: int, at: int, end: int
+    ) -> Iterator[Mapping[str, bytes]]:
+        """Yield the headers of the messages that sinks wrote to a partition, from offset `at` to `end`."""
+        reader.open(partition, at)
+        clock = SystemClock()
         heard_s = clock.monotonic_s()
-        while at < end and not reader.is_at_end(self._partition):
-            for message in reader.take(self._partition):
+        while at < end and not reader.is_at_end(partition):
+            for message in reader.take(partition):
                 at, heard_s = (message.offset() or 0) + 1, clock.monotonic_s()
                 headers: Any = dict(message.headers() or ())
-                if headers.get(_PRODUCER) == name:
-                    yield _Number.unpack(headers[_NUMBER])
-            if reader.is_offset_out_of_range(self._partition):
+                if _PRODUCER in headers:
+                    yield headers
+            if reader.is_offset_out_of_range(partition):
                 # Retention deletes messages while they are read.
-                oldest, _ = self._call_broker(reader.offset_range, self._partition)
+                oldest, _ = self._call_broker(reader.offset_range, partition)
                 at = max(oldest, at)
-                reader.open(self._partition, at)
+                reader.open(partition, at)
             if clock.monotonic_s() > heard_s + _CALL_TIMEOUT_S:
                 raise SinkError(
-                    f"{self._partition_label} cannot be read: no response for {_CALL_TIMEOUT_S:g} s"
+                    f"{self._topic.topic}/{partition} cannot be read: no response for {_CALL_TIMEOUT_S:g} s"
                 )
-        reader.close(self._partition)
+        reader.close(partition)
 
     def _make_consumer(self, isolation: str) -> TopicConsumer:
         settings = {**self._topic.settings, "isolation.level": isolation}

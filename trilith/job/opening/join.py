@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import socket
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,11 +24,12 @@ from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.model.assembly.event_time import EventTimeSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from trilith.ingest.joiner.process import JoinPlan
     from trilith.ingest.joiner.store import JoinState
+    from trilith.ingest.kafka.sink import KafkaSink
     from trilith.ingest.sink import EventSink
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.job_file import LoadedJob
@@ -100,6 +103,7 @@ class _JoinerPartSettings:
     parts: int
     follow: bool
     partitions: int
+    folder: Path
     saved: JoinState | None
 
     def output_partitions(self, available: int | None = None) -> range:
@@ -121,6 +125,7 @@ class _JoinerStreams(NamedTuple):
     actions: Source
     sinks: Sequence[EventSink]
     partitioner: str | None = None
+    before_append: Callable[[JoinState], None] | None = None
 
 
 @contextmanager
@@ -148,17 +153,24 @@ def open_join(
     spec = resolve_join_spec(job, errors)
     if section is None or spec is None:
         errors.reject(("join",), "the job file has no join section; add join: {labels: {click: …}}")
+    if section.joiners not in (None, parts):
+        errors.reject(
+            ("join", "joiners"),
+            f"the job has {section.joiners} joiner(s), not {parts}; start each with --part K/{section.joiners}",
+        )
     folder, consumer = streams_folder(job), joiner_consumer_name(part, parts)
     state = folder / JOINER_STATE / section.examples
     others = [path.name for path in state.glob("*")]
     if any(name not in {joiner_consumer_name(n, parts) for n in range(parts)} for name in others):
         raise JoinStoreError(
             f"the joiner state in {state} was written with a different number of parts "
-            f"({', '.join(sorted(others))}); run the same number of joiners, or join into a new stream"
+            f"({', '.join(sorted(others))}); run the same number of joiners and set join.joiners, or join "
+            "into a new stream"
         )
     workers = workers or max(settings.train.workers, settings.cluster.workers)
     partitions = section.partitions or min(workers, MOST_PARTITIONS)
-    own = _JoinerPartSettings(part, parts, follow, partitions, read_saved_state(state / consumer))
+    saved = read_saved_state(state / consumer)
+    own = _JoinerPartSettings(part, parts, follow, partitions, state / consumer, saved)
     opened = _open_log_streams if section.kafka is None else _open_kafka_streams
     with opened(job, section, errors, own) as streams:
         yield JoinPlan(
@@ -180,6 +192,7 @@ def open_join(
             updates=join_bypass_rule(job),
             event_time=_logged_event_time(job, errors),
             is_feed=is_labeled_recommender(job),
+            before_append=streams.before_append,
         )
 
 
@@ -234,6 +247,7 @@ def _open_kafka_streams(
     job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _JoinerPartSettings
 ) -> Iterator[_JoinerStreams]:
     from trilith.ingest.joiner.process import joiner_consumer_name
+    from trilith.ingest.kafka.claim import Claim, JoinerClaim, joiners_group, other_joiner_error
     from trilith.ingest.kafka.connection import KafkaTopic
     from trilith.ingest.kafka.shared_topic import JoinerShare, SharedTopic
     from trilith.ingest.kafka.sink import KafkaSink
@@ -250,11 +264,12 @@ def _open_kafka_streams(
         vouch=part.follow,
         registry=resolve_registry(kafka, job.document.folder, errors, "join", "kafka"),
         counted_us=TIME,
+        section="join",
     )
     # Joiners that were started by an earlier release keep their requests, which are in all partitions.
     is_shared = part.parts > 1 and (part.saved is None or part.saved.partitioner is not None)
     share = JoinerShare(
-        part.number, part.parts, REQUEST, kafka.partitioner, f"trilith-{section.examples}-joiners"
+        part.number, part.parts, REQUEST, kafka.partitioner, joiners_group(section.examples)
     )
 
     def open_topic_source(name: str) -> Source:
@@ -265,11 +280,9 @@ def _open_kafka_streams(
         open_topic_source(section.impressions),
         open_topic_source(section.actions),
     )
-    sink = partial(
-        KafkaSink,
-        KafkaTopic(kafka.servers, section.examples, settings),
-        joiner_consumer_name(part.number, part.parts),
-    )
+    examples = KafkaTopic(kafka.servers, section.examples, settings)
+    name = joiner_consumer_name(part.number, part.parts)
+    sink = partial(KafkaSink, examples, name, takes_over=False)
     first = sink(part.number)
     if first.topic_partitions < part.partitions:
         shortage = (
@@ -279,9 +292,51 @@ def _open_kafka_streams(
         if section.partitions is not None:
             raise SinkError(f"{shortage}, or lower join.partitions")
         logger.warning("%s", shortage)
-    # Each sink waits for the broker to end the last transaction of its partition.
     with ThreadPoolExecutor() as threads:
-        more = list(threads.map(sink, part.output_partitions(first.topic_partitions)[1:]))
-    yield _JoinerStreams(
-        impressions, actions, [first, *more], kafka.partitioner if is_shared else None
+        sinks = [first, *threads.map(sink, part.output_partitions(first.topic_partitions)[1:])]
+        # A topic that an earlier release wrote twice goes to the joiner that claims it first.
+        if not any(own.last_sequence for own in sinks):
+            names = {joiner_consumer_name(n, part.parts) for n in range(part.parts)}
+            for other in threads.map(first.newest_producer, range(first.topic_partitions)):
+                if other is not None and other not in names:
+                    raise other_joiner_error(section.examples, other)
+    _check_state_is_current(sinks, part, section.examples)
+    has_written = part.saved is not None and part.saved.sequence > 0
+    own = Claim(has_written, part.parts, _folder_identity(part.folder))
+    with JoinerClaim(examples, first.topic_partitions, part.number, own) as claim:
+        # Only now is the previous writer fenced. Each sink waits for the broker to end its last transaction.
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(KafkaSink.take_over, sinks))
+        _check_state_is_current(sinks, part, section.examples)
+
+        def before_append(state: JoinState) -> None:
+            claim.confirm()
+            for own in sinks:
+                own.mark = state.mark
+
+        partitioner = kafka.partitioner if is_shared else None
+        yield _JoinerStreams(impressions, actions, sinks, partitioner, before_append)
+
+
+def _check_state_is_current(
+    sinks: Sequence[KafkaSink], part: _JoinerPartSettings, topic: str
+) -> None:
+    """Raise JoinStoreError if the topic has examples of this part that were written from another folder."""
+    from trilith.ingest.joiner.store import JoinState, has_pending_examples
+
+    state = part.saved or JoinState()
+    mark = state.mark if part.saved is not None and has_pending_examples(part.folder) else None
+    if any(sink.is_ahead_of(state.sequence, mark) for sink in sinks):
+        raise JoinStoreError(
+            f"the joiner state in {part.folder} is behind the examples in topic {topic}, which were written "
+            "from another folder. If that joiner runs, leave it, and set join.joiners so that the server "
+            "runs none. Otherwise, move its folder here, or join into a new topic"
+        )
+
+
+def _folder_identity(folder: Path) -> int:
+    """Return a hash that distinguishes a state folder from its copies, on this machine and on others."""
+    device = next(path for path in folder.absolute().parents if path.exists()).stat().st_dev
+    return zlib.crc32(
+        f"{socket.gethostname()} {device} {folder.resolve()}".encode(errors="replace")
     )

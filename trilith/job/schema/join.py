@@ -64,6 +64,11 @@ class JoinKafkaSection(PydanticSection):
         "crc32",
         default="murmur2",
     )
+    max_outage: Duration = key(
+        "How long a running `trilith join` retries if it cannot reach or write to the broker.",
+        "10m",
+        default=3_600.0,
+    )
     registry: RegistrySection | None = registry_field()
     tls: KafkaTlsSection | None = kafka_tls_field()
     sasl: KafkaSaslSection | None = sasl_field()
@@ -103,6 +108,13 @@ class JoinSection(PydanticSection):
         8,
         ge=1,
         le=MOST_PARTITIONS,
+        default=None,
+    )
+    joiners: int | None = key(
+        "Number of joiners that you start with `trilith join --part K/N`, on any machines. The server then "
+        "runs none. If null, the server runs the only joiner.",
+        4,
+        ge=1,
         default=None,
     )
     labels: dict[str, JoinedLabelSection] = key(

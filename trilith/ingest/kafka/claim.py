@@ -1,0 +1,198 @@
+"""A joiner's claim to its share of an examples topic (docs/design/joiner.md#one-writer).
+
+Joiner K commits its claim as the offset of partition K in a consumer group, and renews it while it runs. The
+offset itself holds the claim, because some brokers drop an offset's metadata. No clocks are compared: a claim
+is alive if it is seen to change.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from trilith.base.clock import SystemClock
+from trilith.base.contexts import CloseOnExit
+from trilith.ingest.errors import JoinStoreError, SinkError
+from trilith.ingest.kafka.connection import import_kafka, make_client
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.ingest.kafka.connection import KafkaTopic
+
+logger = logging.getLogger(__name__)
+
+_CALL_TIMEOUT_S = 30.0
+# A claim that has not been renewed for _EXPIRY_S can be taken over.
+_RENEW_S, _EXPIRY_S = 1.0, 15.0
+# Kafka has no compare-and-swap. Of two simultaneous claims, the later has arrived after this time.
+_SETTLE_S = 0.25
+# Another part is reported as missing after this many renewals without one of its own.
+_MISSING_RENEWALS = 60
+_OFFSET = struct.Struct(">?HIB")
+
+
+class Claim(NamedTuple):
+    """A claim by one of `parts` joiners. `place` is a hash of its state folder, and `beat` is 0 once it stops."""
+
+    has_written: bool
+    parts: int
+    place: int
+    beat: int = 1
+
+
+def joiners_group(examples: str) -> str:
+    return f"trilith-{examples}-joiners"
+
+
+def other_joiner_error(topic: str, joiner: str) -> JoinStoreError:
+    return JoinStoreError(
+        f"topic {topic} belongs to another joiner ({joiner}), whose examples this one would duplicate. Run "
+        "each part once, with its folder, and set join.joiners so that the server runs none. To change "
+        "the number of joiners, join into a new topic"
+    )
+
+
+class JoinerClaim(CloseOnExit):
+    """The claim of joiner `part` to a topic with so many `partitions`. A thread renews it until close()."""
+
+    def __init__(self, topic: KafkaTopic, partitions: int, part: int, claim: Claim) -> None:
+        """Acquire the claim. Raises JoinStoreError if another joiner writes the same examples."""
+        self._topic, self._partitions, self._part = topic.topic, partitions, part
+        self._claim, self._has_written = claim, claim.has_written
+        self._kafka, self._clock = import_kafka(), SystemClock()
+        group = joiners_group(topic.topic)
+        self._group = make_client("Consumer", {**topic.consumer_settings(), "group.id": group})
+        self._lock, self._stop = threading.Lock(), threading.Event()
+        # Until when no other joiner can take over, or None if the group has never been available.
+        self._safe_until_s: float | None = None
+        # The other parts' latest claims, each with the renewal at which it was first seen.
+        self._others: dict[int, tuple[Claim | None, int]] = {}
+        self._renewals = 0
+        self._thread = threading.Thread(target=self._keep_renewed, name="join-claim", daemon=True)
+        try:
+            self._acquire()
+        except SinkError as error:
+            logger.warning(
+                "%s. A second joiner is detected only if it starts after the first example; allow access "
+                "to consumer group %s",
+                error,
+                group,
+            )
+        except JoinStoreError:
+            self._release()
+            raise
+        self._thread.start()
+
+    def confirm(self) -> None:
+        """Check that the claim still holds, before an append. Raises JoinStoreError, or SinkError if unknown."""
+        if self._safe_until_s is not None and self._clock.monotonic_s() > self._safe_until_s:
+            self._renew()
+        self._has_written = True
+
+    def close(self) -> None:
+        self._stop.set()
+        self._thread.join(_EXPIRY_S / 3)
+
+    def _acquire(self) -> None:
+        rivals, end_s = self._rivals(self._read()), self._clock.monotonic_s() + _EXPIRY_S
+        if rivals:
+            logger.info("waiting up to %g s for another joiner's claim to expire", _EXPIRY_S)
+        while rivals and self._clock.monotonic_s() < end_s:
+            self._stop.wait(_SETTLE_S)
+            before, rivals = rivals, self._rivals(self._read())
+            for part, rival in rivals.items():
+                if rival != before.get(part):
+                    raise self._rejection(part, rival)
+        expired = {part: rival._replace(beat=0) for part, rival in rivals.items()}
+        self._write({**expired, self._part: self._claim})
+        self._safe_until_s = float("-inf")
+        self._stop.wait(_SETTLE_S)
+        self._renew()
+
+    def _renew(self) -> None:
+        with self._lock:
+            began_s, claims = self._clock.monotonic_s(), self._read()
+            rivals, held = self._rivals(claims), claims.get(self._part, self._claim)
+            if self._safe_until_s is not None and held.place != self._claim.place:
+                rivals[self._part] = held  # it may have written examples, even if it has stopped
+            if rivals:
+                raise self._rejection(*rivals.popitem())
+            self._renewals += 1
+            beat = self._renewals % 255 + 1
+            self._write(
+                {self._part: self._claim._replace(has_written=self._has_written, beat=beat)}
+            )
+            self._safe_until_s = began_s + _EXPIRY_S / 2
+            self._report_missing_parts(claims)
+
+    def _report_missing_parts(self, claims: Mapping[int, Claim]) -> None:
+        for part in range(self._claim.parts):
+            if part not in self._others or self._others[part][0] != claims.get(part):
+                self._others[part] = claims.get(part), self._renewals
+            elif self._renewals == self._others[part][1] + _MISSING_RENEWALS:
+                logger.warning(
+                    "joiner %d/%d is not running, so its share of the impressions waits; start it",
+                    part + 1,
+                    self._claim.parts,
+                )
+
+    def _keep_renewed(self) -> None:
+        while not self._stop.wait(_RENEW_S):
+            try:
+                with suppress(SinkError):
+                    self._renew()
+            except JoinStoreError:
+                self._safe_until_s = float("-inf")  # so that confirm() raises it
+        self._release()
+
+    def _release(self) -> None:
+        with suppress(SinkError):  # the claim expires instead
+            held = self._read().get(self._part)
+            if held is not None and held.place == self._claim.place:
+                has_written = held.has_written or self._has_written
+                self._write({self._part: held._replace(has_written=has_written, beat=0)})
+
+    def _rivals(self, claims: Mapping[int, Claim]) -> dict[int, Claim]:
+        """Return the conflicting claims of joiners that may be running. Raise if one has written examples."""
+        rivals = {}
+        for part, claim in claims.items():
+            is_same_layout = claim.parts == self._claim.parts
+            if is_same_layout and part != self._part:
+                continue
+            if claim.has_written and not (is_same_layout and self._has_written):
+                raise self._rejection(part, claim)
+            if claim.beat and claim.place != self._claim.place:
+                rivals[part] = claim
+        return rivals
+
+    def _rejection(self, part: int, claim: Claim) -> JoinStoreError:
+        return other_joiner_error(self._topic, f"part {part + 1}/{claim.parts}")
+
+    def _read(self) -> dict[int, Claim]:
+        wanted = [self._kafka.TopicPartition(self._topic, n) for n in range(self._partitions)]
+        return {
+            entry.partition: Claim(*_OFFSET.unpack(entry.offset.to_bytes(_OFFSET.size)))
+            for entry in self._call("committed", wanted, timeout=_CALL_TIMEOUT_S)
+            if entry.offset >= 0
+        }
+
+    def _write(self, claims: Mapping[int, Claim]) -> None:
+        offsets = [
+            self._kafka.TopicPartition(self._topic, part, int.from_bytes(_OFFSET.pack(*claim)))
+            for part, claim in claims.items()
+        ]
+        self._call("commit", offsets=offsets, asynchronous=False)
+
+    def _call(self, method: str, *arguments: object, **named: object) -> list[Any]:
+        try:
+            entries: list[Any] = getattr(self._group, method)(*arguments, **named)
+            error = next((entry.error for entry in entries if entry.error is not None), None)
+        except self._kafka.KafkaException as failure:
+            error = failure.args[0]
+        if error is not None:
+            raise SinkError(f"cannot claim topic {self._topic}: {error.str()}")
+        return entries
