@@ -26,6 +26,7 @@ from trilith.ingest.events_service.server import EventsLimits, EventsServer
 from trilith.ingest.log.retention import Retention, committed_offsets
 from trilith.ingest.log.writer import LogSettings
 from trilith.ingest.sources.log_source import LogSource
+from trilith.ingest.stream.events import read_with_context
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -134,6 +135,9 @@ def test_reading_deleted_records_raises_unless_skip_lost_is_set(server: EventsSe
     lost = sum(chunk.skipped for chunk in found)
     assert lost > 50
     assert numbers(found, 50) == list(range(50 + lost, 400))
+    # A restart rereads earlier records, but does not need them.
+    resumed = read_with_context(lambda at: source.read(old, at), 50 + lost, 1_000)
+    assert numbers(resumed, 50 + lost) == list(range(50 + lost, 400))
 
 
 def test_records_that_a_job_still_needs_are_retained(server: EventsServer, tmp_path: Path) -> None:

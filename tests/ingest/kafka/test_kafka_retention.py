@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pytest
@@ -28,8 +28,8 @@ pytestmark = pytest.mark.system
 DAY_US = 86_400_000_000
 
 
-def open_source(broker: MockCluster, *, follow: bool = False) -> KafkaTopicSource:
-    view = KafkaSettings(columns=("item", "time"), follow=follow)
+def open_source(broker: MockCluster, **settings: Any) -> KafkaTopicSource:
+    view = KafkaSettings(columns=("item", "time"), **{"follow": False, **settings})
     return KafkaTopicSource(KafkaTopic(broker.servers, "clicks"), view)
 
 
@@ -40,13 +40,20 @@ def resume(source: Source, begin: int) -> list[int]:
 
 
 @pytest.mark.parametrize("oldest", [1_500, 2_000, 2_001])
-def test_job_resumes_unless_an_unread_message_was_deleted(oldest: int) -> None:
+def test_job_resumes_unless_an_unread_message_was_deleted(
+    oldest: int, caplog: pytest.LogCaptureFixture
+) -> None:
     broker = MockCluster()
     broker.make_topic("clicks")
     rows = [json.dumps({"item": n, "time": 20_000 * DAY_US + n}).encode() for n in range(2_100)]
     for begin, end in ((0, oldest), (oldest, len(rows))):
         produce(broker.servers, "clicks", rows[begin:end])
     broker.delete_before("clicks", 0, oldest)
+    skipping = open_source(broker, skip_lost=True)
+    skipping.resume({"clicks/0": 2_000}, None)
+    assert resume(skipping, 2_000) == [*range(max(oldest, 2_000), 2_100)]
+    warning = "clicks/0: skipping 1 messages that were deleted unread"
+    assert caplog.messages == ([warning] if oldest > 2_000 else [])
     source = open_source(broker)
     if oldest > 2_000:
         with pytest.raises(SourceError, match="at record 2000: the next 1 messages were deleted"):

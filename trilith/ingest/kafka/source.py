@@ -28,7 +28,7 @@ from trilith.ingest.sources.stored_columns import nested_column_names
 from trilith.ingest.stream.events import PREVIEWED_RECORDS, chunks_for_lost_range, idle_marker_chunk
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from confluent_kafka import Message
 
@@ -100,6 +100,7 @@ class KafkaTopicSource:
         self._identity = TopicIdentity(topic, self._clock) if view.follow else None
         # The truncated partitions, each with the offset up to which it had been read.
         self._truncated: set[tuple[str, int]] = set()
+        self._trained: dict[str, int] = {}
         self._discover_partitions(view.begin, _CALL_TIMEOUT_S)
 
     @property
@@ -124,6 +125,11 @@ class KafkaTopicSource:
             ):
                 self._names[int(found["number"])] = partition
         return []
+
+    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        """Record which messages were trained on, so that their deletion is not reported as a loss."""
+        del event_ts_us
+        self._trained.update(learned)
 
     def count_records(self, partition: str) -> int:
         """Return the number of records ever written to a partition, including those that were deleted."""
@@ -311,7 +317,7 @@ class KafkaTopicSource:
 
         silent_s: Seconds since the last message. cut_off_at: The offset where the log was truncated, if any.
         """
-        number, _ = self._parse_partition_name(partition)
+        number, first = self._parse_partition_name(partition)
         oldest, end = self._offset_bounds(number)
         if cut_off_at is not None and oldest <= offset:
             self._handle_truncation(partition, offset, min(end, cut_off_at), is_same=True)
@@ -328,7 +334,9 @@ class KafkaTopicSource:
                 f"the next {lost:,} messages were deleted before they were read; increase the topic's "
                 f"retention, or set {self._view.section}.{SKIP_DELETED} message",
             )
-        logger.warning("%s: skipping %d messages that were deleted unread", partition, lost)
+        lost = min(lost, oldest - first - self._trained.get(partition, 0) // self._payload.stride)
+        if lost > 0:
+            logger.warning("%s: skipping %d messages that were deleted unread", partition, lost)
         return oldest
 
     def _handle_truncation(self, partition: str, offset: int, end: int, *, is_same: bool) -> None:
@@ -364,10 +372,11 @@ class KafkaTopicSource:
                 numbers = self._consumer.partitions(timeout_s)
             except import_kafka().KafkaException as error:
                 reason = self._consumer.newest_error or error.args[0].str()
+                keys = "join.kafka" if self._view.section == "join" else "source"
                 raise SourceError(
                     self._topic.topic,
                     0,
-                    f"no broker responds at {self._topic.servers} ({reason}); check source.servers, tls "
+                    f"no broker responds at {self._topic.servers} ({reason}); check {keys}.servers, tls "
                     "and sasl",
                     is_outage=True,
                 ) from error
