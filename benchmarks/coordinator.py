@@ -197,7 +197,7 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
 def pruning_s(folder: Path, shards: int, kept: int) -> float:
     """Return the CPU seconds of one pruning of a store that keeps so many checkpoints. Its files are empty."""
     location, description = open_location(str(folder)), ModelDescription(1, {}, {})
-    policy = MaintenancePolicy(KeepSection(checkpoints=kept))
+    policy = MaintenancePolicy(KeepSection.only(kept))
     cursors = [Cursor(epoch, 1) for epoch in range(1, kept + policy.prune_checkpoints + 1)]
     for count, at in enumerate(cursors, start=1):
         first = count - 1 - (count - 1) % policy.compact_after.blocks

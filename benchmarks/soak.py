@@ -99,7 +99,11 @@ def write_job(folder: Path, serve: int, events: int) -> Path:
         "model": {"kind": "fm", "dim": 8},
         "train": {"grain": "batch"},
         "serve": {"listen": f"127.0.0.1:{serve}"},
-        "store": {"url": "store", "checkpoint_every": "5s", "keep": {"checkpoints": 5}},
+        "store": {
+            "url": "store",
+            "checkpoint_every": "5s",
+            "keep": {"checkpoints": 5, "history": None},
+        },
         "cluster": {
             "replicas": 2,
             "start_timeout": "5m",

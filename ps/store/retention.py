@@ -164,7 +164,7 @@ def prune(
     inventory = catalog.take_inventory()  # 3
     left = plan_pruning(
         inventory,
-        KeepSection(checkpoints=None),
+        KeepSection.only(),
         now_us=now_us,
         chains=chains,
         writing_since=writing_since,

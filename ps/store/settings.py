@@ -1,6 +1,6 @@
 """The `store` and `init_from` sections of the job file."""
 
-from typing import Annotated
+from typing import Annotated, Self
 
 from trilith.base.errors import SpecError
 from trilith.base.section import Count, Duration, Size, Text, at_most, key, section, written_as
@@ -34,7 +34,7 @@ class KeepSection:
         "growing intervals. `age` and `bytes` also apply to them. If null, none are kept.",
         "7d",
         name="history",
-        default=None,
+        default=86_400.0,
     )
     copies: float | None = key(
         "Maximum total size of all checkpoints, as a multiple of the model's size. To meet it, recent "
@@ -43,8 +43,15 @@ class KeepSection:
         20,
         ge=6,
         le=1_000_000,
-        default=None,
+        default=30.0,
     )
+
+    @classmethod
+    def only(
+        cls, checkpoints: int | None = None, age_s: float | None = None, size: int | None = None
+    ) -> Self:
+        """Return a policy with only these limits, instead of a job's defaults for the others."""
+        return cls(checkpoints, age_s, size, history_s=None, copies=None)
 
     def check(self) -> None:
         """Raise SpecError if a limit is zero or negative."""
@@ -105,7 +112,7 @@ class StoreSection:
     keep: KeepSection = key(
         "Retention policy, which limits the checkpoints that are kept.",
         {"history": "1d", "bytes": "50GiB"},
-        default=KeepSection(history_s=86_400.0, copies=30.0),
+        default=KeepSection(),
     )
     compact_after: CompactSection = key(
         "Thresholds for compacting incremental checkpoint blocks into a new full snapshot.",

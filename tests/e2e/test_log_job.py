@@ -169,7 +169,7 @@ def test_log_retains_the_records_needed_by_the_oldest_checkpoint(tmp_path: Path)
         tmp_path,
         source={"format": "log", "path": "clicks"},
         label=LABEL,
-        store={"url": "store", "keep": {"checkpoints": 1}},
+        store={"url": "store", "keep": {"checkpoints": 1, "history": None}},
     )
     plan = resolve_plan(load_job(job))
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:

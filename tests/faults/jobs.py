@@ -110,7 +110,7 @@ def write_job(
         job["store"] = {
             "url": str(store),
             "checkpoint_every": "10ms",
-            "keep": {"checkpoints": 20},
+            "keep": {"checkpoints": 20, "history": None},
             "compact_after": {"blocks": 8},
         }
     file = folder / f"{model}-{shards}-{'saved' if store else 'plain'}.yaml"

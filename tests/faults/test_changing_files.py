@@ -49,7 +49,7 @@ def write_job(folder: Path, logs: Path, shards: int, *, follow: bool) -> Path:
         "store": {
             "url": str(folder / "store"),
             "checkpoint_every": "10ms",
-            "keep": {"checkpoints": 20},
+            "keep": {"checkpoints": 20, "history": None},
             "compact_after": {"blocks": 8},
         },
         "serve": {"listen": "127.0.0.1:0", "sync_interval": "10ms"},

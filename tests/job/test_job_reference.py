@@ -102,3 +102,18 @@ def test_an_unknown_key_is_rejected_with_a_suggestion() -> None:
     found = CliRunner().invoke(app, ["job", "reference", "train.batch_sise"])
     assert found.exit_code == 2
     assert "batch_size?" in found.stderr
+
+
+def test_setting_one_key_of_a_section_changes_no_other_default() -> None:
+    defaults = {
+        f"{section.__name__}.{name}": field.get_default(call_default_factory=True)
+        for section in set(sections(JobSettings))
+        for name, field in keys_of(section).items()
+    }
+    nested = {
+        name: value
+        for name, value in defaults.items()
+        if is_dataclass(value) or isinstance(value, BaseModel | dict)
+    }
+    assert {"StoreSection.keep", "RolesSection.coordinator"} <= nested.keys()
+    assert [name for name, value in nested.items() if value != type(value)()] == []

@@ -105,7 +105,20 @@ def test_all_keys_of_the_store_section_are_read() -> None:
         KeepSection(None, 86_400.0, 20 << 30),
         CompactSection(0.5, 10, 1 << 30),
     )
-    assert describe_store(plan).endswith("kept: 1d back, within 20GiB")
+    assert describe_store(plan).endswith("1d back, within 20GiB, within 30 times the model's size")
+
+
+@pytest.mark.parametrize(
+    ("keep", "expected"),
+    [
+        ({"checkpoints": 5}, (5, None, None, 86_400.0, 30.0)),
+        ({"history": "7d"}, (1_000, None, None, 604_800.0, 30.0)),
+        ({"copies": 10}, (1_000, None, None, 86_400.0, 10.0)),
+        ({"history": None, "copies": None}, (1_000, None, None, None, None)),
+    ],
+)
+def test_retention_keys_that_are_left_out_keep_their_defaults(keep, expected) -> None:
+    assert plan_of(store={"url": "a", "keep": keep}).store.keep == KeepSection(*expected)
 
 
 def test_store_argument_overrides_the_jobs_store_url() -> None:

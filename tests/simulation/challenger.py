@@ -40,6 +40,6 @@ class Challenger:
         cluster = self._cluster
         for name in (*manifest_file_names(manifest), manifest_name(manifest.at)):
             self.store.create(name, cluster.store.read(name))
-        keep = KeepSection(cluster.setup.keep_checkpoints)
+        keep = KeepSection.only(cluster.setup.keep_checkpoints)
         if len(self.store.list("commits")) > 2 * keep.checkpoints:
             prune(CheckpointCatalog(self.store), keep, now_us=cluster.scheduler.now_us())

@@ -78,7 +78,7 @@ def save_engine_to_store(
     Raises StoreInUseError if a job is running on the store, or another StoreError.
     """
     spec, clock, snapshot = engine.spec, engine.clock, None
-    section = StoreSection(url, keep=KeepSection(checkpoints=None))
+    section = StoreSection(url, keep=KeepSection.only())
     store = CheckpointStore(spec.name, section, clock=clock, notify=notify, successor=False)
     try:
         location = open_location(url)
@@ -125,7 +125,7 @@ def save_engine_to_store(
         yield snapshot
         kept = () if overwrite else found.manifests.keys() - saves.keys()
         with store.maintenance_paused():
-            prune(catalog, KeepSection(checkpoints=1), now_us=clock.now_us(), pinned=kept)
+            prune(catalog, KeepSection.only(checkpoints=1), now_us=clock.now_us(), pinned=kept)
     finally:
         store.close()
 

@@ -180,7 +180,7 @@ class OfflineStore:
         from trilith.ps.store.settings import KeepSection
 
         check_is_store(self.location)
-        keep = KeepSection(keep_checkpoints, keep_age_s, keep_bytes)
+        keep = KeepSection.only(keep_checkpoints, keep_age_s, keep_bytes)
         keep.check()
         return prune(self.location, keep, dry_run=dry_run, clock=self.clock)
 

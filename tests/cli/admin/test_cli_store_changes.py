@@ -98,7 +98,7 @@ def test_prune_deletes_nothing_of_a_running_job_if_taking_the_lease_fails(
     with changes.hold_lease(location, "job", above=0):
         monkeypatch.setattr(changes, "acquire_lease", time_out)
         with pytest.raises(StoreUnavailableError):
-            changes.prune(location, KeepSection(2), dry_run=False, clock=SystemClock())
+            changes.prune(location, KeepSection.only(2), dry_run=False, clock=SystemClock())
     assert len(CheckpointCatalog(location).checkpoints()) == 7
 
 

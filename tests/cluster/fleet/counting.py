@@ -56,7 +56,11 @@ def write_job(folder: Path, *, rest_s: float = 0.0, **sections: Any) -> Path:
         "model": {"kind": "counting"},
         "train": {"active_workers": "all"},
         "serve": {"listen": "127.0.0.1:0", "sync_interval": "200ms"},
-        "store": {"url": "kept", "checkpoint_every": "500ms", "keep": {"checkpoints": 20}},
+        "store": {
+            "url": "kept",
+            "checkpoint_every": "500ms",
+            "keep": {"checkpoints": 20, "history": None},
+        },
         **sections,
     }
     if rest_s:

@@ -27,7 +27,11 @@ def write_job(folder: Path, admin: str, *, standbys: int, store: str = "kept") -
         statistics=counting.STATISTICS_OF_ITEMS,
         train={"batch_size": BATCH, "active_workers": "all"},
         admin={"listen": admin},
-        store={"url": store, "checkpoint_every": "500ms", "keep": {"checkpoints": 20}},
+        store={
+            "url": store,
+            "checkpoint_every": "500ms",
+            "keep": {"checkpoints": 20, "history": None},
+        },
         cluster={
             "shards": SHARDS,
             "standbys": standbys,

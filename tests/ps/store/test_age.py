@@ -52,7 +52,7 @@ def epochs_to_prune(
         manifests={manifest.at: manifest for manifest in manifests},
         manifest_files={manifest.at: None for manifest in manifests},  # type: ignore[misc]
     )
-    policy = KeepSection(age_s=LIMIT_S, **limits)
+    policy = KeepSection(age_s=LIMIT_S, history_s=None, copies=None, **limits)
     found = plan_pruning(inventory, policy, now_us=clock.now_us(), ages=ages)
     return [at.epoch for at in found.checkpoints], found.doubtful
 
@@ -85,7 +85,7 @@ def test_memory_is_bounded_by_the_checkpoints_that_are_kept(age_s: float | None)
         kept = [*kept[-4:], make_manifest(epoch, [], created_us=clock.now_us())]
         ages.record(kept[-1])
         inventory = Inventory(manifests={manifest.at: manifest for manifest in kept})
-        plan_pruning(inventory, KeepSection(age_s=age_s), now_us=clock.now_us(), ages=ages)
+        plan_pruning(inventory, KeepSection.only(age_s=age_s), now_us=clock.now_us(), ages=ages)
     assert len(ages) == len(kept)
 
 

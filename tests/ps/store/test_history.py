@@ -42,6 +42,6 @@ def test_clock_jump_does_not_expire_older_checkpoints():
 
 
 def test_explicit_retention_limits_are_enforced():
-    assert max(map(len, ages(range(300), KeepSection(checkpoints=17)))) == 17
+    assert max(map(len, ages(range(300), KeepSection.only(checkpoints=17)))) == 17
     assert max(map(len, ages(range(300), replace(KEEP, bytes=19)))) == 19
     assert 17 < max(map(max, ages(range(300), replace(KEEP, age_s=3_600)))) <= 60

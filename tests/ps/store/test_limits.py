@@ -92,26 +92,26 @@ def test_checkpoint_age_ignores_clock_jumps_beyond_the_age_limit():
 
 @pytest.mark.parametrize(("most_bytes", "kept"), [(19, 1), (20, 2), (29, 2), (30, 3)])
 def test_checkpoints_may_fill_the_size_limit_exactly(most_bytes, kept):
-    assert len(kept_ages([0, 1, 2, 3], KeepSection(bytes=most_bytes))) == kept
+    assert len(kept_ages([0, 1, 2, 3], KeepSection.only(size=most_bytes))) == kept
 
 
 def test_retention_scan_continues_past_snapshots_and_expired_checkpoints():
-    assert kept_ages([0, 1, 2, 3], KeepSection(3), pinned=[Cursor(3, 1)]) == [0, 1, 2]
-    assert kept_ages([0, 50, 5, 10, 11], KeepSection(age_s=10.0)) == [0, 5, 10]
+    assert kept_ages([0, 1, 2, 3], KeepSection.only(3), pinned=[Cursor(3, 1)]) == [0, 1, 2]
+    assert kept_ages([0, 50, 5, 10, 11], KeepSection.only(age_s=10.0)) == [0, 5, 10]
 
 
 def test_only_retained_checkpoints_are_flagged_for_uncertain_age():
     manifests, keep = (
         manifests_at(2_000, 1_100.5, 1_100, 1_090, 1_089, 500, 400),
-        KeepSection(6, age_s=10.0),
+        KeepSection.only(6, age_s=10.0),
     )
     assert pruning_plan(manifests, keep, 1_100).doubtful == 3
     assert pruning_plan(manifests, keep, 1_100, pinned=[manifests[5].at]).doubtful == 2
-    assert pruning_plan(manifests, KeepSection(6), 1_100).doubtful == 0
+    assert pruning_plan(manifests, KeepSection.only(6), 1_100).doubtful == 0
 
 
 def test_checkpoint_spacing_doubles_up_to_a_quarter_of_the_retention_period():
-    keep = KeepSection(1, history_s=64.0)
+    keep = KeepSection(1, history_s=64.0, copies=None)
     assert kept_ages(range(100), keep) == [0, 1, 2, 4, 8, 16, 32, 48, 64]
     assert kept_ages(range(9), keep) == [0, 1, 2, 4, 8]
     assert kept_ages(range(0, 900, 100), keep) == [0, 100, 200, 300, 400]
@@ -119,7 +119,7 @@ def test_checkpoint_spacing_doubles_up_to_a_quarter_of_the_retention_period():
 
 @pytest.mark.parametrize(("size", "kept"), [(16 << 20, 8), ((16 << 20) + 1, 7), (1 << 30, 2)])
 def test_size_limit_allows_at_least_128_mib_and_two_of_six_model_copies(size, kept):
-    assert len(kept_ages(range(9), KeepSection(copies=6), size=size)) == kept
+    assert len(kept_ages(range(9), KeepSection(history_s=None, copies=6), size=size)) == kept
 
 
 @pytest.mark.parametrize(

@@ -147,7 +147,7 @@ def test_abandoned_compaction_leaves_no_files_and_is_retried(tmp_path, monkeypat
 
 
 def test_fenced_writer_deletes_nothing(tmp_path: Path) -> None:
-    policy = MaintenancePolicy(keep=KeepSection(checkpoints=1), prune_checkpoints=1 << 30)
+    policy = MaintenancePolicy(keep=KeepSection.only(checkpoints=1), prune_checkpoints=1 << 30)
     saved = Saved(str(tmp_path), policy)
     saved.save(3)
     successor = acquire_lease(
@@ -212,7 +212,7 @@ def test_each_failure_kind_is_reported_once_and_pruning_continues(
         return compact(*args, **kwargs)
 
     monkeypatch.setattr(maintenance_module, "compact", sometimes)
-    policy = replace(KEEP_ALL, keep=KeepSection(checkpoints=2), prune_checkpoints=5)
+    policy = replace(KEEP_ALL, keep=KeepSection.only(checkpoints=2), prune_checkpoints=5)
     saved = Saved(str(tmp_path), retrying_policy(policy, first_s=1e-4))
     saved.save(1)
     until(lambda: not errors and saved.maintenance.error is None)
@@ -256,7 +256,7 @@ def test_retry_delay_doubles_up_to_a_minute(saved: Saved) -> None:
 
 
 def test_store_usage_is_known_at_startup_and_after_pruning(tmp_path: Path) -> None:
-    policy = replace(KEEP_ALL, keep=KeepSection(checkpoints=2))
+    policy = replace(KEEP_ALL, keep=KeepSection.only(checkpoints=2))
     saved = Saved(str(tmp_path), policy)
     saved.save(6)
     written = saved.maintenance.stored.bytes
@@ -323,7 +323,7 @@ def test_small_changes_are_merged_without_rewriting_the_model(saved: Saved) -> N
         bases(saved.location),
     )
     after = CompactSection(blocks=10, share=1_000)
-    policy = MaintenancePolicy(KeepSection(checkpoints=12), after, compact_least_bytes=1)
+    policy = MaintenancePolicy(KeepSection.only(checkpoints=12), after, compact_least_bytes=1)
     [follower] = restore_shards(location, catalog.newest_intact(), [saved.shard.spec])
     feed = StoredBlocks(location, model="m", clock=saved.clock, poll_every_s=0)
     for step in range(40):

@@ -84,17 +84,17 @@ def store() -> Location:
     ("policy", "left"),
     [
         (KeepSection(), range(1, 13)),
-        (KeepSection(checkpoints=3), range(10, 13)),
-        (KeepSection(checkpoints=1), [12]),
-        (KeepSection(checkpoints=100), range(1, 13)),
-        (KeepSection(age_s=5), range(7, 13)),
-        (KeepSection(age_s=0.5), [12]),
-        (KeepSection(checkpoints=3, age_s=5), range(10, 13)),
+        (KeepSection.only(checkpoints=3), range(10, 13)),
+        (KeepSection.only(checkpoints=1), [12]),
+        (KeepSection.only(checkpoints=100), range(1, 13)),
+        (KeepSection.only(age_s=5), range(7, 13)),
+        (KeepSection.only(age_s=0.5), [12]),
+        (KeepSection.only(checkpoints=3, age_s=5), range(10, 13)),
         # Two shards of a base and four blocks; then of a base and four blocks less.
-        (KeepSection(bytes=100), range(9, 13)),
-        (KeepSection(bytes=199), range(9, 13)),
-        (KeepSection(bytes=1), [12]),
-        (KeepSection(bytes=1000), range(1, 13)),
+        (KeepSection.only(size=100), range(9, 13)),
+        (KeepSection.only(size=199), range(9, 13)),
+        (KeepSection.only(size=1), [12]),
+        (KeepSection.only(size=1000), range(1, 13)),
     ],
 )
 def test_a_checkpoint_beyond_any_limit_is_deleted(
@@ -108,7 +108,7 @@ def test_a_checkpoint_beyond_any_limit_is_deleted(
 
 def test_files_are_deleted_with_the_last_checkpoint_that_needs_them(store: Location) -> None:
     before = set(names(store))
-    plan = run_prune(store, KeepSection(checkpoints=2))
+    plan = run_prune(store, KeepSection.only(checkpoints=2))
     # 11 and 12 begin at base 8.
     assert set(names(store)) & before == {
         *(base_name(s, Cursor(8, 1)) for s in range(2)),
@@ -120,29 +120,29 @@ def test_files_are_deleted_with_the_last_checkpoint_that_needs_them(store: Locat
 
 def test_a_dry_run_deletes_nothing_and_returns_the_same_plan(store: Location) -> None:
     before = names(store)
-    planned = run_prune(store, KeepSection(checkpoints=2), dry_run=True)
+    planned = run_prune(store, KeepSection.only(checkpoints=2), dry_run=True)
     assert names(store) == before
-    assert run_prune(store, KeepSection(checkpoints=2)) == planned
-    assert run_prune(store, KeepSection(checkpoints=2)) == PrunePlan()
+    assert run_prune(store, KeepSection.only(checkpoints=2)) == planned
+    assert run_prune(store, KeepSection.only(checkpoints=2)) == PrunePlan()
 
 
 def test_a_snapshot_keeps_its_checkpoint_until_it_is_deleted(location: Location) -> None:
     put(location, history())
     create_snapshot(CheckpointCatalog(location), "before-sale", Cursor(6, 1), now_us=START_US)
-    run_prune(location, KeepSection(checkpoints=2))
+    run_prune(location, KeepSection.only(checkpoints=2))
     assert epochs(location) == [6, 11, 12]
     # Even where its commit is lost.
     location.delete([manifest_name(Cursor(6, 1))])
-    run_prune(location, KeepSection(checkpoints=2))
+    run_prune(location, KeepSection.only(checkpoints=2))
     assert epochs(location) == [6, 11, 12]
     delete_snapshot(location, "before-sale")
-    run_prune(location, KeepSection(checkpoints=2))
+    run_prune(location, KeepSection.only(checkpoints=2))
     assert epochs(location) == [11, 12]
     assert block_name(0, Cursor(6, 1)) not in names(location)
 
 
 def test_a_pinned_checkpoint_is_kept(store: Location) -> None:
-    policy = KeepSection(checkpoints=1)
+    policy = KeepSection.only(checkpoints=1)
     prune(CheckpointCatalog(store), policy, now_us=START_US, pinned=[Cursor(3, 1), Cursor(99, 9)])
     assert epochs(store) == [3, 12]
 
@@ -155,7 +155,7 @@ def test_chains_of_the_live_writer_are_kept(store: Location) -> None:
     back = [chain(shard, 4, [5, 6]) for shard in range(2)]
     found = prune(
         CheckpointCatalog(store),
-        KeepSection(checkpoints=1),
+        KeepSection.only(checkpoints=1),
         now_us=START_US,
         chains=[*fresh, *back],
     )
@@ -207,7 +207,7 @@ def test_pruning_deletes_temp_files_old_leases_and_old_corrupt_manifests(tmp_pat
     (tmp_path / f"blocks/shard-0000/x{UNFINISHED}1-1").write_bytes(b"half")
     location.write(manifest_name(Cursor(2, 1)), [b"damaged"])
     location.write(manifest_name(Cursor(11, 1)), [b"damaged"])
-    plan = run_prune(location, KeepSection(checkpoints=4))
+    plan = run_prune(location, KeepSection.only(checkpoints=4))
     assert sorted(plan.leftovers) == [
         f"blocks/shard-0000/x{UNFINISHED}1-1",
         *(lease_name(generation) for generation in (1, 2, 3)),
@@ -224,21 +224,21 @@ def test_nothing_is_deleted_if_a_manifest_or_snapshot_is_unreadable(store: Locat
     whole = store.read("snapshots/good.snapshot")
     store.write("snapshots/good.snapshot", [whole[:-1]])
     with pytest.raises(CorruptFileError, match="nothing was deleted"):
-        run_prune(store, KeepSection(checkpoints=1))
+        run_prune(store, KeepSection.only(checkpoints=1))
     delete_snapshot(store, "good")
     foreign = encode_record(FileKind.MANIFEST, manifest_to_fields(make_manifest(5)))
     content = bytearray(foreign[:-16])
     content[4] = VERSION + 1
     store.write(manifest_name(Cursor(5, 1)), [content, xxhash.xxh3_128_digest(bytes(content))])
     with pytest.raises(StoreError, match="nothing was deleted"):
-        run_prune(store, KeepSection(checkpoints=1))
+        run_prune(store, KeepSection.only(checkpoints=1))
     assert names(store) == before
 
 
 def test_a_store_without_a_checkpoint_keeps_everything(store: Location) -> None:
     store.delete([name for name in names(store) if name.startswith("commits")])
     before = names(store)
-    assert run_prune(store, KeepSection(checkpoints=1)) == PrunePlan()
+    assert run_prune(store, KeepSection.only(checkpoints=1)) == PrunePlan()
     assert names(store) == before
 
 
@@ -263,13 +263,13 @@ def test_crash_between_steps_leaves_every_checkpoint_intact(location: Location, 
     with pytest.raises(KilledError):
         prune(
             CheckpointCatalog(location),
-            KeepSection(checkpoints=2),
+            KeepSection.only(checkpoints=2),
             now_us=START_US + 1,
             on_step=crash,
         )
     assert done == STEPS[: STEPS.index(last) + 1]
     assert {3, 5, 6} <= set(epochs(location))
-    run_prune(location, KeepSection(checkpoints=2))
+    run_prune(location, KeepSection.only(checkpoints=2))
     assert epochs(location) == [3, 5, 6]
     # A base and its two blocks, three older blocks, three commits, a snapshot.
     assert len(names(location)) == 3 + 3 + 3 + 1
@@ -289,7 +289,7 @@ def test_crash_within_any_step_leaves_every_checkpoint_intact(
             assert {11, 12} <= set(epochs(store)), deleted
 
     monkeypatch.setattr(store, "delete", check)
-    run_prune(store, KeepSection(checkpoints=2))
+    run_prune(store, KeepSection.only(checkpoints=2))
     assert len(deleted) == 10 + 18
 
 
@@ -298,7 +298,7 @@ def test_a_snapshot_made_while_pruning_keeps_its_files(store: Location) -> None:
         if step == "prune.1":
             create_snapshot(CheckpointCatalog(store), "late", Cursor(2, 1), now_us=START_US)
 
-    prune(CheckpointCatalog(store), KeepSection(checkpoints=1), now_us=START_US, on_step=make)
+    prune(CheckpointCatalog(store), KeepSection.only(checkpoints=1), now_us=START_US, on_step=make)
     assert epochs(store) == [2, 12]
 
 
@@ -331,7 +331,7 @@ def test_exactly_the_needed_files_are_kept_after_any_operations(tmp_path: Path, 
         if draw.random() < 0.2:
             checkpoints = draw.choice([None, draw.randint(1, 10)])
             n_bytes = draw.choice([None, draw.randint(1, 500)])
-            policy = KeepSection(checkpoints=checkpoints, bytes=n_bytes)
+            policy = KeepSection.only(checkpoints=checkpoints, size=n_bytes)
             prune(catalog, policy, now_us=START_US)
             manifests = [
                 manifest

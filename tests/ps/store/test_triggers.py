@@ -72,7 +72,7 @@ def saved():
 
 
 def test_compaction_starts_at_the_block_count_limit_and_is_followed_by_pruning(saved):
-    job = saved(compact_after=CompactSection(blocks=3), keep=KeepSection(1))
+    job = saved(compact_after=CompactSection(blocks=3), keep=KeepSection.only(1))
     assert job.save(7) == [1, 2, 0, 1, 2, 0, 1]
     assert (job.epochs(), job.maintenance.compacting) == ([6, 7], False)
 
@@ -107,7 +107,7 @@ def test_growing_model_gets_a_base_snapshot_at_the_block_count_limit(saved):
 
 
 def test_pruning_runs_every_30_checkpoints_and_reports_the_oldest_offsets(saved):
-    job = saved(keep=KeepSection(2))
+    job = saved(keep=KeepSection.only(2))
     for count, stored in ((29, 29), (1, 2), (29, 31), (1, 2)):
         job.save(count)
         assert job.maintenance.stored.checkpoint_count == stored
@@ -147,7 +147,7 @@ def test_retry_delay_grows_from_1_to_60_seconds_and_resets_on_success(saved, mon
 
 
 def test_a_writer_that_was_replaced_stops_its_maintenance(saved):
-    job = saved(prune_checkpoints=1, keep=KeepSection(1))
+    job = saved(prune_checkpoints=1, keep=KeepSection.only(1))
     job.save(1)
     manifest = commit(job.writer, job.store, [block(2)])
     take_lease(job.store, job.scheduler, remote_holder(), takeover=True)
@@ -158,7 +158,7 @@ def test_a_writer_that_was_replaced_stops_its_maintenance(saved):
 
 
 def test_checkpoints_of_uncertain_age_are_reported_once(saved, monkeypatch):
-    job = saved(prune_checkpoints=1, keep=KeepSection(age_s=100.0))
+    job = saved(prune_checkpoints=1, keep=KeepSection.only(age_s=100.0))
     job.save(2)
     now_us = job.scheduler.now_us
     monkeypatch.setattr(job.scheduler, "now_us", lambda: now_us() + 10**9)
@@ -231,7 +231,7 @@ def test_waiting_for_paused_maintenance_times_out_after_five_minutes(saved):
 
 
 def test_pinned_checkpoint_is_kept_and_pinning_works_after_a_dry_run(saved):
-    job = saved(keep=KeepSection(1))
+    job = saved(keep=KeepSection.only(1))
     job.save(3)
     first, second, _ = (info.at for info in CheckpointCatalog(job.store).checkpoints())
     assert job.maintenance.prune_now(dry_run=True).checkpoints == (first, second)

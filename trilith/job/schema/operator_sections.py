@@ -83,6 +83,13 @@ class ResourcesSection:
 
 
 @section
+class CoordinatorResourcesSection(ResourcesSection):
+    """The resources that the coordinator reserves."""
+
+    num_cpus: float = key("CPU cores to reserve.", 0.5, ge=0, le=1_024, default=0.1)
+
+
+@section
 class RolesSection:
     """The resources that each kind of process reserves."""
 
@@ -97,10 +104,10 @@ class RolesSection:
     replica: ResourcesSection = key(
         "Resources for each serving replica.", {"num_cpus": 2}, default=ResourcesSection()
     )
-    coordinator: ResourcesSection = key(
+    coordinator: CoordinatorResourcesSection = key(
         "Resources for the coordinator, which needs few.",
         {"num_cpus": 0.5},
-        default=ResourcesSection(num_cpus=0.1),
+        default=CoordinatorResourcesSection(),
     )
     events: ResourcesSection = key(
         "Resources for the process that receives and joins events, if the job has one.",

@@ -35,7 +35,7 @@ def plan_keeping_one(job: Job) -> Plan:
     """Its plan, with a store that keeps the newest checkpoint only."""
     plan = plan_of(job)
     assert plan.store is not None
-    return replace(plan, store=replace(plan.store, keep=KeepSection(checkpoints=1)))
+    return replace(plan, store=replace(plan.store, keep=KeepSection.only(checkpoints=1)))
 
 
 @pytest.mark.parametrize("shards", [2, 3])
