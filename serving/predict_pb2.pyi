@@ -98,6 +98,7 @@ class PredictRequest(google.protobuf.message.Message):
     EXPLORE_FIELD_NUMBER: builtins.int
     PLACES_FIELD_NUMBER: builtins.int
     WILL_REPORT_FIELD_NUMBER: builtins.int
+    DRY_RUN_FIELD_NUMBER: builtins.int
     model: builtins.str
     """The model's name, or the alias live or candidate. If empty, the server's traffic split chooses the model."""
     request_id: builtins.str
@@ -119,6 +120,10 @@ class PredictRequest(google.protobuf.message.Message):
     will_report: builtins.bool
     """Whether the client will report what it showed. The server then logs all candidates, and only the reported ones are
     trained on. The report is a record of the actions stream: {"request_id": ..., "action": "shown_items", "items": [...]}.
+    """
+    dry_run: builtins.bool
+    """Marks a test request, such as one of a load test. It gets the usual response, but logs no impressions, so the model
+    does not train on it. It counts only in the server's request and latency metrics.
     """
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]:
@@ -152,9 +157,10 @@ class PredictRequest(google.protobuf.message.Message):
         explore: Global___Explore | None = ...,
         places: builtins.int = ...,
         will_report: builtins.bool = ...,
+        dry_run: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore", "packed", b"packed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "candidates", b"candidates", "context", b"context", "event_ts_us", b"event_ts_us", "explore", b"explore", "ignore_unknown_features", b"ignore_unknown_features", "label", b"label", "model", b"model", "packed", b"packed", "places", b"places", "request_id", b"request_id", "will_report", b"will_report"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "candidates", b"candidates", "context", b"context", "dry_run", b"dry_run", "event_ts_us", b"event_ts_us", "explore", b"explore", "ignore_unknown_features", b"ignore_unknown_features", "label", b"label", "model", b"model", "packed", b"packed", "places", b"places", "request_id", b"request_id", "will_report", b"will_report"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
 
 Global___PredictRequest: typing_extensions.TypeAlias = PredictRequest
@@ -213,6 +219,7 @@ class RecommendRequest(google.protobuf.message.Message):
     WILL_REPORT_FIELD_NUMBER: builtins.int
     MAX_PER_FIELD_NUMBER: builtins.int
     PAGE_FIELD_NUMBER: builtins.int
+    DRY_RUN_FIELD_NUMBER: builtins.int
     model: builtins.str
     """These five fields mean the same as in PredictRequest."""
     request_id: builtins.str
@@ -228,6 +235,8 @@ class RecommendRequest(google.protobuf.message.Message):
     """As in PredictRequest. The report can list any of the returned items."""
     page: builtins.str
     """The next_page of the previous response. The items of all earlier pages are then left out. It works on any replica."""
+    dry_run: builtins.bool
+    """As in PredictRequest."""
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]: ...
     @property
@@ -275,9 +284,10 @@ class RecommendRequest(google.protobuf.message.Message):
         will_report: builtins.bool = ...,
         max_per: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
         page: builtins.str = ...,
+        dry_run: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "max_per", b"max_per", "model", b"model", "page", b"page", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where", "will_report", b"will_report"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "dry_run", b"dry_run", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "max_per", b"max_per", "model", b"model", "page", b"page", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where", "will_report", b"will_report"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
 
 Global___RecommendRequest: typing_extensions.TypeAlias = RecommendRequest

@@ -15,10 +15,10 @@ from trilith.base.jit.decorators import gil_kernel, inlined, out_of_line, with_s
 from trilith.ps.kernels.intrinsics import load_bytes
 
 # Indices into a request outline: the candidate count, the byte ranges of model and request_id, the optional
-# time, whether to ignore unknown features, the byte ranges of `packed` and `explore`, if present, `places`
-# and `will_report`.
+# time, whether to ignore unknown features, the byte ranges of `packed` and `explore`, if present, `places`,
+# `will_report` and `dry_run`.
 SIZE, MODEL, REQUEST_ID, HAS_TIME, TIME, IGNORES, PACKED = 0, 1, 3, 5, 6, 7, 8
-EXPLORE, PLACES, WILL_REPORT, OUTLINE = 10, 12, 13, 14
+EXPLORE, PLACES, WILL_REPORT, DRY_RUN, OUTLINE = 10, 12, 13, 14, 15
 
 # Cell types. A cell's word is an int64, the bits of a float64, or begin << 32 | end for a string.
 NOTHING, INTEGER, NUMBER, TEXT = 0, 1, 2, 3
@@ -143,8 +143,8 @@ def read_outline(body: U8, out: I64) -> bool:
     while at < end:
         tag = body[at]
         at += 1
-        # event_ts_us, ignore_unknown_features, places, will_report
-        if tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58:
+        # event_ts_us, ignore_unknown_features, places, will_report, dry_run
+        if tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58 or tag == 0x60:
             value, at = _read_varint(body, at, end)
             if at < 0:
                 return False
@@ -152,6 +152,8 @@ def read_outline(body: U8, out: I64) -> bool:
                 out[HAS_TIME], out[TIME] = 1, np.int64(value)
             elif tag == 0x50:
                 out[PLACES] = np.int64(value) & 0xFFFFFFFF
+            elif tag == 0x60:
+                out[DRY_RUN] = value != _ZERO
             else:
                 out[IGNORES if tag == 0x20 else WILL_REPORT] = value != _ZERO
             continue

@@ -30,6 +30,7 @@ class WireRequest(NamedTuple):
     event_ts_us: int | None
     places: int
     will_report: bool
+    dry_run: bool
     explore: pb.Explore | None
     columns: tuple[str, ...]
     kinds: U8

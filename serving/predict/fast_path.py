@@ -172,6 +172,7 @@ class FastPathReader:
             found[wire.TIME] if found[wire.HAS_TIME] else None,
             found[wire.PLACES],
             found[wire.WILL_REPORT] != 0,
+            found[wire.DRY_RUN] != 0,
             explore,
             self._features.columns,
             kinds,

@@ -270,7 +270,7 @@ class ModelHandlers:
             else:
                 query = self._parse_query(request, now_us)
                 found = self._predictor.predict(query, wanted)
-            if self._impressions is not None:
+            if self._impressions is not None and not request.dry_run:
                 if isinstance(query, WireRequest) and query.event_ts_us is None:
                     query = query._replace(event_ts_us=now_us)
                 request_id = self._impressions.enqueue(
@@ -283,9 +283,10 @@ class ModelHandlers:
                 )
         finally:
             self.turns.release()
-        self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
-        if self._response_counter is not None:
-            self._response_counter.inc()
+        if not request.dry_run:
+            self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
+            if self._response_counter is not None:
+                self._response_counter.inc()
         return self._response_writer(found, request_id)
 
     def _predict_fast_path(
@@ -318,7 +319,7 @@ class ModelHandlers:
         finally:
             self.turns.release()
         request_id = request.request_id or best.prediction.request_id
-        if self._impressions is not None and best.items:
+        if self._impressions is not None and best.items and not request.dry_run:
             request_id = self._impressions.enqueue(
                 best.query,
                 best.prediction,
@@ -328,7 +329,7 @@ class ModelHandlers:
                 more=best.logged,
                 others=self._other_model_features(best.query),
             )
-        if self._response_counter is not None:
+        if self._response_counter is not None and not request.dry_run:
             self._response_counter.inc()
         prediction = pb.PredictResponse.FromString(
             self._response_writer(best.prediction, request_id)

@@ -82,6 +82,9 @@ class _Request(Struct, forbid_unknown_fields=True, kw_only=True):
     will_report: Annotated[
         bool, Meta(description="Whether to train only on the items that you report to /v1/shown.")
     ] = False
+    dry_run: Annotated[
+        bool, Meta(description="Whether this is a test request, which logs no impressions.")
+    ] = False
 
 
 class PredictRequest(_Request, kw_only=True):

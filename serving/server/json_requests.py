@@ -123,6 +123,7 @@ def copy_common_fields(
             raise BadRequestError("explore specifies several policies; send only one")
         request.explore.CopyFrom(pb.Explore(**explore))
     request.model, request.will_report = requested.model, requested.will_report
+    request.dry_run = requested.dry_run
     request.request_id = str(requested.request_id)
     request.ignore_unknown_features = requested.ignore_unknown_features
     if requested.event_ts_us:  # Go, Java and .NET write 0 for a number that is not set

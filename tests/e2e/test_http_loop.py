@@ -162,6 +162,20 @@ def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path)
     ]
 
 
+def test_load_tests_and_dry_runs_log_no_impressions(tmp_path: Path) -> None:
+    request = {"context": {"user": "u"}, "candidates": [{"item": "lamp"}, {"item": "desk"}]}
+    (tmp_path / "log.json").write_text(json.dumps(request))
+    with running_loop(tmp_path, features=FEATURES, serve=SERVE) as (run, _):
+        load = ["load", run.addresses[0], "--duration", "50ms", "--deadline", "60s"]
+        for more in ([], ["--requests", str(tmp_path / "log.json")]):
+            assert CliRunner().invoke(app, [*load, *more]).exit_code == 0
+        web, request = web_of(run), request | {"request_id": "real", "places": 1}
+        dry = web.ask("/v1/predict", request | {"dry_run": True}).body
+        assert dry["choices"] == web.ask("/v1/predict", request).body["choices"]
+    logged = records_of(tmp_path / "events" / "impressions")
+    assert [record["request_id"] for record in logged] == ["real"]
+
+
 def test_only_items_reported_as_shown_become_examples(tmp_path: Path, caplog) -> None:
     join = {"labels": {"click": {"window": "10m"}}, "policy": "fake_negatives"}
     items = [{"item": name} for name in ("lamp", "chair", "desk")]

@@ -95,8 +95,8 @@ def load(
     from the scheduled time, so server stalls are fully counted. The exit code is 1 if any request fails.
 
     Synthetic requests have a value for every feature. A log for --requests is an impression stream, a file
-    with the model's columns (grouped by request_id), or JSON objects with a context and candidates. A server
-    with serve.impressions logs the test requests like real ones, and the job trains on them.
+    with the model's columns (grouped by request_id), or JSON objects with a context and candidates. All
+    requests set dry_run, so the server logs no impressions and the job does not train on them.
 
     \b
     Examples:
@@ -157,6 +157,7 @@ def _build_requests(
             if log is None
             else read_requests(log, features, synthetic.candidates)
         ):
+            request.dry_run = True
             made.append(request)
             size += request.ByteSize()
             if size > _MOST_BYTES or (log is None and len(made) == most):
