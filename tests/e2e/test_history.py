@@ -15,8 +15,12 @@ import pyarrow.parquet
 import pytest
 from typer.testing import CliRunner
 
+import trilith
+from tests.conditions import until
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.processes import ROOT
+from tests.e2e.shop import BEFORE, ITEM, USER, records, shop_job
+from tests.e2e.test_recipe import LOOP
 from tests.ingest.log.logs import writer
 from tests.serving.blocks import block
 from trilith.base.clock import ManualClock, SystemClock
@@ -268,19 +272,24 @@ def test_settings_that_break_exactly_once_training_are_rejected(
 
 
 @pytest.mark.system
-def test_history_without_request_ids_is_rejected_with_a_remedy_that_works(tmp_path: Path) -> None:
-    loop = {
-        "source": {"format": "log", "path": "events/examples"},
-        "events": {"path": "events"},
-        "serve": {"impressions": {"item": "item_id"}},
-        "join": {"labels": {"click": {"window": "2m"}}},
-        "features": [{"name": name, "kind": "categorical"} for name in ("user_id", "item_id")],
-        "statistics": "auto",
-        "model": {"kind": "fm"},
-    }
-    with pytest.raises(JobFileError, match=r"no file has a column request_id.* or set slates: off"):
-        resolve_plan(load_job(write(tmp_path, **loop)), follow=True)
-    resolve_plan(load_job(write(tmp_path, **loop, slates="off")), follow=True)
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"statistics": "auto"},
+        {"slates": "off", "features": [USER, ITEM, BEFORE]},
+        {"slates": "off", "pairs": "auto"},
+    ],
+    ids=["default", "sequence", "pairs"],
+)
+def test_closed_loop_trains_on_a_history_without_request_ids_and_serves(tmp_path, keys) -> None:
+    stages = {"history": {"format": "jsonl", "path": "log.jsonl"}, "until": "2024-01-01"}
+    settings = {"features": [USER, ITEM], "model": {"kind": "fm"}, "stages": stages}
+    job = shop_job(tmp_path, records(300), **LOOP | {"event_time": TIMED} | settings | keys)
+    with trilith.Job(job).serve() as loop:
+        until(lambda: loop.progress.examples == 300, "the history is trained on")
+        response = loop.predict({"user": 1}, [{"item": "i1"}, {"item": "i2"}], timeout_s=60.0)
+        loop.feedback(response, "i1")
+        until(lambda: loop.progress.examples == 302, "the request is trained on")
 
 
 def test_cluster_job_requires_an_explicit_backfill_cutoff() -> None:

@@ -31,7 +31,7 @@ from trilith.job.opening.events import events_address, resolve_events_section
 from trilith.job.opening.reader import make_job_reader, make_reader
 from trilith.job.recipe.examples import resolve_event_time, resolve_label
 from trilith.job.recipe.recommender import has_selection_rules
-from trilith.job.schema.columns import position_column, reject_missing_column
+from trilith.job.schema.columns import reject_missing_column, serving_columns
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
@@ -138,8 +138,8 @@ def open_source(
 
 
 def _required_columns(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
-    """Return the columns that files must have. The history of a closed loop may lack the position."""
-    optional = {} if job.settings.stages is None else position_column(job)
+    """Return the columns that files must have."""
+    optional = serving_columns(job)
     return [name for name in wanted if name not in optional]
 
 

@@ -64,12 +64,14 @@ def open_staged_source(
 ) -> Source:
     """Open a job's source. If the job has historical data (stages.history), that data is read first."""
     section = job.settings.stages
-    source = open_with_negatives(
-        job, columns, errors, also=also, follow=follow, events_at=events_at, shuffle=shuffle
+    open_live = partial(
+        open_with_negatives, job, also=also, follow=follow, events_at=events_at, shuffle=shuffle
     )
     if section is None:
-        return source
+        return open_live(columns, errors)
     event_time = check_stages(job, errors)
+    columns = [*dict.fromkeys([*columns, event_time.column])]  # it separates the stages
+    source = open_live(columns, errors)
     since_us, until_us = (_parse_stage_time_us(job, errors, name) for name in ("since", "until"))
     past, of_past = _with_history_as_source(job, section), _HistoryErrors(job.document)
 

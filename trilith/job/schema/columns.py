@@ -69,6 +69,15 @@ def position_column(job: LoadedJob) -> dict[str, float | str]:
     }
 
 
+def serving_columns(job: LoadedJob) -> set[str]:
+    """Return the columns that a closed loop logs itself, which its history may therefore lack."""
+    settings = job.settings
+    names = set() if settings.stages is None else set(position_column(job))
+    if settings.join and REQUEST not in {settings.slate_column, *used_columns(job)}:
+        names.add(REQUEST)  # a record without it is a slate of its own
+    return names
+
+
 def reject_missing_column(
     job: LoadedJob, column: str, known: Sequence[str], errors: ErrorLocations
 ) -> NoReturn:
@@ -105,11 +114,6 @@ def reject_missing_column(
         others = [sign for sign in ",;|\t" if len(known) == 1 and sign in known[0]]
         if others:
             hint = f"; fields seem to be separated by {others[0]!r}: set source.delimiter"
-    if key == ("source",) and column == REQUEST and settings.join and settings.slates is None:
-        hint = (
-            "; a job with join compares the items of each request, so add this column, "
-            "name another in slates.column, or set slates: off"
-        )
     errors.reject(
         key,
         f"no {'record' if settings.source.format in ('log', 'kafka') else 'file'} has a column {column}{did_you_mean(column, known)}; there are "
