@@ -213,7 +213,7 @@ class Coordinator:
         self.schedule = Schedule(
             self.job, self.checkpoints, self._training.has_enough_valid_records
         )
-        self._history_switch = (
+        self.history_switch = (
             None
             if partitions.staged is None
             else HistorySwitch(
@@ -246,8 +246,8 @@ class Coordinator:
         if self.plan.store is None or job.fleet.replicas or has_standbys:
             # Otherwise only checkpoints need epochs, and they seal their own.
             threads["seal"] = self.schedule.run_seal_loop
-        if self._history_switch is not None:
-            threads["history"] = self._history_switch.run
+        if self.history_switch is not None:
+            threads["history"] = self.history_switch.run
         for name, run in threads.items():
             thread = threading.Thread(target=run, name=name, daemon=True)
             thread.start()
@@ -306,7 +306,7 @@ class Coordinator:
     @property
     def history(self) -> HistoryProgress | None:
         """The progress of training on historical data, or None if the job has no history left to train on."""
-        return None if self._history_switch is None else self._history_switch.progress()
+        return None if self.history_switch is None else self.history_switch.progress()
 
     @property
     def failed_worker_heartbeat(self) -> WorkerHeartbeat | None:

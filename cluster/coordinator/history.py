@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.training_state import TrainingState
     from trilith.ingest.sources.staged import StagedSource
+    from trilith.ps.block.block import Cursor
+    from trilith.worker.heartbeat import WorkerHeartbeat
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +44,8 @@ class HistorySwitch:
 
     After a crash, the next coordinator starts at step 1, unless a checkpoint has offsets in the live stream.
     A rollback to before step 3 returns to the history stage.
+
+    checkpoint, heartbeats: Those of step 3, which the guard takes, because its polls may miss them.
     """
 
     def __init__(
@@ -61,6 +65,13 @@ class HistorySwitch:
         # The first known progress and its time, for estimating the speed.
         self._first_progress: tuple[float, float] | None = None
         self._reported: str | None = None
+        self.checkpoint: Cursor | None = None
+        self.heartbeats: dict[int, WorkerHeartbeat] = {}
+
+    @property
+    def until_us(self) -> int:
+        """The first event time that belongs to the live stream."""
+        return self._source.until_us
 
     def run(self) -> None:
         """Run until the coordinator stops, switching to the live stream whenever historical data ends."""
@@ -107,6 +118,7 @@ class HistorySwitch:
             return True  # the shards live and die with this process
         counted = self._job.members.metrics_positions
         manifest = self._checkpoints.commit_all()  # 3
+        self.checkpoint, self.heartbeats = manifest.at, dict(self._job.members.worker_heartbeats())
         return all(manifest.positions.get(name, 0) >= at for name, at in counted.items())  # 4
 
     def progress(self) -> HistoryProgress | None:

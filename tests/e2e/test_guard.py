@@ -16,6 +16,7 @@ from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.arrow import filter_rows
+from trilith.ingest.sources.staged import StagedSource
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.ingest.stream.events import idle_marker_chunk
 from trilith.job.opening.checkpoint import open_checkpoint
@@ -102,9 +103,9 @@ def guarded_plan(source: Followed, store: Path, on_alarm: str) -> Plan:
 
 
 @contextmanager
-def running(plan: Plan) -> Iterator[LocalRun]:
+def running(plan: Plan, **options) -> Iterator[LocalRun]:
     stop = threading.Event()
-    with LocalRun(plan, clock=SystemClock(), serve=True) as run:
+    with LocalRun(plan, clock=SystemClock(), serve=True, **options) as run:
         run.start_servers()
         thread = threading.Thread(target=run.run, args=(stop,), kwargs={"hold": True})
         thread.start()
@@ -215,3 +216,32 @@ def test_paused_stream_causes_no_rollback(tmp_path: Path) -> None:
         until_held(run)
         learn_until_released(run, source)
         assert run.target.status().skips == {}
+
+
+def backfill_plan(live: Followed, store: Path) -> Plan:
+    """Return a job whose history ends at BAD."""
+    plan = guarded_plan(live, store, "roll_back")
+    history = SyntheticClicks(replace(CLICKS, records=BAD))
+    until_us = CLICKS.start_us + BAD * 1_000_000
+    staged = StagedSource(history, live, plan.examples.event_time, until_us=lambda: until_us)
+    return replace(plan, source=staged)
+
+
+def test_live_stream_that_starts_long_after_the_history_raises_no_alarm(tmp_path: Path) -> None:
+    source, messages = Followed(stops=True), []
+    with running(backfill_plan(source, tmp_path / "store"), notify=messages.append) as run:
+        learn(run, source, GOOD + 4 * WINDOW)
+        last = (CLICKS.start_us // 1_000_000 + source.upto) // WINDOW - 2
+        until(lambda: run.target._guard._latest_window >= last, "the windows are checked")
+        assert guard_of(run).state == "watching"
+    assert [message for message in messages if "guard" in message] == []
+
+
+def test_bad_data_right_after_a_backfill_is_rolled_back_to_its_end(tmp_path: Path) -> None:
+    source = Followed(upto=GOOD + 4 * WINDOW)
+    with running(backfill_plan(source, tmp_path / "store")) as run:
+        until(lambda: bool(run.target.status().skips), "the rollback")
+        [(partition, [(begin, end)])] = run.target.status().skips.items()
+        assert partition.startswith("live@")
+        assert begin <= BAD < GOOD <= end
+        learn_until_released(run, source)

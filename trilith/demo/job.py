@@ -65,10 +65,6 @@ join:                                            # impressions + clicks -> examp
   lateness: 3m
 
 store: {url: store, checkpoint_every: 2s}        # a killed shard is restored from here
-
-# Regular users make 5 % of this history and half of the live traffic. The guard would report that change, and
-# hold publishing until you accept it with `ps-admin resume publishing`.
-guard: off
 """
 
 

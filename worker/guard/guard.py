@@ -12,10 +12,16 @@ import numpy as np
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.history import GuardBaseline
 from trilith.worker.guard.observation import Observation
-from trilith.worker.guard.rates import RateGuard, usual_rate
+from trilith.worker.guard.rates import RateGuard, UsualRate, usual_rate
 from trilith.worker.guard.season import pack_floats, unpack_floats
 from trilith.worker.guard.settings import GuardSection
-from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED, MetricSet, describe_anomaly
+from trilith.worker.guard.window_metrics import (
+    LABEL,
+    OF_MODEL,
+    OF_SERVED,
+    MetricSet,
+    describe_anomaly,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -36,6 +42,11 @@ _LEAST_SAMPLE, _LEAST_VISITORS = 200.0, 30.0
 _LEAST_SHARE = 0.1
 # The baseline needs at least this many windows.
 _LEAST_WINDOWS = 12
+# After a backfill, the minimum changes start this many times as large, and shrink to their usual size while the
+# baseline learns the level and the noise of the live stream from its first windows.
+_AFTER_BACKFILL, _SETTLING_WINDOWS = 3.0, 24
+# A share of one half, on the arcsine scale of the metrics.
+_HALF = np.pi / 2
 RATE = "examples"
 # The saved baseline is zlib-compressed msgpack. A thousand columns take half of the size limit.
 _VERSION = 2
@@ -63,7 +74,13 @@ class Guard:
     has_bad_data: False if the alarms are known to involve only a drop in traffic, or served predictions.
     """
 
-    def __init__(self, columns: ObservedColumns, settings: GuardSection | None = None) -> None:
+    def __init__(
+        self,
+        columns: ObservedColumns,
+        settings: GuardSection | None = None,
+        until_us: int | None = None,
+    ) -> None:
+        """Create the detector. `until_us` is the event time at which a backfill ends, if the job has one."""
         self.settings = settings or GuardSection()
         self.alarms: tuple[Alarm, ...] = ()
         self.has_bad_data = True
@@ -77,6 +94,9 @@ class Guard:
         self._windows = 0
         self._first_window = self._last_alarm_window = self._last_learned_window = -1
         self._is_accepting = False
+        # The first window after the backfill, and how many windows the baseline has learned since.
+        self._live_from = 0 if until_us is None else -(-until_us // self._window_us)
+        self._live_windows = _SETTLING_WINDOWS if until_us is None else 0
 
     @property
     def is_model_only_anomaly(self) -> bool:
@@ -96,13 +116,12 @@ class Guard:
         `passed` is the fraction of the window's time that is complete.
         """
         if self.is_ready(number) and not self._is_accepting:
-            begin_us = number * self._window_us
             found: tuple[Alarm, ...] = ()
-            usual = usual_rate(self._baseline.examples, begin_us)
-            self._rates.clump = self._baseline.examples_per_visitor
+            usual = self._usual_rate(number)
+            self._rates.clump = self._examples_per_visitor(number)
             together = self._waiting.merged_with(seen)
             if self._has_enough_data(together) and seen.record_count >= _LEAST_SHARE * usual.fewest:
-                found = self._evaluate_window(begin_us, together).alarms
+                found = self._evaluate_window(number, together).alarms
             if self._rates.check_window(number + passed, seen.example_count, usual):
                 found += (Alarm(RATE, seen.example_count, usual.middle),)
             self._raise_alarms(number, found)
@@ -113,15 +132,15 @@ class Guard:
         if self._first_window < 0:
             self._first_window = number
         begin_us, history = number * self._window_us, self._baseline
-        usual = usual_rate(history.examples, begin_us)
-        self._rates.clump = history.examples_per_visitor
+        usual = self._usual_rate(number)
+        self._rates.clump = self._examples_per_visitor(number)
         is_out, rate = self._rates.close_window(number, seen.example_count, usual)
         found: tuple[Alarm, ...] = ()
         if is_out:
             found = (Alarm(RATE, seen.example_count, usual.middle),)
         together = self._waiting.merged_with(seen)
         judged = (
-            self._evaluate_window(begin_us, together) if self._has_enough_data(together) else None
+            self._evaluate_window(number, together) if self._has_enough_data(together) else None
         )
         self._waiting = together if judged is None else self._empty_observation
         if judged is not None:
@@ -134,16 +153,23 @@ class Guard:
             return self.alarms
         self.alarms = ()
         self._is_accepting = self._is_accepting and bool(found)
+        settled = self._settled_windows(number)
+        if not settled:
+            if judged is None:
+                return ()  # the live traffic has not begun, apart from a few trial requests
+            history.forget_recent()
+            self._rates.forget_recent()
         self._windows += 1
         history.record_window_volume(begin_us, seen.example_count)
         window_s = self.settings.window_s
         self._rates.largest.add_window(rate, window_s)
         if judged is not None:
             # An accepted anomaly must not widen the range of good windows.
-            away = judged.away if not self._is_accepting else np.zeros_like(judged.away)
+            away = judged.away if settled and not self._is_accepting else np.zeros_like(judged.away)
             passed_s = (number - max(self._last_learned_window, self._first_window)) * window_s
             history.add_window(begin_us, passed_s, together, judged.metrics, away)
             self._last_learned_window = number
+            self._live_windows += number >= self._live_from
         return ()
 
     def accept_as_normal(self) -> None:
@@ -151,6 +177,26 @@ class Guard:
         self.alarms = ()
         self._is_accepting = True
         self._waiting = self._empty_observation
+
+    def _settled_windows(self, number: int) -> int:
+        """Return how many live windows the baseline has learned, up to the number that it needs to settle."""
+        is_live = number >= self._live_from
+        return min(self._live_windows, _SETTLING_WINDOWS) if is_live else _SETTLING_WINDOWS
+
+    def _leeway(self, number: int) -> float:
+        """Return how many times the estimated noise a window may have, which is 1 in a settled baseline."""
+        return float(_AFTER_BACKFILL ** (1 - self._settled_windows(number) / _SETTLING_WINDOWS))
+
+    def _examples_per_visitor(self, number: int) -> float:
+        return max(self._baseline.examples_per_visitor, self._leeway(number) ** 2)
+
+    def _usual_rate(self, number: int) -> UsualRate:
+        """Return a window's usual example count. The first live window may be partial, so it is no upper limit."""
+        usual = usual_rate(self._baseline.examples, number * self._window_us)
+        settled = self._settled_windows(number)
+        if settled < 2:
+            return UsualRate(usual.fewest if settled else 0.0, usual.middle, np.inf)
+        return usual
 
     def _raise_alarms(self, number: int, found: tuple[Alarm, ...]) -> None:
         if found:
@@ -176,8 +222,9 @@ class Guard:
         share = seen.sampled_count / max(seen.example_count, 1.0)
         return seen.sampled_count / (1 + (self._baseline.examples_per_visitor - 1) * share)
 
-    def _evaluate_window(self, begin_us: int, seen: Observation) -> _WindowEvaluation:
+    def _evaluate_window(self, number: int, seen: Observation) -> _WindowEvaluation:
         history, metrics = self._baseline, self._metric_set
+        begin_us, settled = number * self._window_us, self._settled_windows(number)
         now = metrics.compute(seen, history.value_distributions_at(begin_us))
         usual = history.metrics.expected_at(begin_us)
         change = (metrics.to_test_scale(now.values) - metrics.to_test_scale(usual)) / history.units
@@ -190,7 +237,12 @@ class Guard:
         away[np.isinf(away)] = 0.0
         # With few visitors, one of them may have sent most examples.
         visitors = max(self._effective_sample_size(seen), 1.0)
-        least = metrics.least + metrics.overdispersion / np.sqrt(visitors)
+        leeway = self._leeway(number)
+        # Only the step from the history can change the signs of damage, and it does not swap the labels.
+        is_strict = metrics.shows_damage & (settled > 0)
+        is_strict[LABEL] |= (now.values[LABEL] - _HALF) * (nearest[LABEL] - _HALF) < 0
+        least = metrics.least * np.where(is_strict, 1.0, leeway)
+        least += leeway * metrics.overdispersion / np.sqrt(visitors)
         limit = np.maximum(least, _BY_SPREAD * history.spread)
         limit = np.maximum(limit, _BY_LARGEST * history.largest.values)
         # A visitor's examples are correlated in only some metrics. Metrics that are usually 0 assume the
@@ -201,6 +253,8 @@ class Guard:
         )
         by_chance = np.abs(now.values - nearest) / np.maximum(noise, _LEAST_NOISE)
         out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.metrics_to_check_mask(usual[0])
+        if not settled:
+            out &= metrics.shows_damage  # a history may differ from live traffic in every other way
         # Some metrics finish their warm-up later than others. The oldest are ready when the guard is, even if
         # small windows have not been added to their age yet.
         warm_up_s = self.settings.warm_up_s - self.settings.window_s
@@ -218,6 +272,7 @@ class Guard:
             "windows": self._windows,
             "first": self._first_window,
             "learned": self._last_learned_window,
+            "live": self._live_windows,
             "rates": pack_floats(self._rates.largest.values),
             "history": self._baseline.to_dict(),
         }
@@ -231,12 +286,14 @@ class Guard:
                 )
             rates = unpack_floats(state["rates"], self._rates.largest.values)
             windows, first = int(state["windows"]), int(state["first"])
-            learned = int(state["learned"])
+            learned, live = int(state["learned"]), int(state.get("live", _SETTLING_WINDOWS))
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
         self._rates.largest.values, self._windows = rates, windows
         self._first_window, self._last_learned_window = first, learned
+        if learned >= self._live_from:
+            self._live_windows = live
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,6 +76,13 @@ class GuardBaseline:
         self._overdispersion.add_window_count(examples, self.examples.recent[:, 0])
         self.examples.add_window(begin_us, np.array([examples]))
 
+    def forget_recent(self) -> None:
+        """Learn the level and the noise of the stream anew. The values by hour still count as normal."""
+        self.metrics.forget_recent()
+        self.examples.forget_recent()
+        self._overdispersion = Overdispersion()
+        self.seen[:2] = 0
+
     def _robust_deviation(self) -> F64:
         recent = self._metric_set.to_test_scale(self.metrics.recent)
         found: F64 = 1.4826 * nan_median(np.abs(recent - nan_median(recent)))

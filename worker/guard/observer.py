@@ -39,6 +39,7 @@ _SPREAD, _OTHER_SPREAD = np.uint64(0x9E3779B97F4A7C15), np.uint64(0xC2B2AE3D27D4
 _TO_BUCKET, _TO_MARK = np.uint64(64 - 6), np.uint64(64 - 20)
 _IDENTITY, _NO_IDENTITY = np.uint64(IDENTITY_MASK), np.uint64(MISSING_IDENTITY)
 _LEAST_PROBABILITY = 1e-7
+_GOLDEN_RATIO = (1 + 5**0.5) / 2
 # These pushed values are stream statistics rather than gradients. Label statistics are named by their loss.
 _STATISTICS, _OF_LABELS = (BASE_RATE, *(stage.name for stage in STAGES)), "labels."
 
@@ -277,8 +278,12 @@ def _sample_batch(
     window: int,
     windows: I64 | None,
 ) -> _Sample:
-    """Return an evenly spaced sample of a batch. `window` applies to all examples if `windows` is None."""
-    step = slice(None, None, -(-batch.size // most))
+    """Return an evenly spread sample of a batch. `window` applies to all examples if `windows` is None."""
+    stride = -(-batch.size // most)
+    # A fixed stride would sample the same few positions of every slate.
+    starts = np.arange(0, batch.size, stride)
+    jitter = np.arange(len(starts)) * _GOLDEN_RATIO % 1.0 * np.minimum(stride, batch.size - starts)
+    step = starts + jitter.astype(np.int64)
     labels = batch.labels if batch.labels is not None else predictions
     served = np.full(labels.shape, np.nan, np.float32) if batch.served is None else batch.served
     if labels.ndim > 1:  # only the first label is observed
@@ -296,7 +301,7 @@ def _sample_batch(
     )
 
 
-def _first_fids(column: FidColumn, step: slice) -> U64:
+def _first_fids(column: FidColumn, step: I64) -> U64:
     """Return each sampled example's first feature ID, or the ID for a missing value."""
     if column.offsets is None:
         return column.fids[step]

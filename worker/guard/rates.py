@@ -98,6 +98,10 @@ class RateGuard:
             self._windows.clear()
         return is_out, np.array([rarely, often])
 
+    def forget_recent(self) -> None:
+        """Stop summing earlier windows with those that follow."""
+        self._windows.clear()
+
     def _idle_time_in_windows(self, at: float, examples: float) -> float:
         """Return the time since the last example arrived, measured in window lengths."""
         # Windows that were not observed do not count as silence.

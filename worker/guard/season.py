@@ -57,6 +57,11 @@ class SeasonalBaseline:
         later = mean + np.nan_to_num(row - mean) / self._newest[hour, 1]
         self._hours[hour, 0] = np.where(np.isnan(mean), row, later)
 
+    def forget_recent(self) -> None:
+        """Forget the latest windows, but keep the values by hour."""
+        self.recent = np.full_like(self.recent, np.nan)
+        self._usual[0] = np.nan
+
     def to_dict(self) -> dict[str, Any]:
         arrays = {"recent": self.recent, "hours": self._hours, "newest": self._newest}
         return {name: pack_floats(values) for name, values in arrays.items()}

@@ -34,11 +34,17 @@ class GuardWindows:
     A lagging worker delays closing by at most one window length. Time also advances while workers are idle.
     """
 
-    def __init__(self, columns: ObservedColumns, window_s: float) -> None:
+    def __init__(
+        self, columns: ObservedColumns, window_s: float, until_us: int | None = None
+    ) -> None:
+        """Create the windows. `until_us` is the event time at which a backfill ends, if the job has one."""
         self._columns = columns
         self._window_us = round(window_s * 1e6)
         self._sources: dict[Hashable, _WorkerObservations] = {}
         self._next_window: int | None = None
+        self._until_us = until_us or 0
+        # The newest event time of the history that a worker has reported.
+        self._history_us = 0
 
     def window_index_at(self, event_ts_us: int) -> int:
         return event_ts_us // self._window_us
@@ -55,6 +61,8 @@ class GuardWindows:
             known.windows.pop(was_open, None)
         if observed.clock_us != known.clock_us:
             known.clock_us, known.quiet_us = observed.clock_us, 0
+        if observed.clock_us < self._until_us:
+            self._history_us = max(self._history_us, observed.clock_us)
         known.first = observed.first
         known.windows.update(observed.windows)
 
@@ -79,7 +87,7 @@ class GuardWindows:
         self._next_window = max(self._next_window, min(known))
         while self._next_window < end:
             number, self._next_window = self._next_window, self._next_window + 1
-            if any(
+            if not self._is_between_stages(number) and any(
                 number in source.windows or source.first <= number
                 for source in self._sources.values()
             ):
@@ -94,10 +102,18 @@ class GuardWindows:
     def current_window(self, live: Collection[Hashable]) -> tuple[int, Observation, float] | None:
         """Return the unfinished time window's index, its data statistics, and the fraction elapsed."""
         clock_us = self._watermark_us(live)
-        if clock_us is None or self._next_window is None:
+        if (
+            clock_us is None
+            or self._next_window is None
+            or self._is_between_stages(self._next_window)
+        ):
             return None
         passed = (clock_us - self._next_window * self._window_us) / self._window_us
         return self._next_window, self._merge_window(self._next_window), min(max(passed, 0.0), 1.0)
+
+    def _is_between_stages(self, number: int) -> bool:
+        """Return whether the history ends in or before a window that begins before the live stream does."""
+        return self.window_index_at(self._history_us) <= number < self._until_us / self._window_us
 
     def _watermark_us(self, live: Collection[Hashable]) -> int | None:
         """Return the watermark: the event time up to which all observations are complete."""

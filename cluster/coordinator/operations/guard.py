@@ -79,8 +79,10 @@ class PublishingGuard:
         columns = ObservedColumns.from_layout(
             job_plan.examples.features.layout, job_plan.train.metrics
         )
-        self._guard = Guard(columns, plan)
-        self._windows = GuardWindows(columns, plan.window_s)
+        switch = coordinator.history_switch
+        until_us = None if switch is None else switch.until_us
+        self._guard = Guard(columns, plan, until_us)
+        self._windows = GuardWindows(columns, plan.window_s, until_us)
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
         self._latest_window = -1
@@ -133,6 +135,7 @@ class PublishingGuard:
         live = self._collect_worker_statistics()
         self._record_checkpoint()
         for number, seen in self._windows.take_closed_windows(live):
+            self._mark_history_good(number)
             self._guard.close_window(number, self._drop_stale_predictions(number, seen))
             self._latest_window = number
             # Decide after each window, because good windows may follow a bad one in the same step.
@@ -146,6 +149,7 @@ class PublishingGuard:
         opened = self._windows.current_window(live)
         if opened is not None:
             number, seen, passed = opened
+            self._mark_history_good(number)
             self._guard.check_window(number, self._drop_stale_predictions(number, seen), passed)
         if self._guard.alarms and self._job.publishing.hold is None:
             self._hold_publishing()
@@ -180,7 +184,12 @@ class PublishingGuard:
         now_s = job.clock.monotonic_s()
         passed_s, self._polled_s = now_s - self._polled_s, now_s
         beats = job.members.recent_heartbeats(_SILENT_S + heartbeat_interval_s(job.fleet.workers))
-        for worker, heartbeat in job.members.worker_heartbeats().items():
+        latest, switch = job.members.worker_heartbeats(), self._coordinator.history_switch
+        while switch is not None and switch.heartbeats:
+            _, last = switch.heartbeats.popitem()
+            if last.observed is not None:
+                self._windows.record((last.process, last.generation), last.observed)
+        for worker, heartbeat in latest.items():
             if heartbeat.observed is None:
                 continue
             source = heartbeat.process, heartbeat.generation
@@ -216,6 +225,16 @@ class PublishingGuard:
         """Mark the newest checkpoint from before time window `number` as the last known good checkpoint."""
         while self._later_checkpoints and self._later_checkpoints[0][0] < number:
             self._good_checkpoint = self._later_checkpoints.popleft()[1]
+
+    def _mark_history_good(self, number: int) -> None:
+        """Mark the end of the history as good once window `number` is live, so that no alarm undoes the backfill."""
+        switch = self._coordinator.history_switch
+        if switch is None or number < self._windows.window_index_at(switch.until_us):
+            return
+        end, switch.checkpoint = switch.checkpoint, None
+        if end is not None and self._job.publishing.hold is None:
+            self._good_checkpoint = end
+            self._later_checkpoints.clear()
 
     def _handle_ongoing_hold(self) -> None:
         guard = self._guard

@@ -215,7 +215,9 @@ def scripted_guard(scheduler, monkeypatch):
     job.plan.store, job.plan.examples = None, Mock()
     for name in ("ObservedColumns", "Guard", "GuardWindows"):
         monkeypatch.setattr(f"trilith.cluster.coordinator.operations.guard.{name}", Mock())
-    guard = PublishingGuard(Mock(job=job, plan=job.plan, rolled_back=None), GuardSection())
+    guard = PublishingGuard(
+        Mock(job=job, plan=job.plan, rolled_back=None, history_switch=None), GuardSection()
+    )
     (
         guard._windows.take_closed_windows.return_value,
         guard._windows.current_window.return_value,

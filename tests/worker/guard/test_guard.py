@@ -161,3 +161,57 @@ def test_a_baseline_without_the_served_metrics_is_restored():
     assert other.to_dict()["history"]["figures"] == guard.to_dict()["history"]["figures"]
     assert not other.close_window(60, served(stream.observe(stream.at(0.5), WINDOW_S)))
     assert other.close_window(61, stream.observe(POISONS["NaNs"](stream.at(0.5)), WINDOW_S))
+
+
+def backfilled(volume=1.0, *, start=100):
+    """Return a guard after a history that ends at window 100, a stream, and live traffic that is unlike it."""
+    guard = Guard(COLUMNS, SETTINGS, until_us=round(100 * WINDOW_S * 1e6))
+    stream = Stream(Season(day=1.0, bursts=0.0), 1)
+    past = stream.at(0.5)
+    for number in range(1, 100):
+        assert not guard.close_window(number, stream.observe(past, WINDOW_S))
+    for number in range(100, start):  # only trial requests
+        assert not guard.close_window(number, stream.observe(past, 0.1))
+    values = past.values.copy()
+    values[2, :-1] = values[2, -2::-1]
+    unseen = past.unseen + np.array([0.4, 0, 0, 0])
+    live = replace(past, rate=volume * past.rate, click=0.25, values=values, unseen=unseen)
+    return guard, stream, live
+
+
+@pytest.mark.parametrize(("volume", "start"), [(1 / 20, 100), (50.0, 100), (50.0, 130)])
+def test_live_traffic_that_differs_from_the_history_raises_no_alarm(volume, start):
+    guard, stream, live = backfilled(volume, start=start)
+    for number in range(start, start + 40):
+        seen = stream.observe(live, WINDOW_S / (15 if number == start else 1))
+        assert guard.check_window(number, seen, 0.9) == guard.close_window(number, seen) == ()
+        if number in (start, start + 2):  # the job restarts
+            saved, guard = encode_guard(guard), Guard(COLUMNS, SETTINGS, 100 * 300_000_000)
+            restore_guard(guard, saved)
+    assert guard.close_window(start + 40, stream.observe(replace(live, click=0.6), WINDOW_S))
+
+
+@pytest.mark.parametrize(
+    ("poison", "windows"),
+    [(poison, 0) for poison in ("labels flipped", "NaNs", "no clicks")]
+    + [(poison, 3) for poison in POISONS],
+)
+def test_fault_right_after_a_backfill_raises_an_alarm_until_it_ends(poison, windows):
+    guard, stream, live = backfilled(2.0)
+    bad = POISONS[poison](live)
+    moments = [live] * windows + [bad] * 3 + [live] * 2
+    alarms = [
+        bool(guard.close_window(number, stream.observe(moment, WINDOW_S)))
+        for number, moment in enumerate(moments, start=100)
+    ]
+    assert alarms == [moment is bad for moment in moments]
+
+
+@pytest.mark.parametrize(
+    ("clicks", "is_alarm"), [([0.3], False), ([0.52], True), ([0.1, 0.1, 0.35], True)]
+)
+def test_only_the_step_from_the_history_may_change_the_positive_rate(clicks, is_alarm):
+    guard, stream, live = backfilled()
+    for number, click in enumerate(clicks, start=100):
+        alarms = guard.close_window(number, stream.observe(replace(live, click=click), WINDOW_S))
+    assert [alarm.figure for alarm in alarms] == ["label"] * is_alarm

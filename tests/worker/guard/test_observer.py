@@ -155,3 +155,23 @@ def test_a_slow_stream_is_sampled_in_full_and_a_fast_one_within_the_budget():
         fast.observe(batch(101.0, 300), predictions, None)
     assert slow.snapshot().windows[10].sampled_count == 6_000
     assert 1_000 < fast.snapshot().windows[10].sampled_count <= 2_000
+
+
+def test_windows_between_the_history_and_the_live_stream_are_not_checked() -> None:
+    windows, closed = GuardWindows(COLUMNS, 10.0, until_us=165 * S), []
+    for stage, times_s in (("history", (101, 111, 121, 131)), ("live", (166, 171, 181))):
+        own = observer()
+        for begin_s in times_s:
+            own.observe(batch(begin_s, 30), np.full(30, 0.25, np.float32), None)
+            windows.record(stage, own.snapshot())
+            closed += [number for number, _ in windows.take_closed_windows([stage])]
+            assert (windows.current_window([stage]) is None) == (begin_s < 170)
+    assert closed == [11, 12, 17]
+
+
+def test_sample_covers_every_position_of_a_slate() -> None:
+    own, size = observer(), 25 * 1_000
+    own.observe(batch(101.0, size, users=25), np.full(size, 0.25, np.float32), None)
+    counts = own.snapshot().windows[10].values[0].sum(axis=1)
+    assert counts.sum() == 1_000
+    assert counts.max() <= 90  # two positions may share a bucket
