@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -57,7 +56,7 @@ _LONG_TURN_S = 600.0
 
 
 class JobTarget:
-    """Runs AdminClient's requests on a job's coordinator. A coordinator restart ends a pause of training."""
+    """Runs AdminClient's requests on a job's coordinator."""
 
     def __init__(self, coordinator: Coordinator, guard: PublishingGuard | None = None) -> None:
         self._coordinator = coordinator
@@ -66,14 +65,13 @@ class JobTarget:
         self._journal = OperationLog(self._job.notify, self._job.clock)
         self._started_us = self._job.clock.now_us()
         self._operations = coordinator.operations
-        self._pause_lock = threading.Lock()
-        self._is_training_paused = False
         # Finds the problems that a status indicates.
         self.diagnose: Callable[[JobStatus], Sequence[Problem]] = lambda _: ()
 
     @property
     def _paused_activities(self) -> tuple[Pausable, ...]:
-        training: tuple[Pausable, ...] = ("training",) if self._is_training_paused else ()
+        is_paused = self._coordinator.holds.is_training_paused
+        training: tuple[Pausable, ...] = ("training",) if is_paused else ()
         return (*training, "publishing") if self._job.publishing.is_paused else training
 
     def status(self) -> JobStatus:
@@ -185,30 +183,25 @@ class JobTarget:
         )
 
     def pause(self, what: Pausable) -> None:
-        """Pause training after the batches in flight, or pause publishing, which waits briefly for the store."""
+        """Pause training after the batches in flight, or pause publishing. This waits briefly for the store."""
         holds = self._coordinator.holds
-        pause = holds.pause if what == "publishing" else lambda: self._set_paused(is_paused=True)
+        pause = (
+            holds.pause
+            if what == "publishing"
+            else partial(holds.set_training_paused, is_paused=True)
+        )
         self._journal.record(f"pause {what}", pause, lambda _: "paused")
 
     def resume(self, what: Pausable) -> None:
         def resume() -> None:
             if what == "training":
-                self._set_paused(is_paused=False)
+                self._coordinator.holds.set_training_paused(is_paused=False)
                 return
             if self._guard is not None:
                 self._guard.release_hold()
             self._coordinator.holds.resume()
 
         self._journal.record(f"resume {what}", resume, lambda _: "resumed")
-
-    def _set_paused(self, *, is_paused: bool) -> None:
-        with self._pause_lock:
-            if is_paused and not self._is_training_paused:
-                self._job.barrier.request_pause()
-            elif self._is_training_paused and not is_paused:
-                self._job.barrier.release_pause()
-            self._is_training_paused = is_paused
-        self._job.fleet.request_heartbeat()
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
         if dry_run:

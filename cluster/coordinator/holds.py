@@ -1,4 +1,4 @@
-"""Pause or hold publishing, and keep that state and its checkpoints in the store (docs/design/replicas.md#guard)."""
+"""Pause training, pause or hold publishing, and keep that state in the store (docs/design/replicas.md#guard)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _PROMPT_S = 1.0
 
 
 class HoldManager:
-    """The only writer of `job.publishing`. Thread-safe.
+    """The only writer of `job.publishing`, and the owner of an operator's pause of training. Thread-safe.
 
     A change takes effect at once, even if the store fails, and is saved as soon as possible. Until publishing
     resumes, the checkpoint of a model is only ever replaced by an older one.
@@ -49,6 +49,7 @@ class HoldManager:
         self._checkpoints = checkpoints
         self._lock, self._save_lock = threading.Lock(), threading.Lock()
         self._changes = 0
+        self.is_training_paused = False
         # The stores of other jobs that may have a snapshot of this job.
         self._stores: set[str] = set()
         self._reported: set[str] = set()
@@ -58,13 +59,24 @@ class HoldManager:
         return self._job.store.require_store("holding publishing")
 
     def restore(self, *, is_successor: bool) -> None:
-        """Restore the saved state, before any replica reports. Raises StoreUnavailableError."""
-        job, state, held = self._job, self._job.publishing, self._models.load().held
+        """Restore the saved state, before any worker or replica reports. Raises StoreUnavailableError."""
+        job, state, record = self._job, self._job.publishing, self._models.load()
+        held = record.held
+        if record.is_training_paused:
+            self._update_training(is_paused=True)
+            first = "" if job.plan.admin else "restart the job with an admin section, and "
+            job.notify(
+                f"training is still paused; to continue, {first}run ps-admin resume training"
+            )
         if job.plan.store is not None:  # a failing store can delay the snapshot
             self._store.maintenance.protect_from_pruning(lambda: [state.checkpoint])
         if held is None:
             return
-        at = held.checkpoint if held.checkpoint and self._is_servable(held.checkpoint) else None
+        at, newest = held.checkpoint, job.store.newest
+        if at is None and held.is_paused and not is_successor:
+            # The job died before it could choose a checkpoint for the pause.
+            at = newest.at if newest is not None and newest.includes_all_shards else None
+        at = at if at and self._is_servable(at) else None
         state.is_paused = held.is_paused and (is_successor or at is not None)
         if held.reasons and job.plan.guard and job.plan.serve.replicas:
             state.hold = Hold(held.reasons, held.since_us)
@@ -88,6 +100,12 @@ class HoldManager:
     def resume(self) -> None:
         """End the operator's pause. A hold of the guard remains."""
         self._update_publishing(is_paused=False)
+        self.save()
+
+    def set_training_paused(self, *, is_paused: bool) -> None:
+        """Pause training after the batches in flight, or resume it."""
+        self._update_training(is_paused=is_paused)
+        self._job.fleet.request_heartbeat()
         self.save()
 
     def set_hold(self, hold: Hold | None, *, saves: bool = True) -> None:
@@ -118,6 +136,14 @@ class HoldManager:
 
         threading.Thread(target=run, name="holds", daemon=True).start()
         tried.wait(wait_s)
+
+    def _update_training(self, *, is_paused: bool) -> None:
+        with self._lock:
+            if is_paused and not self.is_training_paused:
+                self._job.barrier.request_pause()
+            elif self.is_training_paused and not is_paused:
+                self._job.barrier.release_pause()
+            self.is_training_paused = is_paused
 
     def _update_publishing(self, *, is_paused: bool | None, hold: Hold | None = None) -> bool:
         """Set `is_paused`, or else the hold. Return whether publishing was on."""
@@ -197,7 +223,9 @@ class HoldManager:
             held = HeldModels(
                 state.since_us, state.is_paused, reasons, state.checkpoint, state.others
             )
-        self._models.save_hold(held if held.is_paused or reasons else None)
+        self._models.save_hold(
+            held if held.is_paused or reasons else None, is_training_paused=self.is_training_paused
+        )
 
     def _pin_other_model(self, model: FollowedModel, number: int) -> None:
         """Pin another job's newest checkpoint from before the hold, and from before the guard's bad data."""

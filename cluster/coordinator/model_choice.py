@@ -67,11 +67,12 @@ class ServedModelSet:
             self._job.notify(f"{error}; serving only the job's own model, and ending any pause")
         return self._stored_record
 
-    def save_hold(self, held: HeldModels | None) -> None:
-        """Save a pause or hold, or its end. Raises FencedError, StoreUnavailableError."""
+    def save_hold(self, held: HeldModels | None, *, is_training_paused: bool = False) -> None:
+        """Save the pauses and the hold, or their end. Raises FencedError, StoreUnavailableError."""
         with self._lock:
-            if held != self._stored_record.held or self._is_save_uncertain:
-                self._write(replace(self._stored_record, held=held))
+            record = replace(self._stored_record, held=held, is_training_paused=is_training_paused)
+            if record != self._stored_record or self._is_save_uncertain:
+                self._write(record)
 
     def start_serving(self) -> None:
         """Serve the models that load() found. Unreadable models are retried in the background."""
@@ -129,7 +130,12 @@ class ServedModelSet:
         """
         with self._lock:
             version = self.record.version + 1
-            record = replace(update(self.record), version=version, held=self._stored_record.held)
+            record = replace(
+                update(self.record),
+                version=version,
+                held=self._stored_record.held,
+                is_training_paused=self._stored_record.is_training_paused,
+            )
             if added is not None:
                 *others, newest = record.sources
                 record = replace(record, sources=(*others, replace(newest, added=version)))

@@ -9,7 +9,7 @@ commits/e000000000042-g000002.commit           a checkpoint's manifest, written 
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
 retired/g000000000007.offsets                  the stream offsets of deleted input files
 model.definition                               the job keys that concern the model
-serving.models                                 the models to serve, and any pause or hold of their updates
+serving.models                                 the models to serve, and any pause or hold
 replicas.addresses                             the addresses of a cluster job's ready replicas
 guard.state                                    the guard's baseline of normal behavior
 waiting/…                                      what a replay served, until the labels arrive

@@ -1,6 +1,6 @@
 """The stored record of what a job may serve: its models, their traffic shares, and any pause or hold.
 
-It exists once the job has served another job's model or stopped publishing. The store's writer replaces it
+It exists once the job has served another job's model or been paused or held. The store's writer replaces it
 atomically.
 """
 
@@ -59,7 +59,8 @@ class HeldModels:
 class ServingRecord:
     """The models that a job serves, and how it splits traffic among them.
 
-    version: Increases from 0 with every change, except of `held`, which is None while the job publishes.
+    version: Increases from 0 with every change, except of a pause or hold.
+    held: None while the job publishes. is_training_paused: Whether an operator has paused training.
     live: The model that gets all traffic not given in `shares`.
     shares: The challenger models' traffic shares, by name. sources: All models except the job's own.
     """
@@ -69,6 +70,7 @@ class ServingRecord:
     shares: Mapping[str, float] = field(default_factory=dict)
     sources: tuple[ModelSource, ...] = ()
     held: HeldModels | None = None
+    is_training_paused: bool = False
 
 
 def read_serving_record(location: Location) -> ServingRecord:
@@ -83,8 +85,8 @@ def check_serving_record(location: Location) -> ServingRecord:
     """Read and verify the record of which models the job serves. Raises StoreError if that fails."""
     payload = decode_record(FileKind.SERVING, location.read(SERVING), SERVING)
     fields = FieldReader(SERVING, payload, "serving record")
-    if fields.length not in (4, 5):
-        raise fields.corruption_error("is not a list of 4 or 5")
+    if fields.length not in (4, 5, 6):
+        raise fields.corruption_error("is not a list of 4 to 6")
     return ServingRecord(
         version=fields.read_int(),
         live=fields.read_str(),
@@ -103,11 +105,16 @@ def check_serving_record(location: Location) -> ServingRecord:
             )
             for entry in fields.read_entries("model", 6)
         ),
-        held=None if fields.length == 4 else _read_pause_state(fields.read_nested("hold", 5)),
+        held=None if fields.length == 4 else _read_pause_state(fields.read_optional_nested("hold")),
+        is_training_paused=fields.length == 6 and fields.read_bool(),
     )
 
 
-def _read_pause_state(fields: FieldReader) -> HeldModels:
+def _read_pause_state(fields: FieldReader | None) -> HeldModels | None:
+    if fields is None:
+        return None
+    if fields.length != 5:
+        raise fields.corruption_error("is not a list of 5")
     return HeldModels(
         since_us=fields.read_time_us(),
         is_paused=fields.read_bool(),
@@ -127,8 +134,11 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
         for source in record.sources
     ]
     fields: list[object] = [record.version, record.live, shares, sources]
-    if (held := record.held) is not None:  # earlier releases can read only a record without it
+    # Earlier releases can read only a record without the later fields, so these are written only if needed.
+    if (held := record.held) is not None:
         reasons = [[reason] for reason in held.reasons]
         others = [[name, *at] for name, at in held.others.items()]
         fields.append([held.since_us, held.is_paused, reasons, held.checkpoint, others])
+    if record.is_training_paused:
+        fields += [None, True] if held is None else [True]
     location.write(SERVING, [encode_record(FileKind.SERVING, fields)])

@@ -24,6 +24,7 @@ from trilith.base.errors import (
     StoreUnavailableError,
 )
 from trilith.cluster.coordinator import barrier
+from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
 from trilith.cluster.coordinator.leaders import LeaderRegistry
 from trilith.cluster.coordinator.operations import rollback
 from trilith.ps.server import concurrent_shard
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import Push
     from trilith.ps.store.manifest import Manifest, Skips
     from trilith.ps.stream import Positions
+    from trilith.worker.heartbeat import DesiredWorkerState
 
 ONCE = "each example is applied once"
 ONE_LEADER = "one leader a shard"
@@ -77,6 +79,8 @@ class Checker:
     def __init__(self, cluster: Cluster) -> None:
         self.newest: Manifest | None = None
         self.checkpoints = 0
+        # Whether a pause of training was saved, and no operator has begun to resume it.
+        self.is_training_paused = False
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._needed: set[str] = set()
@@ -237,6 +241,15 @@ class Checker:
                 if span.end > self._furthest[span.partition]:
                     scheduler.fail(BARRIER, f"a worker trains on {span} behind barrier {number}")
 
+    def on_worker_instructions(
+        self, desired: DesiredWorkerState, handler: HeartbeatHandler, *_: object
+    ) -> None:
+        """No coordinator lets a worker train during a saved pause, unless it has been replaced."""
+        coordinator = self._cluster.coordinator
+        is_current = coordinator is not None and handler._job is coordinator.job
+        if self.is_training_paused and is_current and desired.assignment and not desired.barrier:
+            self._scheduler.fail(DURABLE, "a worker may train although training is paused")
+
     def on_arrival(self, push: Push) -> None:
         for span in push.spans:
             self._furthest[span.partition] = max(span.end, self._furthest[span.partition])
@@ -279,6 +292,7 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, barrier, "_wait_until_paused", checker.on_barrier)
         _observe(patch, ShardClient, "begin_push", checker.on_send)
         for owner, name, after in (
+            (HeartbeatHandler, "on_worker_heartbeat", checker.on_worker_instructions),
             (ShardVersion, "from_block", served.on_version),
             (concurrent_shard, "make_closing_block", served.on_live_base),
             (Replica, "_publish", served.on_publish),

@@ -10,6 +10,7 @@ from tests.simulation.invariants import BARRIER, DURABLE
 from trilith.base.errors import NoCheckpointError, PsError
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import BASES, MANIFESTS
+from trilith.ps.store.serving_record import read_serving_record
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
@@ -216,9 +217,25 @@ class Operator:
     def _pause(self, target: JobTarget) -> None:
         what = self._random.choice(["training", "publishing"])
         target.pause(what)
-        if what == "training" or self._ends_soon():
+        if what == "training":
+            with self._scheduler.atomic():
+                is_saved = read_serving_record(self._cluster.store).is_training_paused
+                if target is self._cluster.target and "training" in target._paused_activities:
+                    self._checker.is_training_paused = is_saved
+        if self._ends_soon():
             self._scheduler.sleep(3.0 * self._random.random())
-            target.resume(what)
+            self._resume(target, what)
+
+    def _resume(self, target: JobTarget, what: str) -> None:
+        self._checker.is_training_paused &= what != "training"
+        target.resume(what)
+
+    def resume_training(self) -> None:
+        """Once all operations have ended, end a pause of training that they left."""
+        cluster, target = self._cluster, self._cluster.target
+        if self.is_idle and cluster.coordinator and "training" in target._paused_activities:
+            with suppress(PsError):
+                cluster.in_coordinator("resume", lambda: self._resume(target, "training")).result()
 
     def _alarm(self, _: JobTarget) -> None:
         self._cluster.has_bad_data = True

@@ -224,6 +224,9 @@ class _Run:
         coordinator = self._cluster.coordinator
         if coordinator is None or self._cluster.coordinator_instance.running.is_suspended:
             return False
+        self._operator.resume_training()
+        if coordinator is not self._cluster.coordinator:
+            return False
         finished = self._cluster.in_coordinator("look", lambda: coordinator.is_finished)
         try:
             return finished.result() and coordinator is self._cluster.coordinator

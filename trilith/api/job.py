@@ -105,6 +105,8 @@ class Job:
             stack.enter_context(limit_blas_threads(plan))
             prepare = partial(warm_up, plan, duty="training")
             with LocalRun(plan, clock=SystemClock(), serve=False, prepare=prepare) as run:
+                if run.coordinator.holds.is_training_paused:
+                    warn("training is paused; it continues after ps-admin resume training")
                 progress = run.run()
                 self._model = _model_factory(run)
         if events is not None and progress.examples == progress.examples_before:

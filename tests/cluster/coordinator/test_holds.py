@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.challenger import NAME, SOURCE
+from tests.simulation.cluster import LEASE_S
 from tests.simulation.served import challenger_of, served_counts
 from tests.simulation.store import MemoryStore
 from tests.simulation.stream import expected_counts
@@ -14,7 +15,12 @@ from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.envelope import FileKind, encode_record
 from trilith.ps.store.names import SERVING
-from trilith.ps.store.serving_record import read_serving_record
+from trilith.ps.store.serving_record import (
+    HeldModels,
+    ServingRecord,
+    read_serving_record,
+    write_serving_record,
+)
 
 LENGTHS = {"p": 80}
 
@@ -99,6 +105,46 @@ def test_publishing_pause_survives_pruning_and_a_restart(started, restarted, eve
     wait_for_served_offset(world, 40)
     assert pins(world) == ["later"]
     assert world.replace_coordinator().job.publishing.is_enabled
+
+
+@pytest.mark.parametrize("restarted", ["coordinator", "stopped job", "killed job"])
+@pytest.mark.parametrize("paused", [("training",), ("training", "publishing")])
+def test_training_pause_and_its_end_survive_a_restart(started, restarted, paused):
+    world = started()
+    world.train_to(10, saved=True)
+    for what in paused:
+        world.target.pause(what)
+
+    def restart():
+        if restarted == "coordinator":
+            return world.replace_coordinator()
+        if restarted == "stopped job":
+            world.coordinator.stop()
+        world.cluster.shut_down()
+        world.scheduler.sleep(LEASE_S if restarted == "killed job" else 0.0)
+        return world.start()
+
+    restart()
+    world.stream.limit = 40
+    wait_for_served_offset(world, 10)
+    assert (world.position("p"), world.target.status().paused) == (10, paused)
+    assert any("training is still paused" in message for message in world.messages)
+    world.target.resume("training")
+    restart()
+    world.train_to(40)
+    assert world.target.status().paused == paused[1:]
+
+
+def test_publishing_pause_survives_a_crash_of_the_job_before_its_checkpoint_is_chosen(started):
+    world = started()
+    world.train_to(10, saved=True)
+    world.coordinator.stop()
+    held = HeldModels(7, True, (), None, {})
+    write_serving_record(world.cluster.store, ServingRecord(held=held))
+    world.start()
+    world.train_to(40)
+    wait_for_served_offset(world, 10)
+    assert world.target.status().paused == ("publishing",)
 
 
 def test_publishing_pause_applies_while_the_store_is_down_and_is_saved_later(started):

@@ -294,7 +294,7 @@ def test_scaling_fails_no_request_and_frees_resources(job: RunningCounts, reques
 # Only Ray restarts a coordinator.
 @pytest.mark.parametrize("shared_job", [pytest.param("ray", marks=pytest.mark.ray)], indirect=True)
 @pytest.mark.more
-def test_restarted_coordinator_keeps_the_size_and_undoes_partial_scaling(
+def test_restarted_coordinator_keeps_size_and_pause_and_undoes_partial_scaling(
     shared_job: SharedJob, request
 ) -> None:
     job = shared_job.get()
@@ -308,12 +308,15 @@ def test_restarted_coordinator_keeps_the_size_and_undoes_partial_scaling(
 
     with requests_in_flight(job), ThreadPoolExecutor(1) as pool:
         target.scale(workers=1)
+        target.pause("training")
         pool.submit(target.scale, workers=2, replicas=2)
         job.until("resources are reserved", lambda: reserved_and_running()[0] == (2, 2))
         os.kill(pid, signal.SIGKILL)
         job.until("the coordinator has restarted", has_restarted)
         job.until("the surplus is gone", lambda: reserved_and_running() == [(1, 1)] * 2)
         assert target.scale(replicas=1).workers == 1
+        assert target.status().paused == ("training",)
+        target.resume("training")
         job.learn()
     job.check(target.create_snapshot("restarted"))
 
