@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.csv as pv
 import pyarrow.parquet as pq
 import pytest
@@ -111,6 +112,35 @@ def test_only_files_that_are_sorted_or_grouped_are_shuffled_by_default(tmp_path,
     write(tmp_path / "data" / "a.csv", table(rows))
     assert read(plan_of(tmp_path))[0] == table(rows)["x"].to_pylist()
     assert is_shuffled(plan_of(tmp_path, {"shuffle": True}))
+
+
+def in_lists(values):
+    return pa.LargeListArray.from_arrays(np.arange(len(values) + 1), values)
+
+
+@pytest.mark.parametrize(
+    "encode",
+    [
+        pc.dictionary_encode,
+        pc.run_end_encode,
+        lambda cities: in_lists(cities.dictionary_encode()),
+        lambda cities: in_lists(cities.cast(pa.string_view())),
+    ],
+    ids=["dictionary", "runs", "lists of a dictionary", "lists of views"],
+)
+def test_encoded_column_is_shuffled_without_a_copy_for_each_bucket(tmp_path, encode):
+    cities = pa.array([f"{number:0100}" for number in range(40_000)])
+    rows = pa.table({"x": np.arange(40_000), "city": encode(cities), "y": np.arange(40_000) % 2})
+    (tmp_path / "data").mkdir()
+    with pa.ipc.new_file(tmp_path / "data" / "a.arrow", rows.schema) as file:
+        file.write_table(rows)
+    features = [FEATURES[0], {"name": "city", "kind": "multi_valued"}]
+    plan = plan_of(tmp_path, {"format": "arrow"}, features=features)
+    assert is_shuffled(plan)
+    chunks = [chunk.columns for chunk in plan.source.read(*plan.source.partitions(), 0)]
+    assert sum(chunk.get_total_buffer_size() for chunk in chunks) < 2 * cities.nbytes
+    found = pa.Table.from_batches(chunks).sort_by("x")["city"].to_pylist()
+    assert found == rows["city"].to_pylist()
 
 
 def test_few_positives_at_the_end_of_a_long_file_are_noticed(tmp_path):

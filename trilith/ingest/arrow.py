@@ -70,6 +70,28 @@ def without_view_types(batch: pa.RecordBatch) -> pa.RecordBatch:
     return batch
 
 
+def decode_columns(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Decode views and runs, from which Arrow cannot take rows, and dictionaries, which any row keeps whole."""
+    for at, kind in enumerate(batch.schema.types):
+        if (plain := _plain_type(kind)) != kind:
+            column: Any = to_simplest_type(batch.column(at))
+            batch = batch.set_column(at, batch.schema.names[at], column.cast(plain))
+    return batch
+
+
+def _plain_type(kind: Any) -> Any:
+    if pa.types.is_dictionary(kind) or pa.types.is_run_end_encoded(kind):
+        return _plain_type(kind.value_type)
+    if pa.types.is_list(kind) or pa.types.is_large_list(kind):
+        values = _plain_type(kind.value_type)
+        return kind if values == kind.value_type else pa.list_(values)
+    if pa.types.is_struct(kind):
+        return pa.struct([field.with_type(_plain_type(field.type)) for field in kind])
+    if pa.types.is_string_view(kind):
+        return pa.string()
+    return pa.binary() if pa.types.is_binary_view(kind) else kind
+
+
 def table_to_batch(table: pa.Table) -> pa.RecordBatch:
     """Combine a table's rows into a single record batch."""
     batches = table.combine_chunks().to_batches()

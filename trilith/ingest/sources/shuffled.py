@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.ingest.arrow import arrow_array, concat_batches, without_view_types
+from trilith.ingest.arrow import arrow_array, concat_batches, decode_columns
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.sources.fingerprint import parse_partition_name
 from trilith.ingest.sources.order_check import check_order
@@ -166,7 +166,7 @@ class Shuffler:
 
 def _with_keys(chunk: EventChunk, part: FilePart) -> _Piece:
     """Give each record a random key, which is the same for all records of a slate, in any file."""
-    order, rows = part.order, without_view_types(chunk.columns)
+    order, rows = part.order, decode_columns(chunk.columns)
     assert order is not None  # noqa: S101  # only shuffled parts get here
     numbers: I64 = np.arange(chunk.span.begin, chunk.span.end) + part.first
     name, fingerprint = parse_partition_name(part.file)

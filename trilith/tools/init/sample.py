@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from pydantic import TypeAdapter
 
-from trilith.ingest.arrow import concat_batches, without_view_types
+from trilith.ingest.arrow import concat_batches, decode_columns
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_partition_values
 from trilith.ingest.sources.file_source import natural_key
@@ -241,7 +241,7 @@ def _sample_by_scanning(read: Read, kept: int, parsed: int, chunks: list[EventCh
 
 def _split_runs(chunk: EventChunk) -> Iterator[EventChunk]:
     """Yield copies of a chunk's rows in short runs. The first has its rejected records."""
-    rows = without_view_types(chunk.columns)
+    rows = decode_columns(chunk.columns)
     for begin in range(0, rows.num_rows or 1, _RUN_RECORDS):
         own = np.arange(begin, min(begin + _RUN_RECORDS, rows.num_rows))
         yield replace(chunk, columns=rows.take(own), rejected=() if begin else chunk.rejected)
