@@ -125,14 +125,14 @@ def profile_data(plan: Plan) -> DataFacts:
     return seen.to_data_facts(len(names), len(chosen), total, failure)
 
 
-def partitions_to_sample(names: Sequence[str]) -> list[str]:
-    """Choose partitions to sample: the first, middle and last of each group with similar names."""
+def partitions_to_sample(names: Sequence[str], most: int = _PARTITIONS_OF_A_KIND) -> list[str]:
+    """Choose partitions to sample: up to `most` evenly spaced ones of each group with similar names."""
     kinds: dict[str, list[str]] = {}
     for name in names:
         kinds.setdefault(_DIGITS.sub("#", display_name(name)), []).append(name)
     chosen = []
     for alike in list(kinds.values())[:_MOST_KINDS]:
-        at = np.linspace(0, len(alike) - 1, min(len(alike), _PARTITIONS_OF_A_KIND))
+        at = np.linspace(0, len(alike) - 1, min(len(alike), most))
         chosen += [alike[int(place)] for place in at]
     return chosen
 

@@ -44,9 +44,9 @@ if TYPE_CHECKING:
 
 # Limits on the values that are kept, and on those that are parsed to reach further into a text file.
 _KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
-_KEPT_RECORDS = 130_000
+_KEPT_RECORDS, _FILES = 130_000, 12
 # Many short runs of records represent a sorted file. Beyond the parsed records, a text file gives a few more
-# runs, each of which needs a scan, unless the file has more bytes than this.
+# runs, each of which needs a scan, unless the files have more bytes than this.
 _RUN_RECORDS, _LATE_RUNS, _SCANNED_BYTES = 1_024, 3, 1 << 30
 _SIGNATURES = {b"PAR1": "parquet", b"ARRO": "arrow", b"\xff\xff\xff\xff": "arrow"}
 
@@ -89,14 +89,16 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
         source = TableSource(table, names)
         parts = source.partitions()
         reads: list[Read] = [
-            partial(source.read, partition) for partition in partitions_to_sample(parts)
+            partial(source.read, partition) for partition in partitions_to_sample(parts, _FILES)
         ]
         return _read_sample(
             {"format": "parquet"}, reads, len(parts), len(names), can_seek=False, can_scan=True
         )
     files = _data_files(path)
     by_name = {file.partition: file for file in files}
-    chosen = [by_name[name] for name in partitions_to_sample(sorted(by_name, key=natural_key))]
+    chosen = [
+        by_name[name] for name in partitions_to_sample(sorted(by_name, key=natural_key), _FILES)
+    ]
     first = max(chosen, key=lambda file: file.filesystem.size(file.path) or 0)
     settings, names = _infer_settings(first, options)
     notes = []
@@ -112,7 +114,7 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     alike = [file for file in chosen if file is first or _has_most_columns(reader, file, names)]
     reads = [partial(reader.read, file) for file in alike]
     can_seek = settings["format"] == "parquet"
-    can_scan = (first.filesystem.size(first.path) or 0) <= _SCANNED_BYTES
+    can_scan = sum(file.filesystem.size(file.path) or 0 for file in alike) <= _SCANNED_BYTES
     sample = _read_sample(
         settings, reads, len(files), len(wanted), can_seek=can_seek, can_scan=can_scan
     )
@@ -227,7 +229,7 @@ def _sample_by_scanning(read: Read, kept: int, parsed: int, chunks: list[EventCh
         for at, last in enumerate(run for chunk in stream for run in _split_runs(chunk)):
             if at % stride == 0:
                 chunks.append(last)
-                if len(chunks) > 16 and sum(run.columns.num_rows for run in chunks) > kept:
+                if len(chunks) > 4 and sum(run.columns.num_rows for run in chunks) > kept:
                     del chunks[1::2]
                     stride *= 2
             if last.span.end >= parsed:
