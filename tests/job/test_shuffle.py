@@ -207,6 +207,18 @@ def test_appended_records_and_new_files_are_trained_on_once_in_each_pass(tmp_pat
     assert sorted(first + read(plan, at)[0]) == sorted([*range(9_000)] * 2)
 
 
+def test_following_a_file_finishes_its_shuffle_and_continues_in_order(tmp_path):
+    write(tmp_path / "data" / "a.csv", old := table(3_000, "y"))
+    first, at = read(plan_of(tmp_path), most=1_000)
+    write(tmp_path / "data" / "a.csv", pa.concat_tables([old, new := table(3_000, "y", seed=1)]))
+    source = plan_of(tmp_path, {"follow": True}, at).source
+    rest, appended = (
+        next(source.read(name, at.get(name, 0))).columns for name in source.partitions()
+    )
+    assert sorted([*first, *map(int, rest["x"].to_pylist())]) == list(range(3_000))
+    assert [*map(int, appended["x"].to_pylist())] == new["x"].to_pylist()
+
+
 def test_store_of_an_earlier_release_keeps_the_file_order_even_of_new_files(tmp_path):
     write(tmp_path / "data" / "a.csv", table(500, "x"))
     plan = plan_of(tmp_path)
