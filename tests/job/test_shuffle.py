@@ -185,6 +185,15 @@ def test_files_of_one_class_each_are_interleaved_by_one_worker(tmp_path, monkeyp
     assert ["source.shuffle: false" in note for note in notes] == [True]
 
 
+def test_worker_with_its_own_source_reads_the_partition_that_it_was_assigned(tmp_path):
+    for seed in range(2):
+        write(tmp_path / "data" / f"{seed}.csv", table(1_000, "y", seed))
+    name = plan_of(tmp_path).source.partitions()[1]
+    [(_, stream)] = iter_passes(plan_of(tmp_path), StreamRequest([name], [{}]))
+    values = [int(x) for batch in stream for x in batch.columns["x"].to_pylist()]
+    assert values == [x for x in read(plan_of(tmp_path))[0] if x >= 1_000]
+
+
 def test_files_that_are_alike_keep_their_workers(tmp_path):
     for seed in range(3):
         write(
