@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -12,6 +13,7 @@ import pytest
 from tests.conditions import until
 from tests.processes import suspend
 from trilith.base.clock import SystemClock
+from trilith.base.errors import NotSharedError
 from trilith.cluster.fleet.ray import watch
 from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
 
@@ -100,5 +102,42 @@ def test_process_hung_before_watching_began_is_replaced_without_extra_delay(
         watching.close()
         assert member.process != str(hung)
         assert messages[0].startswith("stopped is hung (no response for 5 s); restarting it")
+    finally:
+        ray.shutdown()
+
+
+class NeedsFolder(SilentAtFirst):
+    """Starts only while its folder exists."""
+
+    def __init__(self, folder: Path) -> None:
+        if not folder.exists():
+            raise NotSharedError("no folder")
+        self._is_first = False
+
+
+def test_replacements_that_fail_to_start_are_counted_until_one_starts(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    import ray
+
+    (folder := tmp_path / "mounted").mkdir()
+    ray.init(cluster.address, namespace="watched")
+    try:
+        options = {"name": "picky", "get_if_exists": True, "max_restarts": -1, "num_cpus": 0}
+        actor: Any = ray.remote(NeedsFolder).options(max_concurrency=4, **options)
+        messages: list[str] = []
+        watching = ActorWatcher(SystemClock(), messages.append, 30.0)
+        member = WatchedActor("picky", "picky", lambda: actor.remote(folder))
+        watching.add([member])
+        watching.start()
+        assert watching.wait_up([member], 200.0) == []
+        folder.rmdir()
+        os.kill(int(member.greeting.process), signal.SIGKILL)
+        until(lambda: member.failed_restarts == 2, "two replacements to fail")
+        folder.mkdir()
+        assert watching.wait_up([member], 200.0) == []
+        watching.close()
+        assert member.failed_restarts == 0
+        assert messages.count("picky cannot be restarted: no folder") == 1
     finally:
         ray.shutdown()
