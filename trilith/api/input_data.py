@@ -9,11 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.api.model_keys import job_from_keys, with_in_memory_source
 from trilith.api.table_data import TableData, stream_offset_count
-from trilith.ingest.sources.order_check import check_order
 from trilith.ingest.sources.passes import passes_done
 from trilith.job.recipe.definition import model_definition
 from trilith.job.recipe.resolve import stored_recipe
-from trilith.job.recipe.shuffle import shuffle_rule
 
 if TYPE_CHECKING:
     from trilith.api.file_data import FileData
@@ -63,6 +61,9 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
 
 def _needs_shuffle(job: LoadedJob, plan: Plan, table: Source, length: int) -> bool:
     """Return whether a job would shuffle a file with a table's rows."""
+    from trilith.ingest.sources.order_check import check_order
+    from trilith.job.recipe.shuffle import shuffle_rule
+
     rule = shuffle_rule(job, plan)
     if rule is None or rule.is_forced:
         return rule is not None
