@@ -31,7 +31,8 @@ class LinkLoss:
         if self._link == "identity":
             return values
         if self._link == "log":
-            return np.exp(values.clip(-LARGEST_LOGIT, LARGEST_LOGIT))
+            means: F64 = np.exp(values.clip(-LARGEST_LOGIT, LARGEST_LOGIT))
+            return means
         return 0.5 + 0.5 * np.tanh(0.5 * values)
 
     def total(self, logits: F32 | F64) -> float:

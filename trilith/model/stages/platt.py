@@ -157,7 +157,7 @@ class PlattScaling:
             moves = np.clip(shares * gradients / more[active], -_LARGEST_MOVE, _LARGEST_MOVE)
             found[active, column] = current + (np.clip(current + moves, *limits) - current) / shares
         # Heavy weights are no more evidence than their effective sample size.
-        unit = max(weights @ weights / (weights.sum() or 1), 1)
+        unit = max(float(weights @ weights / (weights.sum() or 1)), 1.0)
         is_losing = sum_by_segment(weights * losses) > unit * _LARGEST_LOSS
         found[is_losing, _KNOWN] += known[is_losing, _KNOWN] + _PRIOR
         found[is_losing, _OFFSET] = found[is_losing, _SLOPE] = 0
