@@ -82,6 +82,8 @@ class GuardBaseline:
         self.examples.forget_recent()
         self._overdispersion = Overdispersion()
         self.seen[:2] = 0
+        # Counts drift while the earlier records leave their windows, so they warm up again.
+        self.ages_s[self._metric_set.of_counts] = 0.0
 
     def _robust_deviation(self) -> F64:
         recent = self._metric_set.to_test_scale(self.metrics.recent)

@@ -24,12 +24,14 @@ class ObservedColumns:
     """The ID and numeric columns that the anomaly guard monitors. `of_numbers` is True for numeric labels.
 
     inputs: Each numeric column's first index among the dense inputs, or None without vector features.
+    counted: How many of the last numeric columns are statistics or pair counts.
     """
 
     ids: tuple[str, ...]
     numbers: tuple[str, ...] = ()
     of_numbers: bool = False
     inputs: tuple[int, ...] | None = None
+    counted: int = 0
 
     @classmethod
     def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
@@ -43,6 +45,7 @@ class ObservedColumns:
             (*layout.dense_slices,),
             of_numbers,
             inputs,
+            layout.counted + layout.paired,
         )
 
     @property

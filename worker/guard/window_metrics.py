@@ -50,6 +50,7 @@ class MetricSet:
     least: float64[n], the smallest change that can raise an alarm.
     overdispersion: float64[n], divided by the square root of the visitor count and added to `least`.
     falls, rises: bool[n], whether a decrease or an increase can raise an alarm.
+    of_counts: bool[n], whether the metric is of a statistic or pair count, which depends on earlier records.
     shows_damage: bool[n], whether a large change indicates damaged data, whoever the visitors are.
     """
 
@@ -68,7 +69,9 @@ class MetricSet:
         self.overdispersion: F64 = np.array([_OVERDISPERSION.get(kind, 0.0) for kind in kinds])
         self.falls: Bool = np.array([kind in _FALLS for kind in kinds])
         self.rises: Bool = np.array([kind not in _NEVER_RISES for kind in kinds])
-        self.shows_damage: Bool = np.array([kind in _SHOWS_DAMAGE for kind in kinds])
+        counted = columns.numbers[len(columns.numbers) - columns.counted :]
+        self.of_counts: Bool = np.array([False] * len(STREAM) + [name in counted for name in named])
+        self.shows_damage: Bool = np.isin(kinds, _SHOWS_DAMAGE) & ~self.of_counts
         # The positions of the mean metrics.
         self.means = slice(len(kinds) - len(columns.numbers), len(kinds))
         places = {name: place for place, name in enumerate(self.names)}
@@ -300,5 +303,5 @@ _OVERDISPERSION = {
 }
 _VARYING = frozenset({"heaviest", "distribution", "unseen", "mean"})
 _FALLS = frozenset({"label", "calibration", "ranking", "association", "mean"})
-_SHOWS_DAMAGE = frozenset({"label", "ranking", "association", "rejected", "missing"})
+_SHOWS_DAMAGE = ("label", "ranking", "association", "rejected", "missing")
 _NEVER_RISES = frozenset({"ranking", "association"})

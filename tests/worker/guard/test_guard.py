@@ -163,9 +163,9 @@ def test_a_baseline_without_the_served_metrics_is_restored():
     assert other.close_window(61, stream.observe(POISONS["NaNs"](stream.at(0.5)), WINDOW_S))
 
 
-def backfilled(volume=1.0, *, start=100):
+def backfilled(volume=1.0, *, start=100, columns=COLUMNS):
     """Return a guard after a history that ends at window 100, a stream, and live traffic that is unlike it."""
-    guard = Guard(COLUMNS, SETTINGS, until_us=round(100 * WINDOW_S * 1e6))
+    guard = Guard(columns, SETTINGS, until_us=round(100 * WINDOW_S * 1e6))
     stream = Stream(Season(day=1.0, bursts=0.0), 1)
     past = stream.at(0.5)
     for number in range(1, 100):
@@ -215,3 +215,12 @@ def test_only_the_step_from_the_history_may_change_the_positive_rate(clicks, is_
     for number, click in enumerate(clicks, start=100):
         alarms = guard.close_window(number, stream.observe(replace(live, click=click), WINDOW_S))
     assert [alarm.figure for alarm in alarms] == ["label"] * is_alarm
+
+
+@pytest.mark.parametrize(("counted", "windows"), [(2, 20), (2, 45), (1, 20)])
+def test_statistics_warm_up_again_after_a_backfill(counted, windows):
+    guard, stream, live = backfilled(columns=replace(COLUMNS, counted=counted))
+    for number in range(100, 100 + windows):
+        assert not guard.close_window(number, stream.observe(live, WINDOW_S))
+    shifted = stream.observe(POISONS["a column shifted"](live), WINDOW_S)  # the last but one
+    assert bool(guard.close_window(100 + windows, shifted)) == ((counted, windows) != (2, 20))
