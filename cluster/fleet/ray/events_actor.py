@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A file in the streams folder with the token of the run that uses it. No stream can have this name.
-_RUN_FILE = ".run"
+# A file in the streams folder with the token of a job's run. No stream can have this name.
+_RUN_FILE = ".run-{job}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class EventsActor:
         is_first &= not ray.get_runtime_context().was_current_actor_reconstructed
         try:
             if plan.streams is not None:
-                (_mark_streams if is_first else _check_streams)(plan.streams, token)
+                (_mark_streams if is_first else _check_streams)(plan.streams, job.name, token)
             self._loop.start()
         except EventsStartError as error:
             self._error = error
@@ -90,20 +90,20 @@ class EventsActor:
         self._ended.set()
 
 
-def _mark_streams(folder: Path, token: str) -> None:
+def _mark_streams(folder: Path, job: str, token: str) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with (folder / _RUN_FILE).open("w") as file:
+        with (folder / _RUN_FILE.format(job=job)).open("w") as file:
             print(token, file=file, flush=True)
             os.fsync(file.fileno())
     except OSError as error:
         raise EventsStartError(f"cannot write to {folder}: {error}; check events.path") from error
 
 
-def _check_streams(folder: Path, token: str) -> None:
+def _check_streams(folder: Path, job: str, token: str) -> None:
     """Raise NotSharedError if the machine has come back with another disk."""
     with suppress(OSError):
-        if (folder / _RUN_FILE).read_text(errors="replace").strip() == token:
+        if (folder / _RUN_FILE.format(job=job)).read_text(errors="replace").strip() == token:
             return
     raise NotSharedError(
         f"{this_node_name()} no longer has the job's streams in {folder}; mount their disk there, or "

@@ -199,12 +199,13 @@ def test_a_silent_witness_is_replaced_a_few_times(machines, monkeypatch) -> None
 def test_a_restarted_events_process_needs_the_folder_of_its_run(machines) -> None:
     streams = machines.disk / "events"
     with pytest.raises(NotSharedError, match=r"late .* no longer has the job's streams"):
-        _check_streams(streams, "new")
+        _check_streams(streams, "job", "new")
     assert not streams.exists()
-    _mark_streams(streams, "old")
-    _check_streams(streams, "old")
+    _mark_streams(streams, "job", "old")
+    _mark_streams(streams, "another-job", "new")
+    _check_streams(streams, "job", "old")
     with pytest.raises(NotSharedError):
-        _check_streams(streams, "new")
+        _check_streams(streams, "job", "new")
 
 
 def test_events_on_loopback_are_reachable_only_from_their_machine() -> None:
