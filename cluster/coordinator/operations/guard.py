@@ -349,6 +349,8 @@ class PublishingGuard:
         store.maintenance.protect_from_pruning(
             lambda: [*(at for _, at in tuple(self._later_checkpoints)), self._good_checkpoint]
         )
+        if (switch := self._coordinator.history_switch) is not None:
+            store.maintenance.protect_from_pruning(lambda: [switch.checkpoint])
         with store.open_catalog() as catalog:
             location, held = catalog.location, catalog.take_inventory().pins.get(LAST_GOOD)
         with suppress(FileMissingError):

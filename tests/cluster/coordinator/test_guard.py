@@ -66,6 +66,14 @@ def test_the_guard_survives_a_source_error_and_reports_it_once(
     assert len([message for message in world.messages if "the disk hangs" in message]) == 1
 
 
+def test_the_end_of_a_backfill_is_kept_until_the_first_live_window(make_world):
+    coordinator, end = make_world().start(), Cursor(77, 1)
+    coordinator.history_switch = SimpleNamespace(until_us=1, checkpoint=None)
+    PublishingGuard(coordinator, GuardSection())
+    coordinator.history_switch.checkpoint = end
+    assert end in coordinator.job.store.maintenance._pinned_checkpoints()
+
+
 def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(make_world, monkeypatch):
     coordinator = make_world().start()
     job, settings = coordinator.job, GuardSection(window_s=60.0, warm_up_s=900.0)
