@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
-from trilith.ingest.errors import WorkerError
+from trilith.ingest.errors import OffsetsReusedError, WorkerError
 from trilith.ingest.joiner.status import JoinStallDetector
 
 if TYPE_CHECKING:
@@ -118,6 +118,9 @@ class ClosedLoop:
             except (WorkerError, PsError) as error:
                 self._has_opened.set()
                 self._watch.record_failure(str(error))
+                if isinstance(error, OffsetsReusedError):
+                    self._notify(f"the joiner has stopped: {error}")
+                    return
                 before_s, failed_s = failed_s, self._clock.monotonic_s()
                 if failed_s >= before_s + _QUIET_S:
                     reported.clear()

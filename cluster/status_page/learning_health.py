@@ -135,7 +135,7 @@ def _joiner_problems(joining: JoinStatus) -> Iterator[Problem]:
         yield Problem(
             "bad",
             text,
-            "the joiner retries, and resumes with the events that are stored",
+            "unless the job file must change, the joiner retries, and resumes with the stored events",
             "joining",
         )
     elif joining.stalled_s:

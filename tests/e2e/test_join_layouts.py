@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import threading
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
@@ -270,3 +271,28 @@ def test_joiner_of_the_server_outlasts_an_outage(machines: Machines) -> None:
     finally:
         server.close()
     assert machines.examples() == machines.expected()
+
+
+def test_joiner_of_the_server_does_not_resume_in_a_recreated_topic(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A retry would skip the new topic's first messages, once it is as long as the old one."""
+    with machines.joiner("a") as process:
+        machines.join(process)
+    machines.broker.delete_topic("impressions")
+    machines.broker.make_topic("impressions", 1)
+    machines.show(3)
+    monkeypatch.setattr(source, "_SETTLED_S", 0.0)
+    messages: list[str] = []
+    config = resolve_job_config(load_job(machines.job("a")))
+    server = ClosedLoop(config, SystemClock(), messages.append)
+    try:
+        others = {*threading.enumerate()}
+        server.start()
+        joiners = [own for own in {*threading.enumerate()} - others if own.name == "join"]
+        until(lambda: messages)
+        assert messages[0].startswith("the joiner has stopped")
+        until(lambda: not any(own.is_alive() for own in joiners))
+        assert "recreated" in server.join_status.fault
+    finally:
+        server.close()

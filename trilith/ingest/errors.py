@@ -49,6 +49,10 @@ class SourceError(WorkerError, DataError):
         return SKIP_DELETED in self.reason
 
 
+class OffsetsReusedError(SourceError):
+    """A topic was recreated or truncated. Once it has grown again, a new reader would not notice."""
+
+
 class MovedError(SourceError):
     """A source file was removed or replaced."""
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.clock import SystemClock
 from trilith.base.stopwatch import Stopwatch
-from trilith.ingest.errors import SKIP_DELETED, SourceError, SourceSpecError
+from trilith.ingest.errors import SKIP_DELETED, OffsetsReusedError, SourceError, SourceSpecError
 from trilith.ingest.kafka.connection import import_kafka
 from trilith.ingest.kafka.consumer import TopicConsumer
 from trilith.ingest.kafka.identity import TopicIdentity
@@ -256,7 +256,7 @@ class KafkaTopicSource:
                 messages = self._consumer.take(number, opened)
                 now_s = attention.elapsed_s()
                 if self._identity is not None and self._identity.is_another:
-                    raise SourceError(partition, begin, _ANOTHER)
+                    raise OffsetsReusedError(partition, begin, _ANOTHER)
                 if messages:
                     for chunk in self._decode_chunks(partition, first, begin, messages):
                         begin = chunk.span.end
@@ -345,7 +345,7 @@ class KafkaTopicSource:
         is_same: Whether the topic is known to be the same one, and not a recreated topic with the same name.
         """
         if not is_same:
-            raise SourceError(
+            raise OffsetsReusedError(
                 partition,
                 offset,
                 f"the topic ends before this offset, at {end}: it was recreated with the same name, or "
@@ -357,7 +357,7 @@ class KafkaTopicSource:
             "their offsets"
         )
         if not self._view.skip_lost:
-            raise SourceError(
+            raise OffsetsReusedError(
                 partition,
                 offset,
                 f"{lost}. Set {self._view.section}.on_lost: skip to skip those new messages, or rename the job",
