@@ -360,9 +360,9 @@ class Coordinator:
     def _restore_stream(self, manifest: Manifest, reset: tuple[str, ...] = ()) -> None:
         """Restore a checkpoint's stream offsets, offset ranges to skip, and training metrics."""
         job = self.job
-        positions = load_retired_offsets(
-            job.store.require_store("resuming").location, manifest.positions
-        )
+        location = job.store.require_store("resuming").location
+        positions = load_retired_offsets(location, manifest.positions)
+        self._partitions.restore_starts(location)
         self._partitions.resume_at(positions, manifest.event_ts_us, self.plan.train.passes)
         state = read_worker_state(manifest)
         job.members.reset(state, job.term)

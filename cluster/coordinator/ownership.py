@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import SpecError
+from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError, SpecError
 from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.cluster.coordinator.parallelism import Parallelism, WorkerLimit
@@ -15,8 +15,14 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import FilePart, resume_source
 from trilith.ingest.sources.passes import pass_number, positions_in_all_passes, strip_pass_suffix
 from trilith.ingest.sources.staged import as_staged_source
-from trilith.ingest.stream.events import as_live_source, as_retaining_source, match_partitions
+from trilith.ingest.stream.events import (
+    TopicSource,
+    as_live_source,
+    as_retaining_source,
+    match_partitions,
+)
 from trilith.ps.store.names import retired_offset_files
+from trilith.ps.store.partition_names import read_partition_names
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.stream import current_stream_stage, parse_stage_partition
 from trilith.worker.heartbeat import Assignment
@@ -30,6 +36,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.members import Members
     from trilith.cluster.coordinator.store import JobStore
     from trilith.ingest.stream.events import Source
+    from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Stage
     from trilith.worker.state import WorkerState
@@ -106,6 +113,16 @@ class Partitions:
                 "the historical data has no records; check stages.history in the job file",
             )
 
+    def restore_starts(self, location: Location) -> None:
+        """Have a topic's partitions start where earlier runs began. Raises StoreUnavailableError."""
+        try:
+            if isinstance(self.source, TopicSource):
+                self.source.keep_starts(read_partition_names(location))
+        except FileMissingError:
+            pass  # the store of an earlier release, or of a job that never got to read
+        except (CorruptFileError, ForeignFileError) as error:
+            self._notify(f"{error}; partitions that were never trained on start as in a new job")
+
     def resume_at(self, positions: Positions, event_ts_us: int, passes: int) -> None:
         """Resume reading at a checkpoint's stream offsets. `event_ts_us` is the last event time trained on.
 
@@ -172,6 +189,7 @@ class PartitionOwnership:
         self._listing_lock, self._lock = threading.Lock(), threading.Lock()
         self._owners: dict[int, _Owner] = {}
         self._known_partitions: tuple[str, ...] = ()
+        self._saved_names: tuple[str, ...] = ()
         self._in_use: frozenset[str] = frozenset()
         self._polled_s: float | None = None
         self._began_s = clock.monotonic_s()
@@ -238,6 +256,10 @@ class PartitionOwnership:
             return []
         self._load_retired_offsets()
         self._poll_partitions()
+        names = self._known_partitions
+        if names != self._saved_names and isinstance(self._partitions.source, TopicSource):
+            self._store.save_partition_names(names)
+            self._saved_names = names
         if self._partitions.needs_one_worker and limit.workers > 1:
             limit = WorkerLimit(1, "the files differ from each other, so one worker must mix them")
         self.returned = self._retired.intersection(self._known_partitions)

@@ -67,6 +67,9 @@ class NoStore:
         del record
         raise NoStoreError("serving several models")
 
+    def save_partition_names(self, names: Sequence[str]) -> None:
+        """Do nothing, because no run will resume."""
+
     def close(self) -> None:
         pass
 

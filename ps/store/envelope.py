@@ -35,6 +35,7 @@ class FileKind(IntEnum):
     SERVING = 5
     DEFINITION = 6
     RETIRED = 7
+    PARTITIONS = 8
 
 
 def encode_record(kind: FileKind, fields: list[object]) -> bytes:

@@ -9,6 +9,7 @@ commits/e000000000042-g000002.commit           a checkpoint's manifest, written 
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
 retired/g000000000007.offsets                  the stream offsets of deleted input files
 model.definition                               the job keys that concern the model
+stream.partitions                              where the job began to read a topic
 serving.models                                 the models to serve, and any pause or hold
 replicas.addresses                             the addresses of a cluster job's ready replicas
 guard.state                                    the guard's baseline of normal behavior
@@ -32,6 +33,7 @@ SNAPSHOTS = "snapshots"
 RETIRED = "retired"
 IDENTITY = "store.identity"
 DEFINITION = "model.definition"
+PARTITIONS = "stream.partitions"
 SERVING = "serving.models"
 ADDRESSES = "replicas.addresses"
 LOCK = "store.lock"
@@ -135,7 +137,7 @@ def is_store_file(name: str) -> bool:
         parse_fencing_token(name),
         parse_snapshot(name),
     )
-    expected = {IDENTITY, DEFINITION, LOCK, SERVING, GUARD, ADDRESSES}
+    expected = {IDENTITY, DEFINITION, PARTITIONS, LOCK, SERVING, GUARD, ADDRESSES}
     if at is not None:
         expected.add(manifest_name(at))
         if shard is not None:

@@ -17,6 +17,7 @@ from trilith.ps.store.names import (
     DEFINITION,
     IDENTITY,
     LEASES,
+    PARTITIONS,
     RETIRED,
     SERVING,
     base_name,
@@ -28,6 +29,7 @@ from trilith.ps.store.names import (
     parse_shard_number,
     retired_offset_files,
 )
+from trilith.ps.store.partition_names import read_partition_names
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.serving_record import check_serving_record
 
@@ -162,6 +164,7 @@ class _Verification:
                 self.bytes += info.size
         self._run_check(IDENTITY, self._check_identity)
         self._run_check(DEFINITION, partial(read_definition, self.location))
+        self._run_check(PARTITIONS, partial(read_partition_names, self.location))
         self._run_check(SERVING, partial(check_serving_record, self.location))
 
     def verify_files(self, files: dict[str, int]) -> None:

@@ -12,9 +12,11 @@ import pytest
 from tests.cluster.fleet.local.operated import result
 from tests.e2e.jobs import job_text, write_job
 from tests.ingest.kafka.broker import broker, make_topic, produce
+from tests.ingest.kafka.mock_cluster import mock_cluster
 from tests.ingest.log.logs import writer
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.jsonl import JsonLinesReader
@@ -108,6 +110,30 @@ def test_small_arrow_messages_make_few_batches(
     # Each of the 50 messages reserves 4,096 offsets, which would be four batches.
     assert sum(sizes) == 1_000
     assert len(sizes) <= most_batches
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("begin", ["beginning", "end"])
+def test_a_partition_that_was_never_read_keeps_its_start(tmp_path: Path, begin: str) -> None:
+    lines = [json.dumps(record).encode() for record in clicks(50)]
+    with mock_cluster() as cluster:
+        cluster.make_topic("quiet", 3)
+        produce(cluster.servers, "quiet", lines[:4], 0)
+        source = {"format": "kafka", "servers": cluster.servers, "topic": "quiet", "from": begin}
+        job = write_job(tmp_path, source=source, label=LABEL, store={"url": "store"})
+
+        def train() -> int:
+            with LocalRun(resolve_plan(load_job(job)), clock=SystemClock(), serve=False) as run:
+                return run.run().examples
+
+        first = 4 if begin == "beginning" else 0
+        assert train() == first
+        produce(cluster.servers, "quiet", lines, 1)
+        assert train() == first + 50
+        produce(cluster.servers, "quiet", lines, 2)
+        cluster.delete_before("quiet", 2, 30)
+        with pytest.raises(SourceError, match="30 messages were deleted before they were read"):
+            train()
 
 
 @pytest.mark.system

@@ -293,6 +293,13 @@ class CheckpointStore:
         self._lease.check()
         write_serving_record(self.location, record)
 
+    def save_partition_names(self, names: Sequence[str]) -> None:
+        """Write the names of a topic's partitions. Raises FencedError, StoreUnavailableError."""
+        from trilith.ps.store.partition_names import write_partition_names
+
+        self._lease.check()
+        write_partition_names(self.location, names)
+
     def save_definition(self, definition: Definition) -> None:
         write_definition(self.location, definition)
 

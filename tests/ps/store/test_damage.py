@@ -279,7 +279,7 @@ def test_file_name_and_metadata_formats_are_stable():
         "commits/e000000000042-g000002.commit",
     ]
     kinds = "IDENTITY", "LEASE", "MANIFEST", "SNAPSHOT", "SERVING", "DEFINITION", "RETIRED"
-    for number, kind in enumerate(kinds, 1):
+    for number, kind in enumerate((*kinds, "PARTITIONS"), 1):
         assert encode_record(FileKind[kind], [])[:-16] == b"TLRC\2\0%c\0\1\0\0\0\x90" % number
     assert base_format.current_file_prefix()[:-16] == b"TLBS\1" + bytes(43)
     assert [base_format.padded_size(size) for size in (0, 1, 64, 65)] == [0, 64, 64, 128]

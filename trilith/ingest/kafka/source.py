@@ -126,6 +126,12 @@ class KafkaTopicSource:
                 self._names[int(found["number"])] = partition
         return []
 
+    def keep_starts(self, names: Collection[str]) -> None:
+        topic = self._topic.topic
+        if any(name.rpartition("/")[0] == topic for name in names):
+            self._names = {number: f"{topic}/{number}" for number in self._names}
+            self.match_partitions(names)
+
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         """Record which messages were trained on, so that their deletion is not reported as a loss."""
         del event_ts_us

@@ -280,6 +280,15 @@ class RetainingSource(Protocol):
         ...
 
 
+@runtime_checkable
+class TopicSource(Protocol):
+    """A source whose partition names hold a starting offset, which depends on when it was opened."""
+
+    def keep_starts(self, names: Collection[str]) -> None:
+        """Use the names of all partitions that an earlier run listed. Any other has been added since."""
+        ...
+
+
 def as_retaining_source(source: Source) -> RetainingSource | None:
     """Return the source if it deletes old records, or else None."""
     return source if isinstance(source, RetainingSource) else None
