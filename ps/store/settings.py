@@ -39,7 +39,7 @@ class KeepSection:
     copies: float | None = key(
         "Maximum total size of all checkpoints, as a multiple of the model's size. To meet it, recent "
         "checkpoints are thinned out like those of `history`. Snapshots and the first 128MiB are exempt. If "
-        "null, there is no limit.",
+        "null, or if `keep` is just `{checkpoints: null}`, there is no limit.",
         20,
         ge=6,
         le=1_000_000,

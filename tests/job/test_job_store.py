@@ -112,6 +112,7 @@ def test_all_keys_of_the_store_section_are_read() -> None:
     ("keep", "expected"),
     [
         ({"checkpoints": 5}, (5, None, None, 86_400.0, 30.0)),
+        ({"checkpoints": None}, (None, None, None, 86_400.0, None)),  # it asks to keep everything
         ({"history": "7d"}, (1_000, None, None, 604_800.0, 30.0)),
         ({"copies": 10}, (1_000, None, None, 86_400.0, 10.0)),
         ({"history": None, "copies": None}, (1_000, None, None, None, None)),

@@ -238,6 +238,8 @@ def resolve_store_section(
             f"found {format_duration(every_s)}; a checkpoint saves a model version, and there is one "
             f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
         )
+    if job.document.value_at(("store", "keep")) == {"checkpoints": None}:
+        section = replace(section, keep=replace(section.keep, copies=None))
     for name, limit in section_to_dict(section.keep).items():
         if limit == 0:
             errors.reject(
