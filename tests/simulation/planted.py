@@ -16,6 +16,7 @@ from trilith.cluster.coordinator.leadership import LeaderElector
 from trilith.cluster.coordinator.operations import resharding, rollback
 from trilith.ps.server import saving
 from trilith.ps.shard.progress import Progress
+from trilith.ps.store.writer import StoreWriter
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.replication import LeaderReplication
 from trilith.serving.replica.shard_set import ShardSet
@@ -122,6 +123,15 @@ REVERTED = {
     ],
 }
 PLANTED = {name: [bug] for name, bug in BUGS.items()} | REVERTED
+# The commit's own check would hide the shard's bug.
+PLANTED["commit"].append(
+    Bug(
+        "a commit does not open its new files",
+        StoreWriter.commit,
+        "_added_files(self._committed, chains)",
+        "[]",
+    )
+)
 
 
 @contextmanager
