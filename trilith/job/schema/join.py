@@ -115,6 +115,7 @@ class JoinSection(PydanticSection):
         "runs none. If null, the server runs the only joiner.",
         4,
         ge=1,
+        le=MOST_PARTITIONS,
         default=None,
     )
     labels: dict[str, JoinedLabelSection] = key(
