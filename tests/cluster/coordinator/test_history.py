@@ -12,6 +12,7 @@ from trilith.cluster.coordinator.context import Lifecycle
 from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.passes import partition_name_in_pass
+from trilith.ps.block.block import Cursor
 from trilith.worker.metrics.progress import HistoryProgress
 
 HISTORY = "history@300000000/a"
@@ -50,7 +51,7 @@ class Job:
     def commit_all(self):
         if self.error is not None:
             raise self.error
-        return SimpleNamespace(positions=self.saved)
+        return SimpleNamespace(positions=self.saved, at=Cursor(1, 1))
 
     def revoke(self, _skips, _state, *, stage):
         self.is_in_history = stage != "live"
