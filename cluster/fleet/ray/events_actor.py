@@ -16,6 +16,7 @@ from ray.exceptions import RayError
 
 from trilith.base.clock import SystemClock
 from trilith.base.errors import NotSharedError
+from trilith.base.system import sync_file
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.ray.actors import find_coordinator, local_actor_resources
 from trilith.cluster.fleet.ray.probe import this_node_name
@@ -95,7 +96,7 @@ def _mark_streams(folder: Path, job: str, token: str) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / _RUN_FILE.format(job=job)).open("w") as file:
             print(token, file=file, flush=True)
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
     except OSError as error:
         raise EventsStartError(f"cannot write to {folder}: {error}; check events.path") from error
 
