@@ -178,9 +178,11 @@ def test_rollback_discards_later_updates_and_skips_the_given_ranges(
     again = job.target.rollback(good.epoch, {}, dry_run=False)
     assert again.learned_again == skips
     job.learn(SEVERAL)
+    later = job.target.create_snapshot("with")
     with pytest.raises(SpecError, match="has already trained on records that you want to skip"):
-        job.target.rollback(job.target.create_snapshot("with").epoch, skips, dry_run=False)
-    job.check()
+        job.target.rollback(later.epoch, skips, dry_run=False)
+    assert not job.target.status().skips
+    job.check(later)
 
 
 def test_standby_takes_over_from_its_leader(job: RunningCounts) -> None:
