@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import logging
 import os
 import re
@@ -28,6 +29,7 @@ from tests.e2e.logged_statistics import write_logged
 from tests.e2e.test_pair_counts import mean_error, paired_job
 from tests.e2e.test_recipe import SLATES, fitted, job_in, recipe_in, reported_recipe, saved_recipe
 from tests.e2e.tiers import WEEKLY, train_base_model, write_weekly
+from tests.job import test_shuffle
 from tests.more import extra_cases
 from tests.ray_cluster import NUM_CPUS, add_machine
 from trilith.base.clock import SystemClock
@@ -246,6 +248,19 @@ def test_cluster_job_learns_from_feature_pair_counts(cluster: Cluster, tmp_path:
     job = paired_job(tmp_path, cluster={"shards": 2})
     assert reported_recipe("train", job, "--cluster", cluster.address)["pairs"]["value"] == 1
     assert mean_error(job) < 0.2
+
+
+def test_cluster_job_shuffles_a_sorted_file(cluster: Cluster, tmp_path: Path) -> None:
+    rows, job = test_shuffle.table(6_000, by="y"), tmp_path / "job.yaml"
+    test_shuffle.write(tmp_path / "data" / "sorted.csv", rows)
+    keys = test_shuffle.job_keys(tmp_path, store={"url": "store"}, cluster={"workers": 2})
+    job.write_text(json.dumps(keys))
+    reported_recipe("train", job, "--cluster", cluster.address)
+    manifest = CheckpointCatalog(open_location(str(tmp_path / "store"))).newest_intact()
+    assert manifest is not None
+    assert sum(manifest.positions.values()) == 6_000
+    # In file order, the model would predict the last label for every row.
+    assert trilith.load(job).predict(rows).mean() == pytest.approx(0.4, abs=0.05)
 
 
 def test_shard_that_dies_as_the_job_ends_is_retrained_to_the_end(
