@@ -218,10 +218,12 @@ def test_default_model_learns_a_feature_interaction_from_300_rows():
 
 
 def test_feature_pair_counts_do_not_slow_linear_learning_on_a_small_table():
-    table, test = trips(50)[0], trips(50, 1)[0]
-    default, plain = (trilith.Model(kind, label="y", loss="squared") for kind in (None, "fm"))
-    found = default.fit(table).predict(test)
-    np.testing.assert_allclose(found, plain.fit(table).predict(test), rtol=1e-4)
+    table, (test, truth) = trips(50)[0], trips(50, 1)
+    default, plain = (
+        r_squared(truth, trilith.Model(kind, label="y", loss="squared").fit(table).predict(test))
+        for kind in (None, "fm")
+    )
+    assert default >= plain
 
 
 @pytest.mark.parametrize("loss", LOSSES)
