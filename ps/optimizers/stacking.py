@@ -53,8 +53,9 @@ BUFFERED = 2_048
 _STEPS = (256,) * 2 + (512,) * 4 + (1_024,) * 10 + (2_048,)
 # With `is_eager`, the first of those steps is split, so that a small table is fitted too.
 FIRST_STEP = 64
-# A few numeric labels already determine a slope, so their first step is split again.
-_FIRST_NUMERIC_STEP = 4
+# A few numeric labels already determine a slope, so their first step is split again. A fit to fewer labels than
+# these would mostly cancel what the model learns in later passes.
+_FEWEST_LABELS, _FIRST_NUMERIC_STEP = 8, 4
 # The number of examples after which old examples fade.
 _HORIZON = 3e5
 # The prior precisions of the intercept, of the logit's weight and of a stump's weight. A linear term's
@@ -162,9 +163,9 @@ def examples_until_update(state: F32, link: Link) -> int:
 def _examples_per_step(state: F32, link: Link, *, is_eager: bool) -> int:
     """Return the number of examples in the current step."""
     if is_eager and not state[_ROUNDS] and state[_FILLED] < _STEPS[0]:
-        return (
-            _FIRST_NUMERIC_STEP if link != "logit" and state[_FILLED] < FIRST_STEP else FIRST_STEP
-        )
+        if link == "logit" or state[_FILLED] >= FIRST_STEP:
+            return FIRST_STEP
+        return _FEWEST_LABELS if state[_FILLED] < _FEWEST_LABELS else _FIRST_NUMERIC_STEP
     return _STEPS[min(int(state[_ROUNDS]), len(_STEPS) - 1)]
 
 

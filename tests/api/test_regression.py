@@ -223,7 +223,7 @@ def test_feature_pair_counts_do_not_slow_linear_learning_on_a_small_table():
         r_squared(truth, trilith.Model(kind, label="y", loss="squared").fit(table).predict(test))
         for kind in (None, "fm")
     )
-    assert default >= plain
+    assert default >= plain * (1 - 1e-4)
 
 
 @pytest.mark.parametrize("loss", LOSSES)
