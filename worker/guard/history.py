@@ -77,7 +77,7 @@ class GuardBaseline:
         self.examples.add_window(begin_us, np.array([examples]))
 
     def forget_recent(self) -> None:
-        """Learn the level and the noise of the stream anew. The values by hour still count as normal."""
+        """Reset the recent baseline and its noise estimate. The baselines for each hour of the day are kept."""
         self.metrics.forget_recent()
         self.examples.forget_recent()
         self._overdispersion = Overdispersion()
