@@ -64,7 +64,7 @@ class JoinEntries:
     """The table of impressions and actions being joined, stored as parallel arrays. Not thread-safe.
 
     shown_us: The impression's event time, or NOT_SHOWN. `segments` and `places` locate its stored columns.
-    phase: WAITING until the example is written, WRITTEN while late labels can still correct it, then ENDED.
+    phase: WAITING until the example is written, WRITTEN while late actions still count, then ENDED.
         Without an impression, WRITTEN means that the entry's actions were counted as unmatched, but still wait.
     reported: A bit mask of the labels for which a corrected example was written.
     tallied: A bit mask of the labels that were already counted for statistics.

@@ -107,7 +107,7 @@ class Joiner:
         self._entries, self._candidates = new_table(), new_table()
         self._written_keys = WrittenKeys(spec.remember_us, spill)
         # The first half of the key of an unused item; the second half for an unused request.
-        self._unused_keys = WrittenKeys(spec.close_delay_us + spec.remember_us)
+        self._unused_keys = WrittenKeys(spec.keep_delay_us + spec.remember_us)
         self._accepts_unused = all(label.action != UNUSED for label in spec.labels)
         self._accepts_reports = all(label.action != REPORT for label in spec.labels)
         self._held_rows = HeldCandidates(spec, self.segments, self._candidates, spill)
@@ -250,7 +250,7 @@ class Joiner:
     @property
     def dedup_horizon_us(self) -> int:
         """The event time before which impressions are no longer remembered for duplicate detection."""
-        return self.watermark_us - self.spec.close_delay_us - self.spec.remember_us
+        return self.watermark_us - self.spec.keep_delay_us - self.spec.remember_us
 
     @property
     def _closed_windows_until_us(self) -> int:
@@ -369,8 +369,10 @@ class Joiner:
             late |= missed & ~self._is_timeless[found.labels]
             times_us = np.where(missed, shown_us + spec.first_us + 1, found.times_us)
             found = found._replace(times_us=times_us)
+        self.counts.actions_late += int(np.count_nonzero(late))
+        if spec.late_us:
+            late &= phases == ENDED  # the others miss their label, but get a count-only record
         if late.any():
-            self.counts.actions_late += int(np.count_nonzero(late))
             found = found.filter(~late)
             entries = entries[~late]
         self._attach_actions(entries, found)
@@ -455,11 +457,12 @@ class Joiner:
                 self.waiting -= len(used)
                 examples += self._labeler.initial_examples(used)
                 written.append(used)
-            if self.spec.emits_corrections:
+            if stays := self.spec.emits_corrections or self.spec.late_us > 0:
                 table.phase[first] = WRITTEN
-                table.set_due(first, table.shown_us[first] + self.spec.close_delay_us)
+                table.set_due(first, table.shown_us[first] + self.spec.keep_delay_us)
+            if self.spec.emits_corrections:
                 examples += self._build_corrections(second)
-            self._finish_entries(second if self.spec.emits_corrections else due)
+            self._finish_entries(second if stays else due)
         return examples, written
 
     def _discard_not_shown(self, entries: I32) -> I32:

@@ -36,6 +36,7 @@ class Labeler:
             unused,
         )
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
+        self._counted_windows_us = self._windows_us + spec.late_us
         self._keep_modes = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
         self._label_bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
         # The values of other labels are unknown until the example is written.
@@ -128,7 +129,9 @@ class Labeler:
         table = self._entries
         is_shown = table.shown_us[entries] != NOT_SHOWN
         entries = entries[is_shown & table.has_actions(entries)]
-        chosen = self._choose_actions(entries, self._spec.longest_window_us)
+        chosen = table.select_actions(
+            entries, self._counted_windows_us, self._spec.remember_us, self._keep_modes
+        )
         new = chosen.is_found & self._is_known_at_once
         new &= table.tallied[entries, None] & self._label_bits == 0
         table.tallied[entries] |= (new * self._label_bits).sum(axis=1, dtype=np.uint32)

@@ -391,7 +391,7 @@ def restore_joiner(
     """Rebuild a joiner from its saved state. New label windows do not affect examples already written."""
 
     def make_entries_table() -> JoinEntries:
-        parked = ParkedRows(store.scratch_database(), spec.close_delay_us + spec.remember_us)
+        parked = ParkedRows(store.scratch_database(), spec.keep_delay_us + spec.remember_us)
         return JoinEntries(parked, memory_bytes // 2)
 
     segments, spill = Segments(read=store.load_columns), store.scratch_file
@@ -404,7 +404,8 @@ def restore_joiner(
         phases = np.full(len(shown.keys), WAITING, np.uint8)
         eras = [era for era in state.eras if era.covers_segment(shown.segment)]
         phases[np.logical_or.reduce([era.written_mask(shown.shown_us) for era in eras])] = WRITTEN
-        phases[np.logical_or.reduce([era.finalized_mask(shown.shown_us) for era in eras])] = ENDED
+        for era in eras:
+            phases[era.finalized_mask(shown.shown_us, shown.is_held)] = ENDED
         return shown, phases
 
     saved = SavedImpressions(spec, lambda number: with_join_phases(store.impressions(number)))
@@ -437,7 +438,9 @@ def _renumber_labels(actions: NewActions, labels: Sequence[str], spec: JoinSpec)
 def with_label_settings(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:
     """Return the joiner state, noting that changed label settings apply from storage segment `segment`."""
     labels = tuple(label.name for label in spec.labels)
-    new = SettingsEra(spec.write_delay_us, spec.close_delay_us, labels, state.watermark_us)
+    new = SettingsEra(
+        spec.write_delay_us, spec.close_delay_us, labels, state.watermark_us, late_us=spec.late_us
+    )
     if state.eras and replace(state.eras[-1], watermark_us=state.watermark_us) == new:
         return state
     ended = [replace(era, end=segment if era.end is None else era.end) for era in state.eras]

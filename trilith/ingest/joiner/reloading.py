@@ -37,7 +37,7 @@ class SavedImpressions:
         # By phase, the time after which an impression is due. A finished one is then forgotten.
         write_us = 2 * BEFORE_ALL if spec.write_delay_us is None else spec.write_delay_us
         self._waits_us = np.array(
-            [write_us, spec.close_delay_us, spec.close_delay_us + spec.remember_us]
+            [write_us, spec.keep_delay_us, spec.keep_delay_us + spec.remember_us]
         )
         self._segment_numbers: list[int] = []
         self._added: list[tuple[U64, int]] = []

@@ -69,6 +69,7 @@ class JoinSpec:
     tallied: If set, the impression columns of extra records that only update statistics. One is written
         when an impression arrives, and one per action: on arrival for "occurred" labels, and otherwise with
         the example. Each has the event time of its impression or action.
+    late_us: How long after the windows an action for an "occurred" label still gets such a record.
     """
 
     labels: tuple[LabelSpec, ...]
@@ -76,6 +77,7 @@ class JoinSpec:
     first_us: int | None = None
     remember_us: int = 3_600_000_000
     tallied: frozenset[str] | None = None
+    late_us: int = 0
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.labels) <= _MOST_LABELS:
@@ -100,6 +102,11 @@ class JoinSpec:
             raise JoinSpecError(
                 "first_window must be longer than 0 and shorter than the longest label window"
             )
+        if self.late_us and (self.emits_corrections or self.tallied is None):
+            raise JoinSpecError(
+                "late_window needs the policy wait or drop, serve.impressions, and a model that counts "
+                "actions at once, such as a feed; leave it out"
+            )
         if self.remember_us <= 0:
             raise JoinSpecError(
                 "the join setting remember must be positive, because it is how long impressions are "
@@ -114,6 +121,11 @@ class JoinSpec:
     def close_delay_us(self) -> int:
         """The delay in microseconds after an impression by which its example and late labels are written."""
         return self.longest_window_us if self.policy != "drop" else self.first_us or 0
+
+    @property
+    def keep_delay_us(self) -> int:
+        """The time after an impression until which its columns are kept for actions."""
+        return self.close_delay_us + self.late_us
 
     @property
     def write_delay_us(self) -> int | None:

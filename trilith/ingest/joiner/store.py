@@ -76,7 +76,7 @@ _TIDY_EVERY = 64
 class SettingsEra:
     """A period with unchanged join settings. It covers the stored segments before `end`, or all if None.
 
-    labels: The label names, which saved actions refer to by index. See JoinSpec for write_us and close_us.
+    labels: The label names, which saved actions refer to by index. See JoinSpec for the delays.
     watermark_us: The event time up to which all streams had been read when the period ended.
     """
 
@@ -85,6 +85,7 @@ class SettingsEra:
     labels: tuple[str, ...]
     watermark_us: int
     end: int | None = None
+    late_us: int = 0
 
     def covers_segment(self, segment: int) -> bool:
         """Return whether a stored segment of events was created before this settings period ended."""
@@ -96,9 +97,10 @@ class SettingsEra:
             return np.ones(len(shown_us), np.bool_)
         return shown_us + self.write_us <= self.watermark_us
 
-    def finalized_mask(self, shown_us: I64) -> Bool:
-        """Return a mask of the impressions whose labels were final when this settings period ended."""
-        return shown_us + self.close_us <= self.watermark_us
+    def finalized_mask(self, shown_us: I64, is_held: Bool | bool = False) -> Bool:
+        """Return a mask of the impressions that took no more actions when this settings period ended."""
+        late_us: I64 = np.where(is_held, 0, self.late_us)
+        return shown_us + self.close_us + late_us <= self.watermark_us
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +135,9 @@ class JoinState:
             found["version"] = _VERSION
             for name in _REPORT_COUNTS:
                 del found["counts"][name]
+        for era in found["eras"]:
+            if not era["late_us"]:
+                del era["late_us"]  # earlier releases reject unknown fields
         packed: bytes = msgpack.packb(found)
         return packed
 

@@ -72,6 +72,7 @@ def resolve_join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None
             None if section.first_window is None else _to_microseconds(section.first_window),
             _to_microseconds(section.remember),
             counter_record_columns(job),
+            _to_microseconds(section.late_window or 0),
         )
 
 

@@ -138,6 +138,13 @@ class JoinSection(PydanticSection):
         "1m",
         default=None,
     )
+    late_window: Annotated[Duration, at_most("365d")] | None = key(
+        "How long after its label's window an action still counts in histories and statistics, such as a "
+        "click from an email. It no longer changes the label. The joiner keeps impressions this much longer. "
+        "If null, such actions are dropped.",
+        "1d",
+        default=None,
+    )
     on_lost: OnLost = on_lost_field()
     lateness: Annotated[Duration, at_most("365d")] = key(
         "How far a record's event time may lag the newest in its stream, for example because one "
