@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Literal, Self
 
 from trilith.base.rpc.addresses import is_loopback
 from trilith.base.rpc.service_keys import (
@@ -86,6 +86,12 @@ class RecommendSettings:
         "Attribute of the items that withdraws an item from all recommendations while it is false, no or "
         "0, or for a numeric attribute, at most 0. Items without a value are available. If null, all are.",
         "in_stock",
+        default=None,
+    )
+    unavailable: Literal["auto"] | tuple[Text, ...] | None = key(
+        "More values of `available` that withdraw an item. `auto` stands for the usual English ones, such "
+        "as out of stock, sold out, draft and f. Unless this is a list, the job warns about unknown words.",
+        ["ausverkauft"],
         default=None,
     )
     selection: SelectionRules | None = key(

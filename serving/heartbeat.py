@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.status import ReplicaStatus
+    from trilith.ps.withdrawals import Withdrawals
     from trilith.serving.server.served_models import ServedModels
     from trilith.serving.sharded.part import Part
 
@@ -53,6 +54,7 @@ class ReplicaHeartbeat:
     models: ModelsReport = field(default_factory=ModelsReport)
     counts: ReplicaCounts = field(default_factory=ReplicaCounts)
     http_url: str = ""
+    withdrawals_version: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +64,7 @@ class DesiredReplicaState:
     publishing: If False, stop applying model updates, and serve `checkpoint` if given. stop: Shut down.
     rows_at: Replica addresses by model partition. models: The models to serve, or None for no change.
     other_checkpoints: Like `checkpoint`, for the models of other jobs, by name.
+    withdrawals: The withdrawn items, or None for no change.
     """
 
     routing_table: RoutingTable
@@ -71,6 +74,7 @@ class DesiredReplicaState:
     models: ServedModels | None = None
     checkpoint: Cursor | None = None
     other_checkpoints: Mapping[str, Cursor] = field(default_factory=dict)
+    withdrawals: Withdrawals | None = None
 
 
 def addresses_by_partition(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:

@@ -341,7 +341,7 @@ class RecommendResponse(google.protobuf.message.Message):
     among: builtins.int
     """The number of items in the server's catalog."""
     next_page: builtins.str
-    """An opaque token. Send it as `page` to get the items that follow these."""
+    """An opaque token. Send it as `page` to get the items that follow these. It is empty if there are no items."""
     @property
     def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The item IDs, best first. There are fewer than k if too few items pass the filters."""
@@ -1067,3 +1067,76 @@ class Feature(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["kind", b"kind", "multi_valued", b"multi_valued", "name", b"name", "required", b"required", "size", b"size", "types", b"types"]) -> None: ...
 
 Global___Feature: typing_extensions.TypeAlias = Feature
+
+@typing.final
+class GetItemsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: builtins.int
+    PAGE_FIELD_NUMBER: builtins.int
+    page: builtins.str
+    """The next_page of the previous list."""
+    @property
+    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The IDs of the items to describe. If there are none, the response lists IDs instead."""
+
+    def __init__(
+        self,
+        *,
+        items: collections.abc.Iterable[builtins.str] | None = ...,
+        page: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["items", b"items", "page", b"page"]) -> None: ...
+
+Global___GetItemsRequest: typing_extensions.TypeAlias = GetItemsRequest
+
+@typing.final
+class GetItemsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: builtins.int
+    IDS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_FIELD_NUMBER: builtins.int
+    next_page: builtins.str
+    """Empty on the last page."""
+    @property
+    def items(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Item]:
+        """The requested items, in request order."""
+
+    @property
+    def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """A page of the items whose state is available or unavailable."""
+
+    def __init__(
+        self,
+        *,
+        items: collections.abc.Iterable[Global___Item] | None = ...,
+        ids: collections.abc.Iterable[builtins.str] | None = ...,
+        next_page: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ids", b"ids", "items", b"items", "next_page", b"next_page"]) -> None: ...
+
+Global___GetItemsResponse: typing_extensions.TypeAlias = GetItemsResponse
+
+@typing.final
+class Item(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ITEM_FIELD_NUMBER: builtins.int
+    STATE_FIELD_NUMBER: builtins.int
+    ATTRIBUTES_JSON_FIELD_NUMBER: builtins.int
+    item: builtins.str
+    state: builtins.str
+    """One of: available, unavailable (by serve.recommend.available), withdrawn, unknown."""
+    attributes_json: builtins.str
+    """A JSON object with the attributes by column, except vectors. Without keep_names, a string is "#" and its hash."""
+    def __init__(
+        self,
+        *,
+        item: builtins.str = ...,
+        state: builtins.str = ...,
+        attributes_json: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["attributes_json", b"attributes_json", "item", b"item", "state", b"state"]) -> None: ...
+
+Global___Item: typing_extensions.TypeAlias = Item

@@ -49,6 +49,11 @@ class PredictStub(object):
                 request_serializer=trilith_dot_serving_dot_predict__pb2.RecommendRequest.SerializeToString,
                 response_deserializer=trilith_dot_serving_dot_predict__pb2.RecommendResponse.FromString,
                 _registered_method=True)
+        self.GetItems = channel.unary_unary(
+                '/trilith.serving.v1.Predict/GetItems',
+                request_serializer=trilith_dot_serving_dot_predict__pb2.GetItemsRequest.SerializeToString,
+                response_deserializer=trilith_dot_serving_dot_predict__pb2.GetItemsResponse.FromString,
+                _registered_method=True)
         self.GetModel = channel.unary_unary(
                 '/trilith.serving.v1.Predict/GetModel',
                 request_serializer=trilith_dot_serving_dot_predict__pb2.GetModelRequest.SerializeToString,
@@ -92,6 +97,13 @@ class PredictServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetItems(self, request, context):
+        """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetModel(self, request, context):
         """Describes the served model: the features that a request may carry, and how fresh the weights are.
         """
@@ -116,6 +128,11 @@ def add_PredictServicer_to_server(servicer, server):
                     servicer.Recommend,
                     request_deserializer=trilith_dot_serving_dot_predict__pb2.RecommendRequest.FromString,
                     response_serializer=trilith_dot_serving_dot_predict__pb2.RecommendResponse.SerializeToString,
+            ),
+            'GetItems': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetItems,
+                    request_deserializer=trilith_dot_serving_dot_predict__pb2.GetItemsRequest.FromString,
+                    response_serializer=trilith_dot_serving_dot_predict__pb2.GetItemsResponse.SerializeToString,
             ),
             'GetModel': grpc.unary_unary_rpc_method_handler(
                     servicer.GetModel,
@@ -204,6 +221,33 @@ class Predict(object):
             '/trilith.serving.v1.Predict/Recommend',
             trilith_dot_serving_dot_predict__pb2.RecommendRequest.SerializeToString,
             trilith_dot_serving_dot_predict__pb2.RecommendResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetItems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.serving.v1.Predict/GetItems',
+            trilith_dot_serving_dot_predict__pb2.GetItemsRequest.SerializeToString,
+            trilith_dot_serving_dot_predict__pb2.GetItemsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -82,6 +82,22 @@ _PredictRecommendType = typing_extensions.TypeVar(
     ],
 )
 
+_PredictGetItemsType = typing_extensions.TypeVar(
+    '_PredictGetItemsType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.GetItemsRequest,
+        trilith.serving.predict_pb2.GetItemsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.GetItemsRequest,
+        trilith.serving.predict_pb2.GetItemsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.GetItemsRequest,
+        trilith.serving.predict_pb2.GetItemsResponse,
+    ],
+)
+
 _PredictGetModelType = typing_extensions.TypeVar(
     '_PredictGetModelType',
     grpc.UnaryUnaryMultiCallable[
@@ -98,7 +114,7 @@ _PredictGetModelType = typing_extensions.TypeVar(
     ],
 )
 
-class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _PredictRecommendType, _PredictGetModelType]):
+class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _PredictRecommendType, _PredictGetItemsType, _PredictGetModelType]):
     @typing.overload
     def __init__(self: PredictStub[
         grpc.UnaryUnaryMultiCallable[
@@ -112,6 +128,10 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
         grpc.UnaryUnaryMultiCallable[
             trilith.serving.predict_pb2.RecommendRequest,
             trilith.serving.predict_pb2.RecommendResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            trilith.serving.predict_pb2.GetItemsRequest,
+            trilith.serving.predict_pb2.GetItemsResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             trilith.serving.predict_pb2.GetModelRequest,
@@ -132,6 +152,10 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.serving.predict_pb2.RecommendRequest,
             trilith.serving.predict_pb2.RecommendResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            trilith.serving.predict_pb2.GetItemsRequest,
+            trilith.serving.predict_pb2.GetItemsResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.serving.predict_pb2.GetModelRequest,
@@ -163,6 +187,9 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
     status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
     """
 
+    GetItems: _PredictGetItemsType
+    """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend."""
+
     GetModel: _PredictGetModelType
     """Describes the served model: the features that a request may carry, and how fresh the weights are."""
 
@@ -178,6 +205,10 @@ PredictAsyncStub: typing_extensions.TypeAlias = PredictStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.RecommendRequest,
         trilith.serving.predict_pb2.RecommendResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.GetItemsRequest,
+        trilith.serving.predict_pb2.GetItemsResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.GetModelRequest,
@@ -224,6 +255,14 @@ class PredictServicer(metaclass=abc.ABCMeta):
         """Returns the top-k items among all that the model was trained on. Requires serve.recommend in the job file. The
         status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
         """
+
+    @abc.abstractmethod
+    def GetItems(
+        self,
+        request: trilith.serving.predict_pb2.GetItemsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.serving.predict_pb2.GetItemsResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.GetItemsResponse]]:
+        """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend."""
 
     @abc.abstractmethod
     def GetModel(

@@ -26,6 +26,7 @@ from trilith.serving.server.served_models import ModelsReport
 from trilith.serving.server.server import PredictServer
 from trilith.serving.sharded.part_exchange import PartExchange
 from trilith.serving.starting import create_server, http_url, start_server, start_with_port_fallback
+from trilith.serving.stored_withdrawals import follow_withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -128,6 +129,8 @@ class ReplicaProcess:
         self._predictor = Predictor(
             features, make_model, self.replica, clock, name=name, weights=weights
         )
+        self.withdrawals = self._predictor.withdrawals
+        self._checkpoints = checkpoints
         stored, kept = (
             None
             if location is None
@@ -274,6 +277,7 @@ class ReplicaProcess:
         # Omit heartbeat failures, since they are over once the coordinator reads this.
         fault = self._fault or self.replication.fault
         exchange, server = self._exchange, self.server
+        withdrawals_version = self.withdrawals.current.version
         status = replica_status(self.address, self.replica, self.replication.follower, fault)
         # After the status, because this waits until a child process serves that model version.
         models = None if self._models is None else self._models.report()
@@ -296,6 +300,7 @@ class ReplicaProcess:
             part=None if exchange is None else exchange.part,
             rows_address="" if exchange is None else exchange.address,
             http_url=self.http_url,
+            withdrawals_version=withdrawals_version,
             models=models or ModelsReport(models=(model_status(self._predictor, 0),)),
             counts=ReplicaCounts(
                 RequestCounts() if self.server is None else self.server.request_counts(),
@@ -337,6 +342,13 @@ class ReplicaProcess:
             self._models = server
         self.replica.when_ready(self.request_heartbeat)
         self._thread.start()
+        if self._checkpoints is not None:
+            follow_withdrawals(
+                self._predictor,
+                self._checkpoints,
+                self._ended,
+                lambda: self.is_behind or not self._is_coordinator_up,
+            )
 
     def _listen_when_ready(self) -> None:
         server = self.server
@@ -363,6 +375,8 @@ class ReplicaProcess:
         self._shut_down()
 
     def _apply_desired_state(self, desired: DesiredReplicaState) -> None:
+        if self.withdrawals.update(desired.withdrawals):
+            self.request_heartbeat()  # the coordinator waits for this confirmation
         models, wanted = self._models, desired.models or self._desired_models
         held = None if desired.publishing else desired.other_checkpoints
         if models is not None and wanted is not None and (desired.models or wanted.held != held):

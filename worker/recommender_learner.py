@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.fids import is_anonymous
+from trilith.model.fids import IDENTITY_BITS, is_anonymous
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.guests import login_changes
 from trilith.model.recommender.impressions import CLICK
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
 from trilith.model.recommender.updates import compute_batch_changes, hidden_item_changes
-from trilith.ps.messages import Origin, RowGradients
+from trilith.ps.messages import Origin, RowGradients, StateUpdate
 from trilith.worker.feed import click_model_step, feed_updates
 from trilith.worker.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.model.recommender.retrieval import RetrievedCandidates
     from trilith.model.recommender.updates import BatchChanges
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import PulledWeights, StateUpdate
+    from trilith.ps.messages import PulledWeights
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.stages import StageTimer
     from trilith.worker.step import BatchResult, TrainingStep
@@ -82,7 +82,18 @@ class RecommenderLearner(SynchronousLearner):
             self._planned.append(_PlannedStep(empty_step(prepared.batch), {}, sample=None))
             return
         with self._stages.measure("compute"):
-            self._planned.append(self._plan_step(prepared))
+            planned = self._plan_step(prepared)
+        if (names := prepared.batch.names) is not None:
+            # A name is stored only with an embedding, which no event creates for an attribute's value.
+            users, _, items = self._user_guest_item_ids(prepared.batch)
+            bits = np.uint64(IDENTITY_BITS)
+            values = names.fids[
+                ~np.isin(names.fids >> bits, np.append(users[:1], items[:1]) >> bits)
+            ]
+            if len(values):
+                renewal = {self._table: StateUpdate.for_ttl_renewal(values)}
+                planned = planned._replace(updates={**planned.updates, **renewal})
+        self._planned.append(planned)
 
     def _plan_step(self, prepared: PreparedBatch) -> _PlannedStep:
         batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval

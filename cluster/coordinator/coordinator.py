@@ -43,13 +43,14 @@ from trilith.cluster.coordinator.stream_state import (
 )
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
+from trilith.cluster.coordinator.withdrawals import WithdrawalList
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.fleet import Fleet
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.stream import Positions
+    from trilith.ps.withdrawals import WithdrawalChange
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
     from trilith.worker.metrics.progress import HistoryProgress
@@ -170,6 +172,7 @@ class Coordinator:
             lifecycle=Lifecycle(notify),
         )
         self.models = ServedModelSet(self.job)
+        self.withdrawals = WithdrawalList(self.job)
         self.leadership = LeaderElector(self.job)
         self.standbys = Standbys(self.job)
         self.supervisor = Supervisor(self.job, self.leadership, self.standbys)
@@ -184,7 +187,7 @@ class Coordinator:
         self.rolled_back: Manifest | None = None
         self._is_new, self._is_successor = recovery.is_new, successor
         self._heartbeats = HeartbeatHandler(
-            self.job, self.supervisor, self.checkpoints, self.models
+            self.job, self.supervisor, self.checkpoints, self.models, self.withdrawals
         )
         self._threads: list[threading.Thread] = []
         self._close_lock = threading.Lock()
@@ -195,6 +198,7 @@ class Coordinator:
                     self._restore_stream(recovery.manifest, (resume_from or ResumeSpec()).reset)
                 for line in () if successor else changes:
                     notify(line)
+            self.withdrawals.load()
             partitions.check_history_not_empty()
             self.holds.restore(is_successor=successor)
             if plan.data_notes is not None and not successor:
@@ -318,6 +322,9 @@ class Coordinator:
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
         return self._heartbeats.on_replica_heartbeat(heartbeat)
+
+    def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
+        self.withdrawals.change(changes, wait=wait)
 
     def stop(self, *, to_end: bool = False) -> Manifest | None:
         """Stop the job gracefully, and return its last checkpoint. A second call has no effect.

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.model_choice import ServedModelSet
     from trilith.cluster.coordinator.supervisor import Supervisor
+    from trilith.cluster.coordinator.withdrawals import WithdrawalList
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.heartbeat import WorkerHeartbeat
 
@@ -30,12 +31,14 @@ class HeartbeatHandler:
         supervisor: Supervisor,
         checkpoints: Checkpoints,
         models: ServedModelSet,
+        withdrawals: WithdrawalList,
     ) -> None:
         self.ending = False
         self._job = job
         self._supervisor = supervisor
         self._checkpoints = checkpoints
         self._models = models
+        self._withdrawals = withdrawals
 
     def request_exit(self) -> None:
         """Tell all workers and replicas to exit, in the response to their next heartbeat."""
@@ -95,6 +98,7 @@ class HeartbeatHandler:
             rows_at=addresses_by_partition(job.members.replica_heartbeats(HEARD_WITHIN_S))
             if heartbeat.part
             else {},
+            withdrawals=self._withdrawals.newer_than(heartbeat.withdrawals_version),
             models=self._models.models_for_replica(heartbeat.models),
             checkpoint=job.publishing.checkpoint,
             other_checkpoints=job.publishing.others,

@@ -9,6 +9,7 @@ from trilith.base.errors import NoStoreError
 from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.serving_record import ServingRecord
+from trilith.ps.withdrawals import Withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -69,6 +70,13 @@ class NoStore:
 
     def save_partition_names(self, names: Sequence[str]) -> None:
         """Do nothing, because no run will resume."""
+
+    def read_withdrawals(self) -> Withdrawals:
+        return Withdrawals()
+
+    def save_withdrawals(self, withdrawals: Withdrawals) -> Withdrawals:
+        """Save nothing, so that the withdrawals last as long as the model."""
+        return withdrawals
 
     def close(self) -> None:
         pass

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.clock import Clock
+    from trilith.ingest.events_service.catalog import EventsCoordination
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.joiner.process import JoinerProcess
     from trilith.ingest.joiner.status import JoinStatus
@@ -40,9 +41,16 @@ class ClosedLoop:
     slow.
     """
 
-    def __init__(self, plan: JobConfig, clock: Clock, notify: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        plan: JobConfig,
+        clock: Clock,
+        notify: Callable[[str], None],
+        coordinator: EventsCoordination | None = None,
+    ) -> None:
         """Set up the services without starting them. Any thread may call `notify` with a user message."""
         self._plan = plan
+        self._coordinator = coordinator
         self._open_join = None if plan.has_separate_joiners else plan.open_join
         self._clock = clock
         self._notify = notify
@@ -76,10 +84,15 @@ class ClosedLoop:
             self._stack.callback(thread.join, _JOIN_S)
             self._has_opened.wait(_OPEN_S)
         if plan.events is not None:
+            from trilith.ingest.events_service.catalog import JobCatalog
             from trilith.ingest.events_service.relay import publish_address
             from trilith.job.opening.events import create_events_server
 
-            self._server = self._stack.enter_context(create_events_server(plan.events, self._clock))
+            catalog = None
+            if self._coordinator is not None and plan.events.rules is not None:
+                catalog = JobCatalog(plan.examples, plan.events.rules, self._coordinator)
+            server = create_events_server(plan.events, self._clock, catalog)
+            self._server = self._stack.enter_context(server)
             publish_address(plan.events, self._server.address)
 
     def append_impressions(self, records: pa.RecordBatch) -> None:

@@ -28,3 +28,8 @@ def event_sort_keys(event_ts_us: I64, ranks: I64 | None) -> I64:
     if ranks is None:
         return orders
     return orders | np.minimum(ranks, (1 << RANK_BITS) - 1) << SEQUENCE_BITS
+
+
+def times_of_sort_keys(ticks: I64, low: I64, high: I64) -> I64:
+    """Return event times in microseconds, given stored time buckets and the two words of their sort keys."""
+    return (ticks - 1) * (1_000_000 * TICK_S) + ((high << 30 | low) >> RANK_BITS + SEQUENCE_BITS)

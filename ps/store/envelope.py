@@ -36,6 +36,7 @@ class FileKind(IntEnum):
     DEFINITION = 6
     RETIRED = 7
     PARTITIONS = 8
+    WITHDRAWALS = 10
 
 
 def encode_record(kind: FileKind, fields: list[object]) -> bytes:

@@ -8,6 +8,7 @@ bases/shard-0003/e000000000042-g000002.base
 commits/e000000000042-g000002.commit           a checkpoint's manifest, written last
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
 retired/g000000000007.offsets                  the stream offsets of deleted input files
+withdrawals/v00000000008589934592.items        the withdrawn items; the highest version wins
 model.definition                               the job keys that concern the model
 stream.partitions                              where the job began to read a topic
 serving.models                                 the models to serve, and any pause or hold
@@ -31,6 +32,7 @@ MANIFESTS = "commits"
 LEASES = "claims"
 SNAPSHOTS = "snapshots"
 RETIRED = "retired"
+WITHDRAWALS = "withdrawals"
 IDENTITY = "store.identity"
 DEFINITION = "model.definition"
 PARTITIONS = "stream.partitions"
@@ -47,6 +49,7 @@ HELD_BY = "held-by-"
 _CURSOR = re.compile(r"e(\d{12})-g(\d{6,})\.(block|merged|base|commit)")
 _LEASE = re.compile(r"g(\d{6,})\.claim")
 _RETIRED = re.compile(rf"{RETIRED}/g\d{{12}}\.offsets")
+_WITHDRAWALS = re.compile(rf"{WITHDRAWALS}/v(\d{{20}})\.items")
 _SHARD = re.compile(rf"(?:{BLOCKS}|{BASES})/shard-(\d{{4,}})/[^/]+")
 _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/(.+)\.snapshot")
 _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -87,6 +90,15 @@ def retired_offsets_name(fencing_token: int) -> str:
 def retired_offset_files(positions: dict[str, int]) -> list[str]:
     """Return the file of retired offsets that a checkpoint's offsets refer to, as a list of at most one."""
     return list(filter(_RETIRED.fullmatch, positions))
+
+
+def withdrawals_name(version: int) -> str:
+    return f"{WITHDRAWALS}/v{version:020d}.items"
+
+
+def parse_withdrawals_version(name: str) -> int | None:
+    match = _WITHDRAWALS.fullmatch(name)
+    return int(match[1]) if match else None
 
 
 def snapshot_file_name(name: str) -> str:
@@ -146,7 +158,7 @@ def is_store_file(name: str) -> bool:
         expected.add(lease_name(fencing_token))
     if snapshot is not None:
         expected.add(snapshot_file_name(snapshot))
-    return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/"))
+    return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/", f"{WITHDRAWALS}/"))
 
 
 def is_snapshot_name(name: str) -> bool:

@@ -12,21 +12,23 @@ from trilith.serving.exploration.messages import set_slate_options
 from trilith.serving.prediction import decode_explanation, decode_prediction
 from trilith.serving.recommend.messages import (
     build_recommend_request,
+    decode_items,
     decode_recommendation,
     encode_similar_to,
+    values_to_strings,
 )
 from trilith.serving.requests import compact_request, packed_request, row_wise_request
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.serving.exploration.policies import Explore
     from trilith.serving.prediction import ExplainedPrediction, Prediction
-    from trilith.serving.recommend.messages import Recommendation, Where
+    from trilith.serving.recommend.messages import Item, Recommendation, Where
     from trilith.serving.requests import FeatureColumn, FeatureValue
 
 __all__ = ["PredictClient", "RetrySettings"]
@@ -250,6 +252,21 @@ class PredictClient(ServiceClient):
         if event_ts_us is not None:
             request.event_ts_us = event_ts_us
         return decode_explanation(self._call_with_failover("Explain", request, timeout_s))
+
+    def get_items(self, items: FeatureValue, *, timeout_s: float | None = None) -> list[Item]:
+        """Return the state and the attributes of one item or several. Raises the same errors as predict()."""
+        request = pb.GetItemsRequest(items=values_to_strings("items", items))
+        return decode_items(self._call_with_failover("GetItems", request, timeout_s).items)
+
+    def list_items(self, *, timeout_s: float | None = None) -> Iterator[str]:
+        """Yield the IDs of all items that are not withdrawn. `timeout_s` applies to each page."""
+        request = pb.GetItemsRequest()
+        while True:
+            response = self._call_with_failover("GetItems", request, timeout_s)
+            yield from response.ids
+            if not response.next_page:
+                return
+            request.page = response.next_page
 
     def get_model(self, model: str = "", *, timeout_s: float | None = None) -> pb.GetModelResponse:
         """Return a description of the model that one of the servers serves. Raises PredictError."""

@@ -16,6 +16,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.tracing import flush_traces, start_tracing
 from trilith.base.watched_files import force_reload_all
+from trilith.ps.withdrawals import Withdrawals
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.impression_channel import send_impressions
 from trilith.serving.multiprocess.process_messages import (
@@ -167,6 +168,8 @@ class ServingChild:
                 if is_first:
                     self._on_first_model()
                     self._channel.send(FirstModelReceived())
+            case Withdrawals():
+                self._predictor.withdrawals.update(message)
             case Withdraw():
                 self._server.mark_not_ready()
 

@@ -14,6 +14,7 @@ from trilith.serving.multiprocess.process_messages import SharedSegments
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.ps.withdrawals import Withdrawals
     from trilith.serving.replica.shard_set import ShardSet
 
 
@@ -30,6 +31,14 @@ class ServingProcess:
     reported: ShardSet | None = None
     is_serving: bool = False
     heard_s: float | None = None
+    withdrawals_version: int = 0
+
+    def send_withdrawals(self, withdrawals: Withdrawals) -> bool:
+        """Send the withdrawals unless the process has them. Return False if that must be tried again."""
+        if self.withdrawals_version < withdrawals.version and not self.try_send(withdrawals):
+            return False
+        self.withdrawals_version = withdrawals.version
+        return True
 
     def send_shards(
         self, newest: ShardSet, parcel: SharedPayload, files: Mapping[int, int]

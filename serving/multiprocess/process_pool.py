@@ -178,6 +178,7 @@ class MultiprocessServer:
             atexit.register(self.stop, 0.0)
             self._start_thread(self._publish_loop)
             self._start_thread(self._kill_hung_processes)
+            self._predictor.withdrawals.on_change = self._wake_publisher
             self._predictor.replica.set_change_listener(self._set_newest_version)
             for instance in self._instances:
                 self._start_thread(self._supervise_process, instance)
@@ -394,10 +395,19 @@ class MultiprocessServer:
             self._newest = shards
             self._changed.notify_all()
 
+    def _wake_publisher(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
+
     def _stale_processes(self) -> list[ServingProcess]:
-        """Return the serving processes that have not received the newest model version."""
+        """Return the serving processes that lack the newest model version or withdrawals."""
         running = [instance.process for instance in self._instances if instance.process]
-        return [process for process in running if process.reported is not self._newest]
+        version = 0 if self._newest is None else self._predictor.withdrawals.current.version
+        return [
+            process
+            for process in running
+            if process.reported is not self._newest or process.withdrawals_version < version
+        ]
 
     def _publish_loop(self) -> None:
         """Send each new model version to every serving process, skipping versions that are already outdated."""
@@ -421,7 +431,11 @@ class MultiprocessServer:
             parcel = SharedPayload(ServedSet(reported))
         except OSError:  # this process is short of files or memory
             return False
-        sent = [process.send_shards(newest, parcel, files) for process in behind]
+        withdrawals = self._predictor.withdrawals.current
+        sent = [
+            process.send_withdrawals(withdrawals) and process.send_shards(newest, parcel, files)
+            for process in behind
+        ]
         return all(sent)
 
     def _broadcast(self, message: object) -> None:

@@ -28,6 +28,7 @@ from trilith.model.model import prepare_for_inference
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.platt import log_odds
 from trilith.ps.optimizers.kernels.floor import SLOPE
+from trilith.ps.withdrawals import ServedWithdrawals
 from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
 from trilith.serving.exploration.policies import (
     BEST_FIRST,
@@ -98,6 +99,7 @@ class Predictor:
         self.fields: Mapping[str, InputField] = input_fields(spec)
         self.spec = spec
         self.make_model = make_model
+        self.withdrawals = ServedWithdrawals()
         self._clock = clock
         self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")

@@ -84,6 +84,8 @@ class ItemCatalog:
         # Maps each fid to the bits of its position + 1.
         self._positions = TableStore(TableSpec("places", 1, Sgd(), Initializer(), ()), seed=0)
         self._used = 0
+        # Rises after items have been added or removed.
+        self.membership_version = 0
         self._free: list[int] = []
 
     def __len__(self) -> int:
@@ -111,6 +113,7 @@ class ItemCatalog:
         for name, values in attributes.items():
             items.attributes[name][places] = values
         items.is_there[places] = True
+        self.membership_version += count
         return places
 
     def remove(self, fids: U64) -> None:
@@ -120,6 +123,7 @@ class ItemCatalog:
         self.items.is_there[places] = False
         self._positions.remove(fids)
         self._free += places.tolist()
+        self.membership_version += len(places)
 
     def warm_up_change_scan(self) -> None:
         """Compile the change-detection kernel by running it on a small table."""

@@ -107,7 +107,10 @@ class EmbeddingRetriever(Retriever):
         if request.similar_to:
             given = self._names_to_fids(request.similar_to)
             return self._iter_shortlists(
-                search, context, *self._similarity_search(given), np.append(excluded, given)
+                search,
+                context,
+                *self._similarity_search(given, search.only),
+                np.append(excluded, given),
             )
         if request.guest and not user_history_features(self._spec):
             raise BadRequestError(
@@ -127,9 +130,8 @@ class EmbeddingRetriever(Retriever):
                 self.keeper.catalog, shown, user_vector, history, self._item_names
             )
 
-        return self._iter_shortlists(
-            search, context, partial(self.keeper.search, user_vector), explain_items, excluded
-        )
+        find = partial(self.keeper.search, user_vector, only=search.only)
+        return self._iter_shortlists(search, context, find, explain_items, excluded)
 
     def _user_history(self, context: Query, batch: Batch) -> U64:
         """Return all items that a query's user has had, including those that did not fit into its `batch`."""
@@ -157,7 +159,9 @@ class EmbeddingRetriever(Retriever):
             ]
         return np.unique(np.concatenate(found))
 
-    def _similarity_search(self, given: U64) -> tuple[Finder, Callable[[U64], list[str]]]:
+    def _similarity_search(
+        self, given: U64, only: I64 | None
+    ) -> tuple[Finder, Callable[[U64], list[str]]]:
         """Return a search for the items nearest to the given ones, and a function that gives their reasons.
 
         If none of the given items is known, it finds the best items for an unknown user.
@@ -170,10 +174,11 @@ class EmbeddingRetriever(Retriever):
         catalog = self.keeper.catalog
         direction = sum_unit_vectors(item_embeddings(catalog, given))
         if not direction.any():
-            return partial(self.keeper.search, direction), lambda shown: [POPULAR] * len(shown)
+            find_best = partial(self.keeper.search, direction, only=only)
+            return find_best, lambda shown: [POPULAR] * len(shown)
 
         def find_nearest(count: int, filters: Sequence[AttributeFilter]) -> U64:
-            items = catalog.items
+            items = self.keeper.searchable_items(only)
             allowed = filter_mask(filters, items.attributes, items.is_there)
             return items.fids[nearest_items(items, direction, count, allowed)]
 

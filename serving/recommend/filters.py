@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.errors import SpecError
 from trilith.model.features import FidFeature, MultiValued
+from trilith.model.features.availability import unavailable_values
 from trilith.model.features.entries import fids_to_values
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, read_exact_numbers
 from trilith.model.features.rows import InputRows
@@ -29,8 +31,6 @@ if TYPE_CHECKING:
 
 # Each filter scans all items.
 _MOST_FILTERS = 32
-# The values of a categorical attribute that withdraw an item. "False" and "FALSE" have the ID of "false".
-_UNAVAILABLE = ("false", "0", "no", "No", "NO")
 
 
 class AttributeFilter(NamedTuple):
@@ -93,25 +93,31 @@ def parse_filters(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Attr
             f"the request has {len(messages)} filters; send at most {_MOST_FILTERS}"
         )
     known = filterable_features(spec)
+    allowed = [*known.values(), *(f for f in spec.features if f.name == spec.recommended)]
     # Requests refer to features by their column names.
-    by_name = {feature.columns[0]: feature for feature in known.values()} | known
+    by_name = {f.columns[0]: f for f in allowed} | {f.name: f for f in allowed}
     for message in messages:
         if message.feature not in by_name:
             raise FeatureValueError(
                 message.feature,
-                "cannot be used in a filter; filters accept only categorical, multi_valued and numeric features that "
+                "cannot be used in a filter; filters accept only the item, and categorical, multi_valued and numeric features that "
                 f"set attribute_of: {spec.recommended} ({', '.join(known) or 'the job has none'})",
             )
     return [_parse_filter(message, by_name[message.feature], spec) for message in messages]
 
 
 def availability_filters(settings: RecommendSettings, spec: FeatureSpec) -> list[AttributeFilter]:
-    """Return the filter that serve.recommend.available adds to every request, if the job sets it."""
+    """Return the filter that serve.recommend.available adds to every request, if any. Raises SpecError."""
     if settings.available is None:
         return []
-    feature, unset = filterable_features(spec)[settings.available], np.empty(0)
+    feature, unset = filterable_features(spec).get(settings.available), np.empty(0)
+    if feature is None:
+        raise SpecError(
+            f"the model would recommend unavailable items, because it lacks {settings.available}, which the "
+            "serving job names in serve.recommend.available; add that attribute to its features"
+        )
     if isinstance(feature, FidFeature):
-        none_of = np.sort(filter_values(feature, _UNAVAILABLE, spec))
+        none_of = np.sort(filter_values(feature, unavailable_values(settings.unavailable), spec))
         return [AttributeFilter(feature.name, unset, none_of, unset, unset)]
     return [AttributeFilter(feature.name, unset, unset, unset, unset, is_positive=True)]
 

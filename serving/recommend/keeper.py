@@ -30,9 +30,10 @@ from trilith.serving.replica.row_store import RowChanges
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import F32, U64, Bool
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.features import FeatureSpec
     from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.recommend.catalog import CatalogItems
     from trilith.serving.recommend.factors import DescribesItems
     from trilith.serving.recommend.filters import AttributeFilter
     from trilith.serving.replica.row_store import RowReader
@@ -90,6 +91,9 @@ class CatalogKeeper:
         # The sweep's next position, and how many are not refreshed since the model last changed.
         self._sweep_position = self._stale_count = 0
         self._has_warned = False
+        self._withdrawals = predictor.withdrawals
+        # A mask of the catalog's items that are not withdrawn, after the versions for which it holds.
+        self._searchable: tuple[object, Bool] = None, self.catalog.items.is_there
 
     def scan_changes(self) -> None:
         """Scan the replica for new and changed items, and queue them."""
@@ -129,17 +133,40 @@ class CatalogKeeper:
         for chunk in _split_into_chunks(np.union1d(fids, items.fids[items.is_there])):
             self._refresh_items(chunk)
 
-    def search(self, user_vector: F32, k: int, filters: Sequence[AttributeFilter]) -> U64:
+    def searchable_items(self, only: I64 | None = None) -> CatalogItems:
+        """Return the catalog without the withdrawn items, and with `only`, without all but these identities."""
+        withdrawals, version = self._withdrawals.current, self.catalog.membership_version
+        items = self.catalog.items
+        if len(withdrawals.items):
+            (cached, mask), versions = self._searchable, (withdrawals, version, len(items.fids))
+            if cached != versions:
+                mask = items.is_there & ~self._mask_of(withdrawals.items, len(items.fids))
+                self._searchable = versions, mask
+            items = items._replace(is_there=mask)
+        if only is None:
+            return items
+        return items._replace(is_there=items.is_there & self._mask_of(only, len(items.fids)))
+
+    def _mask_of(self, identities: I64, size: int) -> Bool:
+        item, mask = self._factoriser.item, np.zeros(size, np.bool_)
+        fids = identities.astype(np.uint64) | slot_prefix(item.name, item.slot)
+        places = self.catalog.indices_of(fids)
+        mask[places[(places >= 0) & (places < size)]] = True
+        return mask
+
+    def search(
+        self, user_vector: F32, k: int, filters: Sequence[AttributeFilter], only: I64 | None = None
+    ) -> U64:
         """Return the feature IDs of the top k items that pass the filters, or all if there are fewer."""
         groups = self.groups
         if groups is not None:
             places = groups.top_k(user_vector, k * (_SPARE if filters else 2))
-            items = self.catalog.items
+            items = self.searchable_items(only)
             attributes = {name: values[places] for name, values in items.attributes.items()}
             places = places[filter_mask(filters, attributes, items.is_there[places])]
             if len(places) >= k:
                 return items.fids[places[:k]]
-        items = self.catalog.items
+        items = self.searchable_items(only)
         return items.fids[
             items.top_k(user_vector, k, filter_mask(filters, items.attributes, items.is_there))
         ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -57,6 +58,24 @@ class Recommendation(Prediction):
     among: int = 0
     reasons: tuple[str, ...] = ()
     next_page: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """An item as it is served.
+
+    Attributes:
+        state: "available", "unavailable" (by serve.recommend.available), "withdrawn" or "unknown".
+        attributes: The values by column, except vectors. Without keep_names, a server has only hashes of strings.
+    """
+
+    item: str
+    state: str
+    attributes: dict[str, Any]
+
+
+def decode_items(messages: Iterable[pb.Item]) -> list[Item]:
+    return [Item(item.item, item.state, json.loads(item.attributes_json)) for item in messages]
 
 
 class TopItems(NamedTuple):

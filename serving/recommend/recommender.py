@@ -14,21 +14,22 @@ from xxhash import xxh3_64_intdigest
 from trilith.model.features.entries import fids_to_values
 from trilith.model.models.recommender import RecommenderCore
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
+from trilith.serving import predict_pb2 as pb
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import BadRequestError
 from trilith.serving.exploration.messages import decode_exploration
 from trilith.serving.exploration.policies import BEST_FIRST, SlateRequest
 from trilith.serving.recommend.embedded import EmbeddingRetriever
-from trilith.serving.recommend.filters import availability_filters, filter_values, parse_filters
+from trilith.serving.recommend.filters import filter_values, parse_filters
 from trilith.serving.recommend.keeper_thread import KeeperThread
 from trilith.serving.recommend.pages import decode_page_token, encode_page_token
 from trilith.serving.recommend.selection import AttributeCaps, parse_caps, select_items
+from trilith.serving.recommend.served_items import ServedItems
 from trilith.serving.recommend.shortlist import DEFAULT_K, Search
 from trilith.serving.recommend.sourced import SourcedRetriever
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
-    from trilith.serving import predict_pb2 as pb
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
     from trilith.serving.recommend.messages import TopItems
@@ -71,7 +72,7 @@ class Recommender:
         """Create a recommender. `most` limits k, the lists of a request, and the candidates of a shortlist."""
         self._spec = spec = predictor.spec
         self._max_items, self._random_share = most, random_share
-        self._available = availability_filters(settings, spec)
+        self.items = ServedItems(predictor, settings)
         [self._item] = (
             feature for feature in spec.fid_features if feature.name == spec.recommended
         )
@@ -113,6 +114,7 @@ class Recommender:
         search.excluded = np.concatenate([search.excluded, earlier])
         trial_share = 0.0 if self._spec.selection is None else self._spec.selection.trial_share
         for shortlist in self.retriever.shortlists(search):
+            self._remove_ineligible(shortlist, search)
             caps = AttributeCaps(limits, shortlist)
             while not shortlist.confirm_selection(
                 (selected := select_items(shortlist, search, caps, trial_share)).best
@@ -125,21 +127,57 @@ class Recommender:
                 search.unwanted = caps.filters_for_full_caps(selected.best)
         shown = np.concatenate([earlier, fids_to_values(shortlist.fids[selected.best])])
         return _build_top_items(shortlist, selected, search)._replace(
-            next_page=encode_page_token(shown)
+            next_page=encode_page_token(shown) if len(selected.best) else ""
         )
+
+    def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
+        """Describe the requested items, or list a page of all items. Raises BadRequestError or NotReadyError."""
+        if len(request.items) > self._max_items:
+            raise BadRequestError(
+                f"the request has {len(request.items)} items, but this server's limit is "
+                f"{self._max_items} (serve.max_candidates)"
+            )
+        if request.items:
+            return pb.GetItemsResponse(items=self.items.describe(request.items))
+        self.retriever.before_scan()
+        return self.items.list_page(self.keeper.searchable_items(), request.page)
+
+    def _remove_ineligible(self, shortlist: Shortlist, search: Search) -> None:
+        """Disallow the candidates that are withdrawn, or that a filter on the item leaves out."""
+        if self.items.has_withdrawals:
+            is_withdrawn = self.items.withdrawn_mask(shortlist.fids[shortlist.allowed])
+            shortlist.allowed = shortlist.allowed[~is_withdrawn]
+        if search.only is not None:
+            is_wanted = np.isin(fids_to_values(shortlist.fids[shortlist.allowed]), search.only)
+            shortlist.allowed = shortlist.allowed[is_wanted]
 
     def _build_search(self, request: pb.RecommendRequest, context: Query) -> Search:
         k = request.k or request.explore.places or min(DEFAULT_K, self._max_items)
-        for name, size in (("k", k), ("the length of exclude", len(request.exclude))):
+        filters = parse_filters(request.where, self._spec) + self.items.availability_filters
+        on_item = [condition for condition in filters if condition.feature == self._item.name]
+        filters = [condition for condition in filters if condition.feature != self._item.name]
+        listed = sum(len(condition.any_of) + len(condition.none_of) for condition in on_item)
+        sizes = {
+            "k": k,
+            "the length of exclude": len(request.exclude),
+            "the number of items in where": listed,
+        }
+        for name, size in sizes.items():
             if size > self._max_items:
                 raise BadRequestError(
                     f"{name} is {size}, but this server's limit is {self._max_items} (serve.max_candidates)"
                 )
-        filters = parse_filters(request.where, self._spec) + self._available
         excluded = filter_values(self._item, request.exclude, self._spec).astype(np.int64)
+        only = None
+        for condition in on_item:
+            excluded = np.append(excluded, condition.none_of.astype(np.int64))
+            if len(wanted := condition.any_of.astype(np.int64)):
+                only = wanted if only is None else np.intersect1d(only, wanted)
         slate = self._slate_request(request, k)
         seed = xxh3_64_intdigest(b"" if slate is None else slate.request_id.encode(), _SEED)
-        return Search(request, context, k, filters, excluded, slate, np.array([seed], np.uint64))
+        return Search(
+            request, context, k, filters, excluded, slate, np.array([seed], np.uint64), only
+        )
 
     def _slate_request(self, request: pb.RecommendRequest, k: int) -> SlateRequest | None:
         """Return the settings for choosing from the shortlist, or None if the best k are always returned."""

@@ -30,6 +30,7 @@ class Search:
     excluded: The identities of the items that the request excludes, including those of earlier pages.
     slate: The settings for choosing by a policy, or None if the best k are returned.
     seed: Seeds the random draws of the sources and the trials, as uint64[1].
+    only: The identities of the only items to consider, if the request filters by item.
     kept, unwanted: If caps left the last slate short, its items, and filters against the values that are used up.
     """
 
@@ -40,6 +41,7 @@ class Search:
     excluded: I64
     slate: SlateRequest | None
     seed: U64
+    only: I64 | None = None
     kept: U64 = field(default_factory=lambda: np.empty(0, np.uint64))
     unwanted: list[AttributeFilter] = field(default_factory=list)
 

@@ -147,7 +147,9 @@ class SourcedRetriever(Retriever):
         """Yield ever more candidates, with a mask of those that pass the filters and that no user has hidden."""
         pull, extra, scanned = self._predictor.pull, np.empty(0, np.int64), 0
         near, include_had = extra, search.request.include_had
-        if self._filtered.dim:
+        if search.only is not None:
+            near = search.only
+        elif self._filtered.dim:
             self.before_scan()
             near = self._filtered.nearest_item_ids(requests, search.k, search.filters)
         while True:
@@ -162,7 +164,7 @@ class SourcedRetriever(Retriever):
             for user in users[users != requests.users, None] if self._retrieval.state.hides else ():
                 passing &= ~self._retrieval.hidden_mask(user, found.listed.items, pull)
             yield found, passing
-            if len(extra) < scanned:
+            if len(extra) < scanned or search.only is not None:
                 return
             self.before_scan()
             # While a capped slate grows, each scan finds other values, and need not be longer.

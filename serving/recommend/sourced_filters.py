@@ -73,7 +73,7 @@ class FilteredItems:
 
     def scan(self, count: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of up to `count` of the catalog's most popular items that pass the filters."""
-        items = self.keeper.catalog.items
+        items = self.keeper.searchable_items()
         items = items._replace(tiles=np.ascontiguousarray(items.tiles[:, :1]))
         allowed = filter_mask(filters, items.attributes, items.is_there)
         return fids_to_values(items.fids[items.top_k(np.empty(0, np.float32), count, allowed)])

@@ -246,6 +246,14 @@ class ModelHandlers:
         """Return the top-k items for the request's context."""
         return self._run_with_metrics("Recommend", self._recommend, request, caller)
 
+    def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
+        """Describe or list the model's items."""
+        if self.recommender is None:
+            raise BadRequestError(
+                f"model {self.name!r} has no items; add serve.recommend to its job"
+            )
+        return self._run_with_metrics("GetItems", self.recommender.get_items, request)
+
     def describe(self, requested: str = "") -> pb.GetModelResponse:
         """Describe the served model. If `requested` is not empty, it must name this model."""
         return self._run_with_metrics("GetModel", self._describe_model, requested)

@@ -14,6 +14,7 @@ from trilith.serving.errors import ServingError
 from trilith.serving.predict.query import check_column_count
 from trilith.serving.recommend.messages import (
     build_recommend_request,
+    decode_items,
     encode_similar_to,
     set_filter_bounds,
     values_to_strings,
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from trilith.serving.server.router import ModelRouter
 
 _RECOMMEND = msgspec.json.Decoder(plain.RecommendRequest)
+_GET_ITEMS = msgspec.json.Decoder(plain.GetItemsRequest)
 _SIMILAR = msgspec.json.Decoder(plain.SimilarRequest)
 
 
@@ -53,6 +55,14 @@ def build_http_service(
             among=response.among,
             reasons=response.reasons[:],
             next_page=response.next_page,
+        )
+
+    def get_items(call: HttpCall) -> plain.GetItemsResponse:
+        requested = decode_json_body(_GET_ITEMS, call.body)
+        items = values_to_strings("items", requested.items)
+        response = router.get_items(pb.GetItemsRequest(items=items, page=requested.page))
+        return plain.GetItemsResponse(
+            decode_items(response.items), response.ids[:], response.next_page
         )
 
     def describe(call: HttpCall) -> plain.ModelResponse:
@@ -86,6 +96,15 @@ def build_http_service(
             work=_with_http_errors(partial(recommend, _SIMILAR)),
             response=plain.RecommendResponse,
             request=plain.SimilarRequest,
+        ),
+        Endpoint(
+            verb="POST",
+            path="/v1/items/get",
+            method="GetItems",
+            summary="Describe items as they are served, or list all items.",
+            work=_with_http_errors(get_items),
+            response=plain.GetItemsResponse,
+            request=plain.GetItemsRequest,
         ),
         Endpoint(
             verb="GET",

@@ -6,6 +6,7 @@ from msgspec import Meta, Struct
 
 from trilith.base.rpc.http_calls import Double, Int64
 from trilith.serving.exploration.policies import DEVIATIONS
+from trilith.serving.recommend.messages import Item
 
 _SCALAR = ["string", "number", "boolean", "null"]
 # Values are validated on use, where the feature's name is known.
@@ -233,3 +234,18 @@ class ModelResponse(Struct):
     max_candidates: Int64
     features: list[Feature]
     models: list[Arm]
+
+
+class GetItemsRequest(Struct, forbid_unknown_fields=True):
+    """The IDs of the items to describe. Without any, the response lists a page of all IDs."""
+
+    items: list[str | Int64] = []
+    page: Annotated[str, Meta(description="The next_page of the previous list.")] = ""
+
+
+class GetItemsResponse(Struct):
+    """The requested items, or the IDs of items that are not withdrawn. The last page has an empty next_page."""
+
+    items: list[Item]
+    ids: list[str]
+    next_page: str

@@ -130,6 +130,7 @@ class ModelSet:
         predictor = Predictor(
             model.features, model.make_model, replica, self._clock, name=model.name
         )
+        predictor.withdrawals = self._own.withdrawals
         followed = _FollowedModelState(model, predictor)
         try:
             location = open_location(model.store)

@@ -98,6 +98,11 @@ class ModelRouter:
             request.model = ""
         return (found or models.live).recommend(request, caller)
 
+    def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
+        """Describe or list the items of the live model, or of the job's own if that has none."""
+        live = self._models.live
+        return (self._own if live.recommender is None else live).get_items(request)
+
     def close(self) -> None:
         """Stop the background work of all models."""
         for model in self._models.by_name.values():

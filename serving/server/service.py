@@ -43,6 +43,9 @@ class PredictService:
                 pb.RecommendRequest.FromString,
                 pb.RecommendResponse.SerializeToString,
             ),
+            "GetItems": grpc.unary_unary_rpc_method_handler(
+                self.GetItems, pb.GetItemsRequest.FromString, pb.GetItemsResponse.SerializeToString
+            ),
             "GetModel": grpc.unary_unary_rpc_method_handler(
                 self.GetModel, describe.FromString, pb.GetModelResponse.SerializeToString
             ),
@@ -70,6 +73,15 @@ class PredictService:
     ) -> pb.RecommendResponse:
         try:
             return self._router.recommend(request, context)
+        except ServingError as error:
+            _abort(context, error)
+
+    @use_dedicated_threads
+    def GetItems(  # noqa: N802  # gRPC calls this name
+        self, request: pb.GetItemsRequest, context: grpc.ServicerContext
+    ) -> pb.GetItemsResponse:
+        try:
+            return self._router.get_items(request)
         except ServingError as error:
             _abort(context, error)
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
+from trilith.api.frames import as_records
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import RecordsError, SinkError
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.joiner.spec import ITEMS, REPORT, UNUSED
 from trilith.serving.client import PredictClient
 from trilith.serving.prediction import Prediction
+from trilith.serving.recommend.messages import values_to_strings
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.client import Record
     from trilith.ingest.events_service.connection import EventsAddress
     from trilith.serving.exploration.policies import Explore
-    from trilith.serving.recommend.messages import Recommendation, Where
+    from trilith.serving.recommend.messages import Item, Recommendation, Where
     from trilith.serving.requests import FeatureValue
 
 
@@ -207,6 +209,32 @@ class Client:
         """
         self.feedback(request, item, UNUSED, event_ts_us=event_ts_us)
 
+    def update_items(self, items: Any) -> None:
+        """Add items or change their attributes, and wait until that is durable.
+
+        Args:
+            items: A record, a list of records, or a DataFrame. Each record has the item's column and any attributes.
+                None clears an attribute, and an omitted attribute keeps its value.
+
+        Raises:
+            RecordsError: If a field is unknown or a value is invalid. A long list is sent in several requests, so
+                earlier items may have been stored.
+            SinkError: If the service does not confirm the change. The call is safe to repeat.
+        """
+        self._require_events().update_items(as_records(items))
+
+    def withdraw_items(self, items: FeatureValue) -> None:
+        """Remove one item or several from all recommendations, until they are restored. Raises like update_items()."""
+        self._require_events().withdraw_items(values_to_strings("items", items))
+
+    def restore_items(self, items: FeatureValue) -> None:
+        """End the withdrawal of one item or several. Raises like update_items()."""
+        self._require_events().restore_items(values_to_strings("items", items))
+
+    def get_items(self, items: FeatureValue) -> list[Item]:
+        """Return the state and the attributes of one item or several, as they are served."""
+        return self._predict.get_items(items)
+
     def _send_action(self, request: Prediction | str, fields: Record, at_us: int | None) -> None:
         request_id = request.request_id if isinstance(request, Prediction) else request
         at_us = self._clock.now_us() if at_us is None else at_us
@@ -214,12 +242,15 @@ class Client:
 
     def append(self, stream: str, records: Record | Iterable[Record]) -> None:
         """Append records to a stream of the events service. See EventsClient.append for details."""
+        self._require_events().append(stream, records)
+
+    def _require_events(self) -> EventsClient:
         if self._events is None:
             raise SinkError(
                 "there is no events service: pass `events` to the client, or add an `events` section "
                 "to the job file"
             )
-        self._events.append(stream, records)
+        return self._events
 
     def flush(self) -> None:
         """Wait until all appended records are durable. Raises AppendError."""

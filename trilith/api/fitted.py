@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
     from trilith.api.file_data import FileData
     from trilith.api.inline.choices import InlineChooser
+    from trilith.api.inline.items import InlineItems
     from trilith.api.inline.recommendations import InlineRecommender
     from trilith.api.inline.served_inputs import ServedInputs
     from trilith.api.inline.single_records import SingleRecords
@@ -143,6 +144,13 @@ class Fitted:
         from trilith.api.inline.recommendations import InlineRecommender
 
         return InlineRecommender(self.engine, self.job.settings.serve, self._served)
+
+    @cached_property
+    def items(self) -> InlineItems:
+        from trilith.api.inline.items import InlineItems
+
+        self._first_records = None  # retraining on them would lose the changes to items
+        return InlineItems(self.engine, self.single_record_runner)
 
     @cached_property
     def chooser(self) -> InlineChooser:

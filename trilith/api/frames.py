@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import time, timedelta
 from typing import Any
 
@@ -168,3 +168,16 @@ def _is_arrow(data: object) -> bool:
 
 def _is_instance_if_imported(data: object, module: str, *names: str) -> bool:
     return isinstance(data, tuple(getattr(sys.modules.get(module), name, ()) for name in names))
+
+
+def as_records(data: Any) -> list[dict[str, Any]]:
+    """Return one record, several records or a DataFrame as a list of records. Raises RecordsError."""
+    if isinstance(data, Mapping):
+        data = [data]
+    elif not isinstance(data, list | tuple | Iterator):
+        frame = Frame(data)
+        data = frame.table(frame.names).to_pylist()
+    records = [*data]
+    if not all(isinstance(record, Mapping) for record in records):
+        raise RecordsError("each record must be a mapping such as {'item': 'lamp'}")
+    return [{str(name): to_plain_value(record[name]) for name in record} for record in records]

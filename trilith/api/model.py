@@ -7,6 +7,7 @@ import os
 import threading
 import uuid
 from copy import deepcopy
+from dataclasses import astuple
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
@@ -16,7 +17,7 @@ import numpy as np
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted
-from trilith.api.frames import Frame, to_plain_value
+from trilith.api.frames import Frame, as_records, to_plain_value
 from trilith.api.input_data import as_input_data
 from trilith.api.model_keys import (
     build_job_keys,
@@ -36,6 +37,7 @@ from trilith.ingest.errors import RecordsError
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.spec_builder import build_spec
+from trilith.ps.withdrawals import Withdrawals
 from trilith.worker.metrics.verdict import assess_job_quality
 
 if TYPE_CHECKING:
@@ -50,7 +52,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.engine.engine import Engine
     from trilith.serving.exploration.policies import Explore, Slate
-    from trilith.serving.recommend.messages import Recommendation, Where
+    from trilith.serving.recommend.messages import Item, Recommendation, Where
     from trilith.serving.requests import FeatureValue
 
 _Method = TypeVar("_Method", bound="Callable[..., Any]")
@@ -332,6 +334,46 @@ class Model:
         with one_blas_thread():
             return recommender.recommend(request)
 
+    @_with_lock
+    def update_items(self, items: Any) -> None:
+        """Add items or change their attributes. See Client.update_items for the records.
+
+        Raises:
+            RecordsError: If a field is unknown or a value is invalid. The model is then unchanged.
+
+        Examples:
+            >>> import trilith
+            >>> model = trilith.Model("recommender", user="user", item="item", features=["price"])
+            >>> model.update_items([{"item": "lamp", "price": 19.5}, {"item": "desk", "price": 89.5}])
+            >>> model.withdraw_items("desk")
+            >>> model.recommend("ada").items
+            ('lamp',)
+            >>> model.get_items("desk")
+            [Item(item='desk', state='withdrawn', attributes={'price': 89.5})]
+        """
+        if not (records := as_records(items)):
+            return
+        if not is_recommender(self._given):
+            self._require_engine("update_items")
+        fitted = self._fitted or self._new_model(records)
+        fitted.items.update(records)
+        self._fitted = fitted
+
+    @_with_lock
+    def withdraw_items(self, items: FeatureValue) -> None:
+        """Remove one item or several from all recommendations, until they are restored or fit() starts a new model."""
+        self._require_fitted("withdraw_items").items.withdraw(items)
+
+    @_with_lock
+    def restore_items(self, items: FeatureValue) -> None:
+        """End the withdrawal of one item or several."""
+        self._require_fitted("restore_items").items.restore(items)
+
+    @_with_lock
+    def get_items(self, items: FeatureValue) -> list[Item]:
+        """Return the state and the attributes of one item or several."""
+        return self._require_recommender("get_items").get_items(items)
+
     def learn_one(self, x: Mapping[str, Any], y: Any = None) -> None:
         """Train on one record. `y` is its label, or a dict of labels, unless `x` has them.
 
@@ -459,6 +501,7 @@ class Model:
             "folder": self._folder,
             "model": model,
             "services": self._services,
+            "withdrawals": None if fitted is None else astuple(fitted.engine.withdrawals.current),
         }
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
@@ -470,6 +513,8 @@ class Model:
             keys, copy = state["model"]
             job = job_from_keys(with_in_memory_source(keys), self._folder)
             engine = saving.engine_from_copy(build_spec(job), copy, SystemClock())
+            engine.withdrawals.current = Withdrawals(*state.get("withdrawals", ()))
+            engine.stored_withdrawals = engine.withdrawals.current
             self._fitted = Fitted(keys, job, engine, self._given)
 
     @property
@@ -491,9 +536,12 @@ class Model:
         return self._fitted.flushed_engine()
 
     def _require_recommender(self, wanted: str) -> InlineRecommender:
+        return self._require_fitted(wanted).recommender
+
+    def _require_fitted(self, wanted: str) -> Fitted:
         self._require_engine(wanted)
         assert self._fitted is not None  # noqa: S101  # it has an engine
-        return self._fitted.recommender
+        return self._fitted
 
     def _check_can_predict(self) -> None:
         if is_recommender(self._given):  # reading the table for each record would be too slow

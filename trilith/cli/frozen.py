@@ -88,9 +88,11 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events_endpoint
     from trilith.job.opening.checkpoint import open_checkpoint
+    from trilith.ps.store.withdrawals import read_withdrawals
     from trilith.serving.errors import ConfigError
     from trilith.serving.sharded.part import NO_BUCKETS, Part
     from trilith.serving.starting import http_url
+    from trilith.serving.stored_withdrawals import follow_withdrawals
 
     clock = SystemClock()
     config = with_events_endpoint(plan.serve, plan)
@@ -130,6 +132,8 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
                     _connect_embedding_shards(replica, addresses, config) if addresses else None
                 )
                 predictor = checkpoint.spec.predictor(replica, clock, others)
+                predictor.withdrawals.update(read_withdrawals(checkpoint.location))
+                follow_withdrawals(predictor, checkpoint.location, signals.stop)
                 if others is not None:
                     # Threads that wait for embeddings leave the CPU free for other predictions.
                     config = replace(config, parallel_predictions=config.threads)

@@ -22,6 +22,7 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.serving_record import read_serving_record, write_serving_record
 from trilith.ps.store.tasks import run_tasks_serially
+from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.tasks import RunTasks
     from trilith.ps.store.writer import WrittenEpoch
     from trilith.ps.stream import Positions
+    from trilith.ps.withdrawals import Withdrawals
 
 _CLOSE_S = 5.0
 # A store call that takes longer is reported as unresponsive.
@@ -299,6 +301,16 @@ class CheckpointStore:
 
         self._lease.check()
         write_partition_names(self.location, names)
+
+    def read_withdrawals(self) -> Withdrawals:
+        return read_withdrawals(self.location)
+
+    def save_withdrawals(self, withdrawals: Withdrawals) -> Withdrawals:
+        """Write the withdrawals, and return them as stored. Raises FencedError, StoreUnavailableError."""
+        self._lease.check()
+        stored = write_withdrawals(self.location, withdrawals, self.term)
+        self._lease.check()  # a successor may have read the previous version
+        return stored
 
     def save_definition(self, definition: Definition) -> None:
         write_definition(self.location, definition)

@@ -24,6 +24,7 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
 from trilith.ps.stream import min_positions, parse_stage_partition
+from trilith.ps.withdrawals import ServedWithdrawals
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.frozen_model import FrozenModel
@@ -84,6 +85,9 @@ class Engine:
         self.tables = PastTables(self.shards)
         # For each store, the record count of the checkpoint that this engine last loaded or saved.
         self.stored: dict[str, int] = {}
+        self.withdrawals = ServedWithdrawals()
+        # The withdrawals as they were last loaded or saved.
+        self.stored_withdrawals = self.withdrawals.current
         features, settings = spec.examples.features, worker_settings(spec)
         self._loop = BatchLoop(
             spec.make_model(), features.layout, self._open, settings, StageTimer(clock)
@@ -124,7 +128,10 @@ class Engine:
         from trilith.serving.replica.served_blocks import build_replica
 
         weights = ShardWeightSource(self.shards, self.client)
-        return self.spec.predictor(build_replica(self.spec.shards, self.clock), self.clock, weights)
+        replica = build_replica(self.spec.shards, self.clock)
+        predictor = self.spec.predictor(replica, self.clock, weights)
+        predictor.withdrawals = self.withdrawals
+        return predictor
 
     @property
     def ledger(self) -> Ledger:

@@ -14,6 +14,7 @@ import pyarrow.types as pt
 
 from trilith.ingest.arrow import arrow_array
 from trilith.model.columns.arrow import is_list, to_simplest_type
+from trilith.model.columns.canonical import as_string
 from trilith.model.columns.values import unify_types
 from trilith.model.features import ValueFeature
 from trilith.model.features.rows import InputRows
@@ -78,6 +79,12 @@ class OriginalIds:
             flat: Any = arrow_array(np.ascontiguousarray(rows[:, leading_weights:]).reshape(-1))
             columns["embedding"] = pa.FixedSizeListArray.from_arrays(flat, width)
         return pa.table(columns).sort_by("id"), unknown
+
+    def strings(self, feature: FidFeature, fids: U64) -> list[str]:
+        """Return the original values of feature IDs as strings, with "" for those that are not known."""
+        self.flush()
+        values = self._lookup_original_values(feature, fids)[0]
+        return [as_string(value) or "" for value in values.to_pylist()]
 
     def _export_feature_rows(self, feature: FidFeature) -> tuple[U64, F32]:
         fids, rows = [], []
@@ -149,6 +156,8 @@ class OriginalIds:
         is_held = np.any(
             [shard.table(feature.table).contains(fids) for shard in self._shards], axis=0
         )
+        if feature.attribute_of is not None and feature.attribute_of == self._features.recommended:
+            is_held = np.ones(len(fids), np.bool_)  # items hold these values without an embedding
         self.values[feature.name] = values.filter(pa.array(is_held))
 
     def _fids_and_values(self, feature: ValueFeature, column: Any) -> tuple[U64, Any]:

@@ -23,7 +23,9 @@ from trilith.ps.store.retention import prune
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
 from trilith.ps.store.snapshots import create_snapshot
+from trilith.ps.store.withdrawals import read_withdrawals
 from trilith.ps.store.writer import WrittenEpoch
+from trilith.ps.withdrawals import WithdrawalChange
 from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
@@ -50,6 +52,7 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
         shard.finish_restore(replace(shard.current_header(), positions=positions))
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
     engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
+    engine.withdrawals.current = engine.stored_withdrawals = read_withdrawals(location)
     return engine
 
 
@@ -119,6 +122,7 @@ def save_engine_to_store(
             headers[block.shard] = replace(block, tables={})
             rows = {name: count + len(block.tables[name].fids) for name, count in rows.items()}
         worker = engine.ledger.state().encode()
+        _save_withdrawals(engine, store)
         written = store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
         store.save_definition(definition)
         engine.stored[os.path.realpath(url)] = _record_count(written)
@@ -128,6 +132,19 @@ def save_engine_to_store(
             prune(catalog, KeepSection.only(checkpoints=1), now_us=clock.now_us(), pinned=kept)
     finally:
         store.close()
+
+
+def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
+    """Add the engine's withdrawals to those of the store, and end only those that the engine has restored."""
+    current, stored = engine.withdrawals.current, store.read_withdrawals()
+    earlier = engine.stored_withdrawals
+    changes = [
+        WithdrawalChange(earlier.keys, is_withdrawn=False, times_us=earlier.times_us),
+        WithdrawalChange(current.keys, is_withdrawn=True, times_us=current.times_us),
+    ]
+    if (merged := stored.apply(changes)) is not stored:
+        store.save_withdrawals(merged)
+    engine.stored_withdrawals = current
 
 
 def _record_count(manifest: Manifest) -> int:

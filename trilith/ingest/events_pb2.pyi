@@ -294,3 +294,75 @@ class KeepResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 Global___KeepResponse: typing_extensions.TypeAlias = KeepResponse
+
+@typing.final
+class UpdateItemsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    JSON_LINES_FIELD_NUMBER: builtins.int
+    json_lines: builtins.bytes
+    """One JSON object per line, with the item's column and any attributes. null clears an attribute."""
+    def __init__(
+        self,
+        *,
+        json_lines: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["json_lines", b"json_lines"]) -> None: ...
+
+Global___UpdateItemsRequest: typing_extensions.TypeAlias = UpdateItemsRequest
+
+@typing.final
+class WithdrawItemsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: builtins.int
+    UNTIL_UPDATED_FIELD_NUMBER: builtins.int
+    until_updated: builtins.bool
+    """Whether UpdateItems also restores these items. This suits items that are missing from an export."""
+    @property
+    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        items: collections.abc.Iterable[builtins.str] | None = ...,
+        until_updated: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["items", b"items", "until_updated", b"until_updated"]) -> None: ...
+
+Global___WithdrawItemsRequest: typing_extensions.TypeAlias = WithdrawItemsRequest
+
+@typing.final
+class RestoreItemsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: builtins.int
+    @property
+    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        items: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["items", b"items"]) -> None: ...
+
+Global___RestoreItemsRequest: typing_extensions.TypeAlias = RestoreItemsRequest
+
+@typing.final
+class ItemsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: builtins.int
+    WARNING_FIELD_NUMBER: builtins.int
+    items: builtins.int
+    """The number of items in the request."""
+    warning: builtins.str
+    """Why a value may not have the intended effect. Usually empty."""
+    def __init__(
+        self,
+        *,
+        items: builtins.int = ...,
+        warning: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["items", b"items", "warning", b"warning"]) -> None: ...
+
+Global___ItemsResponse: typing_extensions.TypeAlias = ItemsResponse

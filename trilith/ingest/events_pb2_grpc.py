@@ -39,6 +39,21 @@ class EventsStub(object):
                 request_serializer=trilith_dot_worker_dot_events__pb2.AppendRequest.SerializeToString,
                 response_deserializer=trilith_dot_worker_dot_events__pb2.AppendResponse.FromString,
                 _registered_method=True)
+        self.UpdateItems = channel.unary_unary(
+                '/trilith.events.v1.Events/UpdateItems',
+                request_serializer=trilith_dot_worker_dot_events__pb2.UpdateItemsRequest.SerializeToString,
+                response_deserializer=trilith_dot_worker_dot_events__pb2.ItemsResponse.FromString,
+                _registered_method=True)
+        self.WithdrawItems = channel.unary_unary(
+                '/trilith.events.v1.Events/WithdrawItems',
+                request_serializer=trilith_dot_worker_dot_events__pb2.WithdrawItemsRequest.SerializeToString,
+                response_deserializer=trilith_dot_worker_dot_events__pb2.ItemsResponse.FromString,
+                _registered_method=True)
+        self.RestoreItems = channel.unary_unary(
+                '/trilith.events.v1.Events/RestoreItems',
+                request_serializer=trilith_dot_worker_dot_events__pb2.RestoreItemsRequest.SerializeToString,
+                response_deserializer=trilith_dot_worker_dot_events__pb2.ItemsResponse.FromString,
+                _registered_method=True)
         self.Describe = channel.unary_unary(
                 '/trilith.events.v1.Events/Describe',
                 request_serializer=trilith_dot_worker_dot_events__pb2.DescribeRequest.SerializeToString,
@@ -72,6 +87,31 @@ class EventsServicer(object):
 
         After any error except INVALID_ARGUMENT, the records may still have been appended. Resend the same request:
         `producer` and `sequence` prevent duplicates.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateItems(self, request, context):
+        """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
+        training has reached them. If one record is invalid, none is stored.
+
+        The item calls use the same status codes as Append, and are safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WithdrawItems(self, request, context):
+        """Removes items from all recommendations of all models, whatever the state of training. The response arrives when
+        that is durable, and the replicas have confirmed it or two seconds have passed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreItems(self, request, context):
+        """Ends the withdrawal of items.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -113,6 +153,21 @@ def add_EventsServicer_to_server(servicer, server):
                     servicer.Append,
                     request_deserializer=trilith_dot_worker_dot_events__pb2.AppendRequest.FromString,
                     response_serializer=trilith_dot_worker_dot_events__pb2.AppendResponse.SerializeToString,
+            ),
+            'UpdateItems': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateItems,
+                    request_deserializer=trilith_dot_worker_dot_events__pb2.UpdateItemsRequest.FromString,
+                    response_serializer=trilith_dot_worker_dot_events__pb2.ItemsResponse.SerializeToString,
+            ),
+            'WithdrawItems': grpc.unary_unary_rpc_method_handler(
+                    servicer.WithdrawItems,
+                    request_deserializer=trilith_dot_worker_dot_events__pb2.WithdrawItemsRequest.FromString,
+                    response_serializer=trilith_dot_worker_dot_events__pb2.ItemsResponse.SerializeToString,
+            ),
+            'RestoreItems': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreItems,
+                    request_deserializer=trilith_dot_worker_dot_events__pb2.RestoreItemsRequest.FromString,
+                    response_serializer=trilith_dot_worker_dot_events__pb2.ItemsResponse.SerializeToString,
             ),
             'Describe': grpc.unary_unary_rpc_method_handler(
                     servicer.Describe,
@@ -157,6 +212,87 @@ class Events(object):
             '/trilith.events.v1.Events/Append',
             trilith_dot_worker_dot_events__pb2.AppendRequest.SerializeToString,
             trilith_dot_worker_dot_events__pb2.AppendResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateItems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.events.v1.Events/UpdateItems',
+            trilith_dot_worker_dot_events__pb2.UpdateItemsRequest.SerializeToString,
+            trilith_dot_worker_dot_events__pb2.ItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WithdrawItems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.events.v1.Events/WithdrawItems',
+            trilith_dot_worker_dot_events__pb2.WithdrawItemsRequest.SerializeToString,
+            trilith_dot_worker_dot_events__pb2.ItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreItems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.events.v1.Events/RestoreItems',
+            trilith_dot_worker_dot_events__pb2.RestoreItemsRequest.SerializeToString,
+            trilith_dot_worker_dot_events__pb2.ItemsResponse.FromString,
             options,
             channel_credentials,
             insecure,

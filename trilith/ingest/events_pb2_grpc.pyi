@@ -48,6 +48,54 @@ _EventsAppendType = typing_extensions.TypeVar(
     ],
 )
 
+_EventsUpdateItemsType = typing_extensions.TypeVar(
+    '_EventsUpdateItemsType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.UpdateItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.UpdateItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.UpdateItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+)
+
+_EventsWithdrawItemsType = typing_extensions.TypeVar(
+    '_EventsWithdrawItemsType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.WithdrawItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.WithdrawItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.WithdrawItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+)
+
+_EventsRestoreItemsType = typing_extensions.TypeVar(
+    '_EventsRestoreItemsType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.RestoreItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.RestoreItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.RestoreItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+)
+
 _EventsDescribeType = typing_extensions.TypeVar(
     '_EventsDescribeType',
     grpc.UnaryUnaryMultiCallable[
@@ -96,12 +144,24 @@ _EventsKeepType = typing_extensions.TypeVar(
     ],
 )
 
-class EventsStub(typing.Generic[_EventsAppendType, _EventsDescribeType, _EventsReadType, _EventsKeepType]):
+class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _EventsWithdrawItemsType, _EventsRestoreItemsType, _EventsDescribeType, _EventsReadType, _EventsKeepType]):
     @typing.overload
     def __init__(self: EventsStub[
         grpc.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.AppendRequest,
             trilith.ingest.events_pb2.AppendResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.UpdateItemsRequest,
+            trilith.ingest.events_pb2.ItemsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.WithdrawItemsRequest,
+            trilith.ingest.events_pb2.ItemsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.RestoreItemsRequest,
+            trilith.ingest.events_pb2.ItemsResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.DescribeRequest,
@@ -122,6 +182,18 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsDescribeType, _EventsR
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.AppendRequest,
             trilith.ingest.events_pb2.AppendResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.UpdateItemsRequest,
+            trilith.ingest.events_pb2.ItemsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.WithdrawItemsRequest,
+            trilith.ingest.events_pb2.ItemsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.RestoreItemsRequest,
+            trilith.ingest.events_pb2.ItemsResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.DescribeRequest,
@@ -152,6 +224,21 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsDescribeType, _EventsR
     `producer` and `sequence` prevent duplicates.
     """
 
+    UpdateItems: _EventsUpdateItemsType
+    """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
+    training has reached them. If one record is invalid, none is stored.
+
+    The item calls use the same status codes as Append, and are safe to retry.
+    """
+
+    WithdrawItems: _EventsWithdrawItemsType
+    """Removes items from all recommendations of all models, whatever the state of training. The response arrives when
+    that is durable, and the replicas have confirmed it or two seconds have passed.
+    """
+
+    RestoreItems: _EventsRestoreItemsType
+    """Ends the withdrawal of items."""
+
     Describe: _EventsDescribeType
     """Lists the logs of a stream, one per partition. Creates the stream if it does not exist.
 
@@ -175,6 +262,18 @@ EventsAsyncStub: typing_extensions.TypeAlias = EventsStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.AppendRequest,
         trilith.ingest.events_pb2.AppendResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.UpdateItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.WithdrawItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.RestoreItemsRequest,
+        trilith.ingest.events_pb2.ItemsResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.DescribeRequest,
@@ -210,6 +309,36 @@ class EventsServicer(metaclass=abc.ABCMeta):
         After any error except INVALID_ARGUMENT, the records may still have been appended. Resend the same request:
         `producer` and `sequence` prevent duplicates.
         """
+
+    @abc.abstractmethod
+    def UpdateItems(
+        self,
+        request: trilith.ingest.events_pb2.UpdateItemsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.ingest.events_pb2.ItemsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ItemsResponse]]:
+        """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
+        training has reached them. If one record is invalid, none is stored.
+
+        The item calls use the same status codes as Append, and are safe to retry.
+        """
+
+    @abc.abstractmethod
+    def WithdrawItems(
+        self,
+        request: trilith.ingest.events_pb2.WithdrawItemsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.ingest.events_pb2.ItemsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ItemsResponse]]:
+        """Removes items from all recommendations of all models, whatever the state of training. The response arrives when
+        that is durable, and the replicas have confirmed it or two seconds have passed.
+        """
+
+    @abc.abstractmethod
+    def RestoreItems(
+        self,
+        request: trilith.ingest.events_pb2.RestoreItemsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.ingest.events_pb2.ItemsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ItemsResponse]]:
+        """Ends the withdrawal of items."""
 
     @abc.abstractmethod
     def Describe(

@@ -19,6 +19,7 @@ from trilith.job.recipe.delay import resolve_delay, with_delay
 from trilith.job.recipe.examples import (
     build_feature_spec,
     features_with_stored_names,
+    resolve_availability,
     resolve_event_time,
     resolve_explode,
     resolve_label,
@@ -178,6 +179,7 @@ class JobSpecBuilder:
             served=self.served,
             impressions=impression_reader(features, model),
             encodings={} if job.settings.join else recipe.labels.value or {},  # a joiner writes 0/1
+            availability=resolve_availability(job, features),
         )
         make_shards = _ShardFactory(defaults, features, make_model, self.train.unique)
         shards = make_shards(self.shards, model)

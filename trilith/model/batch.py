@@ -134,6 +134,7 @@ class Batch:
     hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
     repeats: A mask of the examples that were trained on before, if any. They update no output stage.
     impressions: With selection rules, what each record says about its impression (model.recommender.impressions).
+    cleared: If catalog updates clear attributes, a structured array with a mask for each attribute's name.
     """
 
     size: int
@@ -152,6 +153,13 @@ class Batch:
     hashes: U64 | None = None
     repeats: Bool | None = None
     impressions: F32 | None = None
+    cleared: npt.NDArray[np.void] | None = None
+
+    def cleared_mask(self, attribute: str) -> Bool:
+        """Return a mask of the examples that clear an attribute's stored value."""
+        if self.cleared is None:
+            return np.zeros(self.size, np.bool_)
+        return self.cleared[attribute].astype(np.bool_)
 
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
@@ -185,6 +193,7 @@ class Batch:
             hashes=None if self.hashes is None else self.hashes[rows],
             repeats=None if self.repeats is None else self.repeats[rows],
             impressions=None if self.impressions is None else self.impressions[rows],
+            cleared=None if self.cleared is None else self.cleared[rows],
         )
 
 

@@ -27,6 +27,7 @@ from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.id_names import extract_id_strings
 from trilith.model.features.slates import are_slates_contiguous
+from trilith.model.fids import IDENTITY_BITS
 from trilith.model.recommender.events import EventWeights
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.stream.delayed import Arrivals, is_labeled
@@ -96,7 +97,8 @@ class CountedExamples(NamedTuple):
 class CatalogUpdates(NamedTuple):
     """The number of a batch's catalog updates, and the items that they make recommendable.
 
-    items: The feature IDs of those items, by embedding table. names: Their original strings.
+    items: The feature IDs of those items and of their named attribute values, by embedding table.
+    names: Their original strings.
     event_ts_us: The time of the latest update.
     """
 
@@ -403,9 +405,15 @@ def _extract_catalog_updates(
     if not len(rows):
         return records, bad, None
     features, items, names = examples.features, {}, None
-    for item in (feature for feature in examples.named if feature.name == features.recommended):
-        names = extract_id_strings([item], own.columns, features.missing)
-        items[item.table] = names.fids
+    if item := features.recommended:
+        named = [
+            feature for feature in examples.named if item in (feature.name, feature.attribute_of)
+        ]
+        columns, _ = features.with_computed_columns(own.columns)
+        names = extract_id_strings(named, columns, features.missing)
+        for table in {feature.table for feature in named}:
+            slots = [feature.slot for feature in named if feature.table == table]
+            items[table] = names.fids[np.isin(names.fids >> np.uint64(IDENTITY_BITS), slots)]
     views = np.zeros(len(rows), np.bool_)
     counted = CountedExamples(
         found.batch,

@@ -18,23 +18,26 @@ from trilith.ps.stream import EVENT_TIME
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from trilith.model.assembly.catalog_updates import UpdateRule
     from trilith.ps.store.manifest import Skips
     from trilith.worker.stream.micro_batch import MicroBatch
 
 
-def drop_skipped_records(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBatch]:
-    """Yield the batches without the records in the ranges `skips`.
+def drop_skipped_records(
+    stream: Iterable[MicroBatch], skips: Skips, updates: UpdateRule | None = None
+) -> Iterator[MicroBatch]:
+    """Yield the batches without the records in the ranges `skips`, except those that `updates` matches.
 
     A batch that loses all its records is still yielded, so that the stream offsets advance past it.
     """
     try:
         for records in stream:
-            yield _drop_ranges(records, skips) if skips else records
+            yield _drop_ranges(records, skips, updates) if skips else records
     finally:
         close_stream(stream)
 
 
-def _drop_ranges(records: MicroBatch, skips: Skips) -> MicroBatch:
+def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) -> MicroBatch:
     dropped = np.zeros(records.end - records.begin, np.bool_)
     for number, (partition, begin) in enumerate(
         zip(records.partitions, records.offsets, strict=True)
@@ -61,6 +64,8 @@ def _drop_ranges(records: MicroBatch, skips: Skips) -> MicroBatch:
         dropped[records.places[(first <= times) & (times < last)] - records.begin] = True
     if not dropped.any():
         return records
+    if updates is not None:
+        dropped[records.places[updates.matches(records.columns)] - records.begin] = False
     kept = ~dropped[records.places - records.begin]
     return replace(
         records,

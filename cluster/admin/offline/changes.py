@@ -15,9 +15,19 @@ from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.lease import acquire_lease, current_holder
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import encode_manifest
-from trilith.ps.store.names import BASES, BLOCKS, IDENTITY, LEASES, LOCK, RETIRED, manifest_name
+from trilith.ps.store.names import (
+    BASES,
+    BLOCKS,
+    IDENTITY,
+    LEASES,
+    LOCK,
+    RETIRED,
+    WITHDRAWALS,
+    manifest_name,
+)
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.retention import prune as prune_store
+from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -42,7 +52,15 @@ _RESHARD_MEMORY_BYTES = 512 << 20
 _PIECE_BYTES = 8 << 20
 
 # The files that an interrupted copy leaves behind. They do not include a checkpoint.
-_PARTS_OF_A_COPY = (IDENTITY, LOCK, f"{LEASES}/", f"{BLOCKS}/", f"{BASES}/", f"{RETIRED}/")
+_PARTS_OF_A_COPY = (
+    IDENTITY,
+    LOCK,
+    f"{LEASES}/",
+    f"{BLOCKS}/",
+    f"{BASES}/",
+    f"{RETIRED}/",
+    f"{WITHDRAWALS}/",
+)
 
 
 @contextmanager
@@ -145,7 +163,7 @@ def export(
     """Copy a checkpoint to a new store, and return the number of files and bytes.
 
     1. Take the destination's lease.
-    2. Copy the checkpoint's files.
+    2. Copy the checkpoint's files, and the current withdrawals.
     3. Write the manifest.
 
     A copy interrupted before step 3 has no checkpoint and can be repeated. Raises SpecError if the
@@ -156,6 +174,8 @@ def export(
     sizes = source.sizes(names)
     total, done = sum(sizes.values()), 0
     with hold_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
+        if len((withdrawals := read_withdrawals(source)).keys):
+            write_withdrawals(destination, replace(withdrawals, version=0), lease.fencing_token)
         for name in names:  # 2
             with destination.writer(name) as out:
                 for offset in range(0, sizes[name], _PIECE_BYTES):

@@ -118,7 +118,7 @@ class LocalRun(CloseOnExit):
             self.coordinator.simulate_crash(0.0)
             self.coordinator.job.store.close()
             raise
-        self._loop = ClosedLoop(plan, clock, self._notify) if serve else None
+        self._loop = ClosedLoop(plan, clock, self._notify, self.coordinator) if serve else None
         self._is_started = self._is_closed = False
         self._reported_s = clock.monotonic_s()
 

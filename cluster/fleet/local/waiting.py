@@ -39,6 +39,8 @@ from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import ServingRecord, read_serving_record
 from trilith.ps.store.snapshots import is_publishing_paused
+from trilith.ps.store.withdrawals import read_withdrawals
+from trilith.ps.withdrawals import Withdrawals
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import DesiredReplicaState
 from trilith.serving.replica.store_replication import StoreReplication
@@ -97,6 +99,7 @@ class WaitingProcess:
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
         self._record = ServingRecord()
+        self._withdrawals = Withdrawals()
         self._held_at: Cursor | None = None
         self._models = ServedModels(0, plan.name)
         self._reported: dict[str, str] = {}
@@ -186,6 +189,7 @@ class WaitingProcess:
                 on_serving()
             return
         try:
+            self._read_withdrawals()
             self._read_models()
             if not self._apply_hold_if_any():
                 for follower in self._followers:
@@ -226,6 +230,7 @@ class WaitingProcess:
             return False
         for number in range(plan.serve.replicas):
             self._add_replica(number)
+        self._read_withdrawals()
         try:
             if not self._apply_hold_if_any():
                 self._load_into_replicas(newest)
@@ -285,6 +290,11 @@ class WaitingProcess:
         relay = EventsRelay(plan.events, self._clock)
         self._stack.callback(relay.close)
         return partial(relay.append_records, settings.stream)
+
+    def _read_withdrawals(self) -> None:
+        self._withdrawals = read_withdrawals(self._location, self._withdrawals)
+        for replica in self.replicas:
+            replica.withdrawals.update(self._withdrawals)
 
     def _read_models(self) -> None:
         """Load the list of served models from the store. If any model is unreadable, keep the previous list."""

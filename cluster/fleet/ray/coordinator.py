@@ -48,11 +48,14 @@ from trilith.ps.store.description import describe_model
 from trilith.worker.heartbeat_deltas import DeltaReceiver
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.sharing import SharedPaths
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.ps.net.access import DataAccess
     from trilith.ps.store.resume import ResumeSpec
+    from trilith.ps.withdrawals import WithdrawalChange
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
     from trilith.worker.heartbeat_deltas import DesiredDelta, HeartbeatDelta
@@ -168,6 +171,9 @@ class CoordinatorActor:
             if not self._is_handed_over:
                 return desired
         raise JobBusyError("this replica's run has been replaced by a newer run")
+
+    def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
+        self._require_running_job().coordinator.change_withdrawals(changes, wait=wait)
 
     def look(self, process: str | None, seen: int, follower: str) -> JobPoll:
         """Return the job's status and the log messages that the caller has not seen yet.

@@ -9,30 +9,35 @@ import uuid
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.exceptions import RayError
 
 from trilith.base.clock import SystemClock
-from trilith.base.errors import NotSharedError
+from trilith.base.errors import JobBusyError, NotSharedError
 from trilith.base.system import sync_file
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.ray.actors import find_coordinator, local_actor_resources
+from trilith.cluster.fleet.ray.calls import call_actor, ray_error_reason
 from trilith.cluster.fleet.ray.probe import this_node_name
 from trilith.cluster.fleet.ray.shard_actor import set_up_process
 from trilith.ingest.errors import EventsStartError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.ingest.joiner.status import JoinStatus
+    from trilith.ps.withdrawals import WithdrawalChange
 
 logger = logging.getLogger(__name__)
 
 # A file in the streams folder with the token of a job's run. No stream can have this name.
 _RUN_FILE = ".run-{job}"
+# A relayed call times out after five seconds.
+_COORDINATOR_S = 4.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +60,9 @@ class EventsActor:
         self._error: EventsStartError | None = None
         plan = job.config()
         self._required_resources = plan.cluster.resources.events
-        self._loop = ClosedLoop(plan, SystemClock(), partial(_notify, job.name))
+        self._loop = ClosedLoop(
+            plan, SystemClock(), partial(_notify, job.name), _CoordinatorClient(job.name)
+        )
         is_first &= not ray.get_runtime_context().was_current_actor_reconstructed
         try:
             if plan.streams is not None:
@@ -89,6 +96,23 @@ class EventsActor:
         """Finish the requests in flight, commit the joined examples, and stop."""
         self._loop.close()
         self._ended.set()
+
+
+@dataclass(frozen=True, slots=True)
+class _CoordinatorClient:
+    """Calls the job's current coordinator for the events service. Thread-safe."""
+
+    job: str
+
+    def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
+        self._call("change_withdrawals", changes, wait=wait)
+
+    def _call(self, method: str, *arguments: object, **named: object) -> Any:
+        try:
+            handle = find_coordinator(self.job)
+        except RayError as error:
+            raise JobBusyError(f"cannot find the coordinator: {ray_error_reason(error)}") from error
+        return call_actor("the coordinator", handle, method, _COORDINATOR_S, *arguments, **named)
 
 
 def _mark_streams(folder: Path, job: str, token: str) -> None:

@@ -14,7 +14,7 @@ from trilith.model.recommender.tables import ITEMS
 from trilith.ps.state.names import filter_name_tables
 from trilith.serving.predict.given_histories import user_history_features
 from trilith.serving.predict.query import build_query_rules
-from trilith.serving.recommend.messages import build_recommendation
+from trilith.serving.recommend.messages import build_recommendation, decode_items, values_to_strings
 from trilith.serving.recommend.recommender import build_recommender
 from trilith.serving.recommend.request_rules import parse_context_query
 
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from trilith.engine.engine import Engine
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.config import ServingConfig
-    from trilith.serving.recommend.messages import Recommendation
+    from trilith.serving.recommend.messages import Item, Recommendation
+    from trilith.serving.requests import FeatureValue
 
 
 class InlineRecommender:
@@ -47,6 +48,7 @@ class InlineRecommender:
             )
         self._engine, self._recommender, self._served = engine, found, served
         found.retriever.before_scan = self._refresh_catalog
+        found.items.original_values = engine.ids.strings
         self._rules = build_query_rules(self._spec, serve.max_candidates, serve.max_ids)
         self._model = engine.spec.make_model()
         self._loaded_at: int | None = None
@@ -92,6 +94,10 @@ class InlineRecommender:
             # Count the items on the shards, as there is no replica. One row holds totals and is not an item.
             among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
         return build_recommendation(prediction, best.items, among, best.reasons, best.next_page)
+
+    def get_items(self, items: FeatureValue) -> list[Item]:
+        names = values_to_strings("items", items)
+        return decode_items(self._recommender.items.describe(names) if names else ())
 
     def _refresh_catalog(self) -> None:
         """Bring the catalog up to date if the model has read records since the last time."""

@@ -17,6 +17,7 @@ from trilith.ingest.events_service.python_records import values_to_column
 from trilith.ingest.sources.json_values import get_member
 from trilith.ingest.stream.events import EventChunk
 from trilith.job.model_spec import source_columns
+from trilith.model.assembly.catalog_updates import CLEARED
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.columns.packed import packed_statistic_names
 from trilith.model.columns.times import scalar_time_us
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.engine.engine import Engine
-    from trilith.worker.learners import Ready
 
     Record = Mapping[str, Any]
 
@@ -99,13 +99,15 @@ class SingleRecords:
         if prediction is None or len(self._unscored) >= _ENTRIES * _SCORED_TOGETHER:
             self.flush()
         if prediction is None:
-            ready = self._prepare_record(record, event_ts_us)
-            with deferred_interrupts():
-                self._learner.enqueue(ready)
-                self._learner.train_next()
-                self._offset += 1
-                self._engine.ledger.record_outcome(*self._learner.collect()[0])
-                self._engine.clear_removal_log()
+            self._train_batch(self._micro_batch([record], [event_ts_us]))
+
+    def apply_updates(self, records: Sequence[Record]) -> None:
+        """Apply catalog updates at the model's time. Raises RecordsError, and then changes nothing."""
+        self.flush()
+        batch = self._micro_batch(records, [self._event_time({})] * len(records))
+        columns = _records_to_columns(records, dict.fromkeys([*self._columns, CLEARED]))
+        self._train_batch(replace(batch, columns=columns))
+        self._engine.ids.add(columns)
 
     def flush(self) -> None:
         """Commit the offsets of the fast path's pending records, and add these records to the metrics."""
@@ -122,12 +124,18 @@ class SingleRecords:
                 self._engine.ledger.record_outcome(prepared, BatchResult(final, unshrunk=unshrunk))
                 self._engine.clear_removal_log()
 
-    def _prepare_record(self, record: Record, event_ts_us: int) -> Ready:
-        prepared = self._prepare_batch(self._micro_batch([record], [event_ts_us]))
+    def _train_batch(self, records: MicroBatch) -> None:
+        prepared = self._prepare_batch(records)
         for rejected in prepared.records.rejected:
             found = "" if rejected.value is None else f" (found {rejected.value})"
             raise RecordsError(f"the record cannot be trained on: {rejected.reason}{found}")
-        return next(self._engine.learners.prepare_batches([prepared], self._learner))
+        ready = next(self._engine.learners.prepare_batches([prepared], self._learner))
+        with deferred_interrupts():
+            self._learner.enqueue(ready)
+            self._learner.train_next()
+            self._offset += records.end - records.begin
+            self._engine.ledger.record_outcome(*self._learner.collect()[0])
+            self._engine.clear_removal_log()
 
     def _prepare_batch(self, records: MicroBatch) -> PreparedBatch:
         spec = self._engine.spec

@@ -2,34 +2,47 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import uuid
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, AnyStr
 
 import grpc
+import msgspec
 import pyarrow as pa
 
 from trilith.base.clock import SystemClock
 from trilith.base.contexts import CloseOnExit
+from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
-from trilith.ingest.errors import SinkError, StreamNameError
+from trilith.ingest.errors import RecordsError, SinkError, StreamNameError
 from trilith.ingest.events_service.arrival import EVENT_TIME, fill_missing_times
-from trilith.ingest.events_service.connection import EventsAddress
+from trilith.ingest.events_service.connection import (
+    FINAL,
+    EventsAddress,
+    failure_reason,
+    retry_delay_s,
+)
 from trilith.ingest.events_service.python_records import to_plain_record
 from trilith.ingest.events_service.sender import Sender, SenderSettings
 from trilith.ingest.log.records import to_storage_format
 from trilith.ingest.log.streams import is_stream_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
-    from trilith.ingest import events_pb2 as pb
 
     Record = Mapping[str, object]
+
+logger = logging.getLogger(__name__)
+
+# The approximate size of one request of an item call.
+_REQUEST_BYTES = 1 << 20
+_RETRY_S = 0.2
 
 
 class EventsClient(CloseOnExit):
@@ -62,7 +75,8 @@ class EventsClient(CloseOnExit):
         self._new_id = new_id
         self._address = EventsAddress(target, token, tls) if isinstance(target, str) else target
         self._channel = self._address.open_channel()
-        self._call: Any = pb_grpc.EventsStub(self._channel).Append
+        self._stub = pb_grpc.EventsStub(self._channel)
+        self._call: Any = self._stub.Append
         self._lock = threading.Lock()
         self._senders: dict[str, Sender] = {}
         self._is_closed = False
@@ -88,6 +102,45 @@ class EventsClient(CloseOnExit):
         self._get_sender(stream).put(
             [_with_event_time(to_plain_record(record), now_us) for record in several]
         )
+
+    def update_items(self, records: Iterable[Record]) -> None:
+        """Add or change items, and wait until that is durable. See Client.update_items."""
+        for lines in _split_by_size(msgspec.json.encode(to_plain_record(item)) for item in records):
+            response = self.call("UpdateItems", pb.UpdateItemsRequest(json_lines=b"\n".join(lines)))
+            if response.warning:
+                logger.warning("%s", response.warning)
+
+    def withdraw_items(self, items: Iterable[str], *, until_updated: bool = False) -> None:
+        """Withdraw the items with these IDs. With `until_updated`, update_items() also restores them."""
+        for part in _split_by_size(items):
+            self.call(
+                "WithdrawItems", pb.WithdrawItemsRequest(items=part, until_updated=until_updated)
+            )
+
+    def restore_items(self, items: Iterable[str]) -> None:
+        """End the withdrawal of the items with these IDs."""
+        for part in _split_by_size(items):
+            self.call("RestoreItems", pb.RestoreItemsRequest(items=part))
+
+    def call(self, method: str, request: object) -> Any:
+        """Call a method that is safe to retry, for up to settings.timeout_s. Raises RecordsError or SinkError."""
+        if self._is_closed:
+            raise SinkError("the client is closed")
+        end_s = self._clock.monotonic_s() + self._settings.timeout_s
+        while True:
+            try:
+                left_s = end_s - self._clock.monotonic_s()
+                return getattr(self._stub, method)(request, left_s, self._address.metadata)
+            except grpc.RpcError as error:
+                failed: Any = error
+                if failed.code() == grpc.StatusCode.INVALID_ARGUMENT:
+                    raise RecordsError(failed.details()) from error
+                wait_s = max(retry_delay_s(failed), _RETRY_S)
+                is_final = failed.code() in (*FINAL, grpc.StatusCode.INTERNAL)
+                if is_final or self._clock.monotonic_s() + 2 * wait_s >= end_s:
+                    why = failure_reason(failed)
+                    raise SinkError(f"{method} at {self._address.target} failed: {why}") from error
+            threading.Event().wait(wait_s)
 
     def answers(self, within_s: float) -> bool:
         """Return whether the service is reachable within `within_s` seconds. append() queues either way."""
@@ -138,6 +191,18 @@ class EventsClient(CloseOnExit):
             request, timeout=timeout_s, metadata=self._address.metadata
         )
         return response
+
+
+def _split_by_size(values: Iterable[AnyStr]) -> Iterator[list[AnyStr]]:
+    part: list[AnyStr] = []
+    size = 0
+    for value in values:
+        part.append(value)
+        if (size := size + len(value) + 1) >= _REQUEST_BYTES:
+            yield part
+            part, size = [], 0
+    if part:
+        yield part
 
 
 def _with_event_time(record: dict[str, Any], now_us: int) -> dict[str, Any]:

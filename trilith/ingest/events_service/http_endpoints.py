@@ -94,6 +94,25 @@ class Appended(Struct, omit_defaults=True):
     warning: Annotated[str, Meta(description="Why some records will not be trained on.")] = ""
 
 
+class RestoreItems(Struct, forbid_unknown_fields=True):
+    """The IDs of the items to restore."""
+
+    items: list[str | Int64]
+
+
+class WithdrawItems(RestoreItems, forbid_unknown_fields=True):
+    """The IDs of the items to withdraw. With `until_updated`, an update also restores them."""
+
+    until_updated: bool = False
+
+
+class ItemsChanged(Struct, omit_defaults=True):
+    """Confirmation that the change is durable. `items` is the number of items in the request."""
+
+    items: Int64
+    warning: Annotated[str, Meta(description="Why a value may not have the intended effect.")] = ""
+
+
 class _AnyObject(Struct, gc=False):
     """A JSON object whose members are skipped."""
 
@@ -106,6 +125,16 @@ _Records = Annotated[
 ]
 _FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks)
 _REPORTS: "msgspec.json.Decoder[_Reports]" = msgspec.json.Decoder(_Reports)
+_WITHDRAW, _RESTORE = msgspec.json.Decoder(WithdrawItems), msgspec.json.Decoder(RestoreItems)
+_ITEM_ROUTES = {
+    "UpdateItems": (
+        "/v1/items",
+        dict[str, Any] | list[dict[str, Any]],
+        "Add items or change their attributes. null clears an attribute.",
+    ),
+    "WithdrawItems": ("/v1/items/withdraw", WithdrawItems, "Stop recommending items at once."),
+    "RestoreItems": ("/v1/items/restore", RestoreItems, "End the withdrawal of items."),
+}
 _OBJECTS = msgspec.json.Decoder(list[_AnyObject])
 _ELEMENTS = msgspec.json.Decoder(list[msgspec.Raw])
 
@@ -128,7 +157,8 @@ def build_events_http_service(
     sources = [replace(token, calls_per_s=None) for token in section.tokens] if section else []
     barred = None if section is None else _insecure_port_reason(section, host, tls)
 
-    def append(call: HttpCall, stream: str, lines_of: Callable[[bytes], bytes]) -> Appended:
+    def forward(call: HttpCall, method: str, build_request: Callable[[], Any]) -> Any:
+        """Check that the caller may write, and then call a method of the events service."""
         if relay is None:
             why = "this job does not accept events; add an events section to its job file"
             raise HttpError("NOT_FOUND", why)
@@ -139,17 +169,27 @@ def build_events_http_service(
                 "events from a browser or through a proxy could poison the model; add events.tokens"
             )
             raise HttpError("PERMISSION_DENIED", why)
-        request = _build_append_request(call, stream, lines_of(call.body))
+        request = build_request()
+        send = relay.append if method == "Append" else partial(relay.call, method)
         left_s = call.time_remaining()
         # If no tokens are configured, the caller's token is ignored.
         token = call.token.decode() if sources else ""
         try:
-            response = relay.append(request, _TIMEOUT_S if left_s is None else left_s, token)
+            return send(request, _TIMEOUT_S if left_s is None else left_s, token)
         except RelayError as error:
             raise HttpError(error.code, str(error), error.retry_after_s) from error
         except SpecError as error:
             raise HttpError("UNAVAILABLE", f"cannot call the events service: {error}") from error
+
+    def append(call: HttpCall, stream: str, lines_of: Callable[[bytes], bytes]) -> Appended:
+        response = forward(
+            call, "Append", lambda: _build_append_request(call, stream, lines_of(call.body))
+        )
         return Appended(response.records, response.is_repeated, response.warning)
+
+    def change_items(method: str, call: HttpCall) -> ItemsChanged:
+        response = forward(call, method, partial(_build_items_request, method, call.body))
+        return ItemsChanged(response.items, response.warning)
 
     endpoints = (
         Endpoint(
@@ -185,6 +225,12 @@ def build_events_http_service(
             response=Appended,
             request=_Records,
             query=_ONCE,
+        ),
+        *(
+            Endpoint(
+                "POST", path, method, summary, partial(change_items, method), ItemsChanged, body
+            )
+            for method, (path, body, summary) in _ITEM_ROUTES.items()
         ),
     )
     return HttpService(
@@ -222,6 +268,15 @@ def _build_append_request(call: HttpCall, stream: str, lines: bytes) -> pb.Appen
     if request.ByteSize() > _LIMITS.max_message_bytes:
         raise HttpError("INVALID_ARGUMENT", "the request is too large; send smaller batches")
     return request
+
+
+def _build_items_request(method: str, body: bytes) -> object:
+    if method == "UpdateItems":
+        return pb.UpdateItemsRequest(json_lines=_records_to_jsonl(body))
+    if method == "RestoreItems":
+        return pb.RestoreItemsRequest(items=map(str, decode_json_body(_RESTORE, body).items))
+    parsed = decode_json_body(_WITHDRAW, body)
+    return pb.WithdrawItemsRequest(items=map(str, parsed.items), until_updated=parsed.until_updated)
 
 
 def _feedback_to_jsonl(body: bytes, now_us: int) -> bytes:

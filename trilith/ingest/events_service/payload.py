@@ -43,12 +43,7 @@ def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
     """
     match request.WhichOneof("records"):
         case "json_lines":
-            _check_record_count(request.json_lines.count(b"\n"))
-            try:
-                check_container_count(request.json_lines)
-            except ValueError as error:
-                raise RecordsError(f"json_lines: {error}") from error
-            records = dicts_to_batch(_decode_json_lines(request.json_lines))
+            records = dicts_to_batch(read_json_lines(request.json_lines))
         case "msgpack":
             try:
                 _check_record_count(_msgpack_array_length(request.msgpack))
@@ -116,7 +111,13 @@ def _is_number(kind: pa.DataType) -> bool:
     return pt.is_integer(kind) or pt.is_floating(kind)
 
 
-def _decode_json_lines(data: bytes) -> list[dict[str, Any]]:
+def read_json_lines(data: bytes) -> list[dict[str, Any]]:
+    """Decode one object per line. Raises RecordsError."""
+    _check_record_count(data.count(b"\n"))
+    try:
+        check_container_count(data)
+    except ValueError as error:
+        raise RecordsError(f"json_lines: {error}") from error
     try:
         return _OBJECTS.decode_lines(data)
     except _REJECTIONS:

@@ -87,7 +87,7 @@ def _published_address(folder: Path) -> str | None:
 class _Connection:
     address: EventsAddress
     channel: grpc.Channel
-    append: Any
+    stub: Any
 
 
 class EventsRelay:
@@ -113,15 +113,17 @@ class EventsRelay:
 
         `token` defaults to the job's own. Raises RelayError, or SpecError for unusable TLS or token files.
         """
+        response: pb.AppendResponse
         if request.producer:
-            return self._send_with_retries(request, timeout_s, token)
+            response = self.call("Append", request, timeout_s, token)
+            return response
         try:
             producer, sequence = self._producers.pop()
         except IndexError:
             producer, sequence = uuid.uuid4().hex, 0
         request.producer, request.sequence = producer, sequence + 1
         try:
-            response = self._send_with_retries(request, timeout_s, token)
+            response = self.call("Append", request, timeout_s, token)
             response.is_repeated = False  # any retry was the relay's, not the caller's
             return response
         finally:
@@ -145,16 +147,15 @@ class EventsRelay:
             if self._connection is not None:
                 self._connection.channel.close()
 
-    def _send_with_retries(
-        self, request: pb.AppendRequest, timeout_s: float, token: str | None
-    ) -> pb.AppendResponse:
+    def call(self, method: str, request: object, timeout_s: float, token: str | None) -> Any:
+        """Call a method that is safe to retry, and return its response. Raises like append()."""
         until_s = self._clock.monotonic_s() + timeout_s
         way, why = self._connection or self._find_connection(), ""
         while (left_s := until_s - self._clock.monotonic_s()) > 0 and not self._closed.is_set():
             metadata = way.address.metadata if token is None else bearer_metadata(token)
             wait_s = _AGAIN_S
             try:
-                response: pb.AppendResponse = way.append(
+                response = getattr(way.stub, method)(
                     request, timeout=min(left_s, _TRY_S), metadata=metadata
                 )
             except ValueError:  # gRPC raises this if another thread has closed the channel
@@ -194,7 +195,5 @@ class EventsRelay:
                 channel = address.open_channel()
                 if way is not None:
                     way.channel.close()
-                way = self._connection = _Connection(
-                    address, channel, pb_grpc.EventsStub(channel).Append
-                )
+                way = self._connection = _Connection(address, channel, pb_grpc.EventsStub(channel))
             return way

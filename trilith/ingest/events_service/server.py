@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.base.rpc.tokens import TokenSource
+    from trilith.ingest.events_service.catalog import JobCatalog
     from trilith.ingest.events_service.stream_rules import StreamRules
     from trilith.ingest.log.writer import LogSettings
 
@@ -72,12 +73,14 @@ class EventsServer(StartStopContext):
         limits: EventsLimits | None = None,
         clock: Clock | None = None,
         rules: StreamRules | None = None,
+        catalog: JobCatalog | None = None,
     ) -> None:
         """Configure the server. Raises SpecError for invalid settings.
 
         listen: The host:port to listen on. Port 0 picks a free port.
         tokens: If given, every call needs one. They are required if other machines can reach the service.
         rules: What the job reads from the streams, or None if the service belongs to no job.
+        catalog: Handles the item calls of that job.
         """
         _check_listen_address(listen, tokens)
         clock, limits = clock or SystemClock(), limits or EventsLimits()
@@ -90,6 +93,7 @@ class EventsServer(StartStopContext):
             most_bytes=limits.max_pending_bytes,
             most_readers=limits.readers,
             rules=rules,
+            catalog=catalog,
         )
         host, _, port = listen.rpartition(":")
         self._server = GrpcServer(

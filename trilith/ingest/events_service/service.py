@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.tokens import TokenChecker
+    from trilith.ingest.events_service.catalog import JobCatalog
     from trilith.ingest.events_service.stream_rules import StreamRules
     from trilith.ingest.log.streams import LogStreams
 
@@ -71,6 +72,7 @@ class EventsService(pb_grpc.EventsServicer):
         most_bytes: int,
         most_readers: int,
         rules: StreamRules | None = None,
+        catalog: JobCatalog | None = None,
     ) -> None:
         """Create the handlers.
 
@@ -79,6 +81,7 @@ class EventsService(pb_grpc.EventsServicer):
         """
         self.tokens: TokenChecker | None = None  # the server sets its own
         self._rules = rules
+        self._catalog = catalog
         self._warned_streams: set[str] = set()
         self._streams = streams
         self._served = ServedStreams(streams.folder)
@@ -102,6 +105,24 @@ class EventsService(pb_grpc.EventsServicer):
             self._reserve(request.ByteSize()),
         ):
             return self._append(request, is_limited=is_limited)
+
+    def UpdateItems(  # noqa: N802
+        self, request: pb.UpdateItemsRequest, context: grpc.ServicerContext
+    ) -> pb.ItemsResponse:
+        with self._request_scope(context), self._reserve(request.ByteSize()):
+            return self._require_catalog().update(request, self._streams, self._clock.now_us())
+
+    def WithdrawItems(  # noqa: N802
+        self, request: pb.WithdrawItemsRequest, context: grpc.ServicerContext
+    ) -> pb.ItemsResponse:
+        with self._request_scope(context), self._reserve(request.ByteSize()):
+            return self._require_catalog().withdraw(request)
+
+    def RestoreItems(  # noqa: N802
+        self, request: pb.RestoreItemsRequest, context: grpc.ServicerContext
+    ) -> pb.ItemsResponse:
+        with self._request_scope(context), self._reserve(request.ByteSize()):
+            return self._require_catalog().restore(request)
 
     def Describe(  # noqa: N802
         self, request: pb.DescribeRequest, context: grpc.ServicerContext
@@ -166,6 +187,11 @@ class EventsService(pb_grpc.EventsServicer):
             why = f"internal server error; search the server's log for incident {incident}"
             abort_call(context, grpc.StatusCode.INTERNAL, why)
 
+    def _require_catalog(self) -> JobCatalog:
+        if self._catalog is None:
+            raise RecordsError("this events service belongs to no job; call that of trilith serve")
+        return self._catalog
+
     def _append(self, request: pb.AppendRequest, *, is_limited: bool) -> pb.AppendResponse:
         records, rules = read_records(request, self._clock.now_us()), self._rules
         is_screened = request.on_unusable != pb.AppendRequest.APPEND
@@ -185,6 +211,9 @@ class EventsService(pb_grpc.EventsServicer):
                 return response
         log = self._streams.stream(request.stream)
         response.is_repeated = not log.append(records, request.producer, request.sequence)
+        if self._catalog is not None and records.num_rows and not response.is_repeated:
+            warning = self._catalog.observe_append(request.stream, to_storage_format(records))
+            response.warning = "; ".join(filter(None, [response.warning, warning]))
         return response
 
     def _screen_records(

@@ -31,6 +31,7 @@ from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.serving_record import HeldModels, read_serving_record
 from trilith.ps.store.snapshots import is_publishing_paused
 from trilith.ps.store.whole_shard import read_shard_pieces
+from trilith.ps.store.withdrawals import read_withdrawals
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.sharded.part import NO_BUCKETS
 
@@ -81,7 +82,9 @@ class Checkpoint:
 
     def predictor(self, clock: Clock) -> Predictor:
         """Read the weights, and return their predictor. Raises IncompatibleModelError or StoreError."""
-        return self.spec.predictor(self.read_replica(clock), clock)
+        predictor = self.spec.predictor(self.read_replica(clock), clock)
+        predictor.withdrawals.update(read_withdrawals(self.location))
+        return predictor
 
     def read_replica(
         self, clock: Clock, *, shared: bool = False, buckets: BucketRange | None = None

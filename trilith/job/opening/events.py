@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from trilith.base.clock import Clock
+    from trilith.ingest.events_service.catalog import JobCatalog
     from trilith.ingest.events_service.connection import EventsAddress
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.events_service.settings import EventsServiceSection
@@ -68,7 +69,9 @@ def events_address(section: EventsServiceSection, target: str) -> EventsAddress:
         )
 
 
-def create_events_server(section: EventsServiceSection, clock: Clock) -> EventsServer:
+def create_events_server(
+    section: EventsServiceSection, clock: Clock, catalog: JobCatalog | None = None
+) -> EventsServer:
     """Create the service without starting it. Raises EventsStartError if a token file is unusable."""
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.log.writer import LogSettings
@@ -83,6 +86,7 @@ def create_events_server(section: EventsServiceSection, clock: Clock) -> EventsS
             log=log,
             clock=clock,
             rules=section.rules,
+            catalog=catalog,
         )
 
 

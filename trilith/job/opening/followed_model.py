@@ -21,6 +21,7 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
+from trilith.serving.recommend.filters import availability_filters
 from trilith.serving.server.served_models import FollowedModel
 
 if TYPE_CHECKING:
@@ -76,6 +77,10 @@ def describe_followed_model(
         raise IncompatibleModelError(redact_url(url), found)
     if host is not None:
         predicts, recommend = host.settings.model.predicts, host.settings.serve.recommend
+        if recommend is not None and spec.examples.features.recommended is not None:
+            availability_filters(
+                recommend, spec.examples.features
+            )  # raises if it lacks the attribute
         uses = {"host with Predict": predicts, "host with Recommend": recommend or not predicts}
         for warning in setting_warnings(job.document, *filter(uses.get, uses)):
             logger.warning("%s: %s", job.name, warning)

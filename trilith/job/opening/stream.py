@@ -135,7 +135,8 @@ def iter_passes(
             stop=_record_limit(plan, len(existing), partitions, place),
             only_uneven=request.only_uneven,
         )
-        yield number, drop_skipped_records(stream, skipped_ranges_in_pass(request.skips, number))
+        skips = skipped_ranges_in_pass(request.skips, number)
+        yield number, drop_skipped_records(stream, skips, plan.examples.unskipped_rule)
 
 
 def _records_in_pass(at: Positions, number: int) -> int:

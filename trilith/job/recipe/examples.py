@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.explode import ExplodeSpec
     from trilith.model.features import Feature
+    from trilith.model.features.availability import Availability
     from trilith.ps.features import Features
 
 logger = logging.getLogger(__name__)
@@ -211,11 +212,25 @@ def _recommended_feature_name(
     return item
 
 
+def resolve_availability(job: LoadedJob, features: FeatureSpec) -> Availability | None:
+    """Return the reader of serve.recommend.available, or None if the job does not set it."""
+    section = job.settings.serve.recommend
+    if section is None or section.available is None:
+        return None
+    from trilith.model.features.availability import Availability
+
+    [feature] = (feature for feature in features.features if feature.name == section.available)
+    return Availability(feature, section.unavailable)
+
+
 def _check_availability_key(
     job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
 ) -> None:
     """Raise JobFileError unless serve.recommend.available is unset, or names a suitable attribute."""
     section = job.settings.serve.recommend
+    if section is not None and section.available is None and section.unavailable is not None:
+        why = "no attribute has these values; set serve.recommend.available too"
+        errors.reject(("serve", "recommend", "unavailable"), why)
     if section is None or section.available is None:
         return
     own = (feature for feature in features if feature.attribute_of == section.item)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.assembly.catalog_updates import UpdateRule
+from trilith.model.assembly.catalog_updates import CLEARED, UpdateRule, read_cleared
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.columns.arrow import is_list, null_mask, to_simplest_type
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.served_scores import ServedScores
     from trilith.model.calibration import NegativeSampling
     from trilith.model.features import FeatureSpec, ValueFeature
+    from trilith.model.features.availability import Availability
     from trilith.model.features.rows import Rejection
     from trilith.model.labeling.heads import HeadLabels
     from trilith.model.labeling.labels import LabelSpec
@@ -87,6 +88,7 @@ class ExampleSpec:
     served: ServedScores | None = None
     impressions: ImpressionReader | None = None
     encodings: Mapping[str, str] = field(default_factory=dict)  # see ModelRecipe.labels
+    availability: Availability | None = None
 
     @property
     def output_names(self) -> tuple[str, ...]:
@@ -136,6 +138,8 @@ class ExampleSpec:
         shown = () if self.impressions is None else self.impressions.columns
         if isinstance(self.label, EventWeights):
             shown += (SOURCE,) if self.label.click is None else self.label.click.columns
+        if self.features.recommended and any(f.attribute_of for f in self.features.features):
+            shown += (CLEARED,)
         return (*self.features.logged_column_names, *self._slate_columns, *served, *shown)
 
     @property
@@ -173,6 +177,8 @@ class ExampleSpec:
             ids = self._mark_cleared_lists(ids, rows, (labels == 0) & np.isnan(clicks))
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
         rejections = {**extracted.rejections, **rows.rejections}
+        if self.availability is not None:
+            self.availability.read(rows)  # for its warning
         batch = Batch(
             size=extracted.size,
             columns=ids,
@@ -185,6 +191,7 @@ class ExampleSpec:
             exact=self.features.unrounded_numerics(rows),
             served=None if self.served is None else self.served.extract(columns, labels, spans),
             impressions=impressions,
+            cleared=read_cleared(rows, self.features.features),
         )
         return replace(_drop_rejected(batch, numbers, rejections, columns), notes=rows.notes)
 
@@ -201,6 +208,18 @@ class ExampleSpec:
         item = None if is_recommender else spec.recommended
         return UpdateRule.from_features(
             spec.input_features, self.label.columns, computed, spec.missing, item
+        )
+
+    @property
+    def unskipped_rule(self) -> UpdateRule | None:
+        """The test for the records that a rollback never skips: the catalog updates of any kind of model."""
+        spec, label = self.features, self.label
+        if not isinstance(label, EventWeights):
+            return self.catalog_update_rule
+        computed = {column.name: column.of for column in spec.computed}
+        labels = () if label.click is None else label.click.columns
+        return UpdateRule.from_features(
+            spec.input_features, labels, computed, spec.missing, spec.recommended
         )
 
     def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> AssembledBatch:
@@ -233,6 +252,7 @@ class ExampleSpec:
             weights=None if self.weight is None else np.zeros(size, np.float32),
             exact=spec.unrounded_numerics(rows),
             impressions=None if self.impressions is None else self.impressions.blank_values(size),
+            cleared=read_cleared(rows, spec.features),
         )
         rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
         numbers = np.full((size, len(spec.averaged_columns)), np.nan)
@@ -303,6 +323,7 @@ def select_rows(batch: Batch, rows: I64) -> Batch:
         hashes=None if batch.hashes is None else batch.hashes[rows],
         repeats=None if batch.repeats is None else batch.repeats[rows],
         impressions=None if batch.impressions is None else batch.impressions[rows],
+        cleared=None if batch.cleared is None else batch.cleared[rows],
     )
 
 
@@ -315,8 +336,15 @@ def concat_batches(batches: Sequence[Batch]) -> Batch:
     hashes = [np.zeros(b.size, np.uint64) if b.hashes is None else b.hashes for b in batches]
     served = [batch.served for batch in batches if batch.served is not None]
     shown = [batch.impressions for batch in batches if batch.impressions is not None]
+    cleared = next((batch.cleared for batch in batches if batch.cleared is not None), None)
+    if cleared is not None:
+        kind = cleared.dtype
+        cleared = np.concatenate(
+            [np.zeros(b.size, kind) if b.cleared is None else b.cleared for b in batches]
+        )
     return replace(
         first,
+        cleared=cleared,
         size=sum(batch.size for batch in batches),
         columns={
             name: FidColumn.concatenate([batch.columns[name] for batch in batches])

@@ -9,19 +9,36 @@ import numpy as np
 import pyarrow.types as pt
 
 from trilith.model.columns.arrow import as_lists, is_list, null_mask, to_simplest_type
-from trilith.model.columns.values import to_identifiers
+from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    import numpy.typing as npt
     import pyarrow as pa
 
     from trilith.base.arrays import Bool
     from trilith.model.columns.missing import MissingStrings
     from trilith.model.features import Feature
+    from trilith.model.features.rows import InputRows
 
+# The column in which an update lists the columns that it clears, separated by tabs.
+CLEARED = "@cleared"
 _OF_IMPRESSIONS = ("request_id", "position")
+
+
+def read_cleared(rows: InputRows, features: Iterable[Feature]) -> npt.NDArray[np.void] | None:
+    """Return the attributes that each record clears (Batch.cleared), or None if no record clears any."""
+    if not rows.has_typed_column(CLEARED):
+        return None
+    texts = as_strings(rows.column(CLEARED, CLEARED))[0].to_pylist()
+    attributes = [feature for feature in features if feature.attribute_of]
+    masks = {
+        text: tuple(feature.columns[0] in (text or "").split("\t") for feature in attributes)
+        for text in {*texts}
+    }
+    return np.array([masks[text] for text in texts], [(f.name, np.bool_) for f in attributes])
 
 
 class _OwnerColumns(NamedTuple):

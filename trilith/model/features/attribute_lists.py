@@ -67,6 +67,7 @@ class AttributeLists(AttributeEnricher):
         for feature, places in zip(self.features, keys.places, strict=True):
             column = examples.columns[feature.name]
             has_values, column = column.lengths > 0, column.filter_ids(~is_missing(column.fids))
+            has_values |= examples.batch.cleared_mask(feature.name)
             source, new, written = locate_latest_values(examples, places, has_values, rows, updates)
             _write_lists(updates, new, column.take(written, feature.max_values))
             # Each example takes its own values, those of an earlier example, or a stored row.

@@ -24,12 +24,13 @@ from trilith.model.features.exact_numbers import Exact, pack_exact_numbers, unpa
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.fids import IDENTITY_MASK, slot_prefix
 from trilith.ps.merge_rules import AppendLatest
+from trilith.ps.state.event_order import times_of_sort_keys
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from typing import Self
 
-    from trilith.base.arrays import F32
+    from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.columns.arrow import Column
     from trilith.model.features.enricher import Keys, Pull
@@ -117,6 +118,8 @@ class Attributes(AttributeEnricher):
             else:
                 numbers = dense[:, self.numbers.index(feature.name)]
                 lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
+            if examples.batch.cleared is not None:  # the missing value is then stored
+                lacks &= ~examples.batch.cleared_mask(feature.name)
             entries = SequenceEntries(examples.mask_to_store(~lacks), bits.view(np.int64))
             found = latest_list_values(examples, places, entries, rows.copy(), updates, 1)
             assert found.offsets is not None  # noqa: S101  # latest_list_values() sets them
@@ -129,7 +132,7 @@ class Attributes(AttributeEnricher):
                 columns[feature.name] = FidColumn(values)
             elif isinstance(feature, DenseFeature):
                 numbers[filled] = last.astype(np.uint32).view(np.float32)
-                numbers[lacks & ~has_one] = feature.default_input
+                numbers[np.isnan(numbers)] = feature.default_input
         self._recompute_crosses(columns)
         return Enriched(keys.fids, rows, updates)
 
@@ -151,7 +154,8 @@ class Attributes(AttributeEnricher):
             present[0], bits[0].astype(np.uint32).view(np.float32), np.float32(np.nan)
         )
         found = unpack_exact_numbers(bits[1], bits[2], inputs)
-        if (inexact := np.isnan(found) & present[0]).any():
+        found[np.isnan(inputs)] = np.nan
+        if (inexact := np.isnan(found) & ~np.isnan(inputs)).any():
             found[inexact] = feature.estimate_raw_values(inputs[inexact])
         return found
 
@@ -185,6 +189,13 @@ class Attributes(AttributeEnricher):
                 numbers[~np.isfinite(numbers)] = feature.default_input
         self._recompute_crosses(columns)
         return replace(batch, columns=columns, dense=dense)
+
+
+def attribute_times_us(feature: Feature, owners: U64, pull: Pull) -> I64:
+    """Return the event times of some IDs' stored values of a single-valued attribute, or a negative number."""
+    rows = pull({Attributes.table: owners ^ attribute_owner_and_salt(feature)[1]})[Attributes.table]
+    ticks, *_, low, high = rows.view(np.uint32).astype(np.int64).T
+    return times_of_sort_keys(ticks, low, high)
 
 
 def crosses_containing(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:

@@ -370,9 +370,10 @@ class StoredVectors(AttributeEnricher):
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
         updates = np.zeros_like(rows)
-        for vectors, own in zip(
-            self._vector_views(examples.writable_dense()), keys.places, strict=True
+        for feature, vectors, own in zip(
+            self.features, self._vector_views(examples.writable_dense()), keys.places, strict=True
         ):
+            vectors[examples.batch.cleared_mask(feature.name)] = 0
             lacks, values = np.isnan(vectors[:, 0]), slice(1, 1 + vectors.shape[1])
             source, new, written = locate_latest_values(examples, own, ~lacks, rows, updates)
             vectors[lacks & (source < 0)] = 0

@@ -150,7 +150,8 @@ def read_attribute_values(
     if attribute.has_many:
         return distinct_values_per_row(read_stored_lists(rows, np.uint64(0)))
     ticks, low, high = rows.view(np.uint32)[:, :3].astype(np.uint64).T
-    return FidColumn(high << np.uint64(24) | low, np.arange(len(rows) + 1)).filter_ids(ticks > 0)
+    values = high << np.uint64(24) | low
+    return FidColumn(values, np.arange(len(rows) + 1)).filter_ids((ticks > 0) & ~is_missing(values))
 
 
 def distinct_values_per_row(column: FidColumn) -> FidColumn:

@@ -1,0 +1,130 @@
+"""Read the state of a served model's items: whether they are withdrawn, and their attributes."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.model.features import FidFeature
+from trilith.model.features.attributes import attribute_times_us
+from trilith.model.features.entries import fids_to_values
+from trilith.model.fids import MISSING_IDENTITY, slot_prefix
+from trilith.ps.state.names import decode_names
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.recommend.factors import (
+    NO_VALUE,
+    build_item_batch,
+    extract_item_attributes,
+    filterable_features,
+    rounding_error_key,
+)
+from trilith.serving.recommend.filters import availability_filters, filter_mask, filter_values
+from trilith.serving.recommend.keeper import read_rows, recommendable_mask
+from trilith.serving.recommend.pages import decode_page_token, encode_page_token
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.arrays import F64, U64, Bool
+    from trilith.serving.config import RecommendSettings
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.recommend.catalog import CatalogItems
+
+# A page of IDs fits into gRPC's default message size, even with four bytes for each character.
+_PAGE_ITEMS, _PAGE_CHARACTERS = 50_000, 900_000
+
+
+class ServedItems:
+    """The items of one served model. Thread-safe.
+
+    original_values: Returns the strings of a feature's IDs, with "" for those that are not stored.
+    """
+
+    def __init__(self, predictor: Predictor, settings: RecommendSettings) -> None:
+        """Raises SpecError if the model lacks the attribute `settings.available`."""
+        self._predictor, self._spec = predictor, predictor.spec
+        self.availability_filters = availability_filters(settings, self._spec)
+        self._available = filterable_features(self._spec).get(settings.available or "")
+        [self._item] = (f for f in self._spec.fid_features if f.name == self._spec.recommended)
+        self.original_values: Callable[[FidFeature, U64], list[str]] = self._stored_names
+
+    @property
+    def has_withdrawals(self) -> bool:
+        return bool(len(self._predictor.withdrawals.current.keys))
+
+    def withdrawn_mask(self, fids: U64) -> Bool:
+        """Return a mask of the items that are withdrawn, or are unavailable by an update that the model lacks."""
+        withdrawals, items = self._predictor.withdrawals.current, fids_to_values(fids)
+        mask = withdrawals.contains(items)
+        if self._available is not None:
+            since_us = withdrawals.unavailable_since_us(items)
+            if len(rows := np.flatnonzero(since_us >= 0)):
+                stored_us = attribute_times_us(self._available, fids[rows], self._predictor.pull)
+                mask[rows] |= stored_us <= since_us[rows]
+        return mask
+
+    def describe(self, names: Sequence[str]) -> list[pb.Item]:
+        """Return the state and the attributes of one or more items. Raises NotReadyError."""
+        predictor, spec, item = self._predictor, self._spec, self._item
+        fids = filter_values(item, names, spec).astype(np.uint64) | slot_prefix(
+            item.name, item.slot
+        )
+        batch = build_item_batch(predictor, fids, np.full(spec.dense_width, np.nan, np.float32))
+        stored = extract_item_attributes(predictor, batch)
+        is_withdrawn = predictor.withdrawals.current.contains(fids_to_values(fids))
+        is_available = filter_mask(self.availability_filters, stored, ~self.withdrawn_mask(fids))
+        states = np.select(
+            [is_withdrawn, ~is_available, recommendable_mask(fids, predictor.weights)],
+            ["withdrawn", "unavailable", "available"],
+            "unknown",
+        )
+        columns: dict[str, list[Any]] = {}
+        for name, feature in filterable_features(spec).items():
+            if isinstance(feature, FidFeature):
+                columns.setdefault(feature.columns[0], self._strings(feature, stored[name]))
+            elif name in stored:
+                pairs = zip(stored[name].tolist(), stored[rounding_error_key(name)], strict=True)
+                columns[feature.columns[0]] = [
+                    None if np.isnan(number) else int(number) + int(rest) if rest else number
+                    for number, rest in pairs
+                ]
+        records = (
+            {key: values[row] for key, values in columns.items()} for row in range(len(fids))
+        )
+        return [
+            pb.Item(item=name, state=state, attributes_json=json.dumps(record))
+            for name, state, record in zip(names, states.tolist(), records, strict=True)
+        ]
+
+    def list_page(self, catalog: CatalogItems, page: str) -> pb.GetItemsResponse:
+        """Return the IDs of the catalog's items that follow a page token. Raises BadRequestError."""
+        after = decode_page_token(page, 1).max(initial=-1)
+        fids = catalog.fids[catalog.is_there & (fids_to_values(catalog.fids) > after)]
+        remaining = len(fids)
+        if remaining > _PAGE_ITEMS:
+            fids = np.partition(fids, _PAGE_ITEMS)[:_PAGE_ITEMS]
+        fids.sort()
+        names = self._stored_names(self._item, fids)
+        count = int(np.searchsorted(np.cumsum([*map(len, names)]), _PAGE_CHARACTERS))
+        token = (
+            encode_page_token(fids_to_values(fids[count - 1 : count])) if count < remaining else ""
+        )
+        return pb.GetItemsResponse(ids=filter(None, names[:count]), next_page=token)
+
+    def _strings(self, feature: FidFeature, stored: F64) -> list[Any]:
+        """Return each item's value or list of values. A value whose string is not stored is shown as its hash."""
+        values = np.setdiff1d(stored, [NO_VALUE, MISSING_IDENTITY]).astype(np.uint64)
+        names = self.original_values(feature, values | slot_prefix(feature.name, feature.slot))
+        strings = {
+            value: name or f"#{value:012x}"
+            for value, name in zip(values.tolist(), names, strict=True)
+        }
+        if stored.ndim == 1:
+            return [*map(strings.get, stored.tolist())]
+        return [[strings[value] for value in row if value in strings] for row in stored.tolist()]
+
+    def _stored_names(self, _: FidFeature, fids: U64) -> list[str]:
+        return decode_names(fids, partial(read_rows, self._predictor.weights))[0]

@@ -1,0 +1,141 @@
+"""The item calls of Model, for each kind of model that recommends."""
+
+from copy import deepcopy
+
+import pytest
+
+import trilith
+
+pytestmark = pytest.mark.system
+
+ITEMS = {f"i{n}" for n in range(12)}
+ATTRIBUTES = [
+    {"name": name, "kind": kind, "attribute_of": "item"}
+    for name, kind in {"price": "numeric", "stock": "categorical", "tags": "multi_valued"}.items()
+]
+
+
+def trained(kind="feed", **recommend):
+    log = [
+        {
+            "user": f"u{n % 7}",
+            "item": f"i{n % 12}",
+            "price": n % 12 + 0.5,
+            "stock": "yes",
+            "tags": ["a", f"t{n % 2}"],
+        }
+        | ({"click": n % 5 == 0, "at": 1_700_000_000 + n} if kind == "fm" else {})
+        for n in range(48)
+    ]
+    keys = {"serve": {"recommend": {"item": "item", "available": "stock", **recommend}}}
+    keys |= {} if kind == "recommender" else {"label": "click"}
+    if kind == "fm":
+        return trilith.Model("fm", time="at", features=["user", "item", *ATTRIBUTES], **keys).fit(
+            log
+        )
+    return trilith.Model("recommender", user="user", item="item", features=ATTRIBUTES, **keys).fit(
+        log
+    )
+
+
+@pytest.fixture(params=["recommender", "feed", "fm"])
+def model(request):
+    return trained(request.param)
+
+
+def offered(model, **options):
+    return set(model.recommend("new", 50, **options).items)
+
+
+def test_a_withdrawn_item_returns_only_when_it_is_restored(model):
+    model.withdraw_items(["i1", "later"])
+    model.update_items([{"item": "i1", "stock": "yes"}, {"item": "later"}])
+    assert offered(model) == offered(deepcopy(model)) == ITEMS - {"i1"}
+    assert set(model.similar("i2", 50).items) == ITEMS - {"i1", "i2"}
+    assert len(model.similar("i1", 50).items) == 11
+    model.restore_items(["i1", "later"])
+    assert offered(model) == ITEMS | {"later"}
+
+
+def test_updates_change_keep_and_clear_attributes(model):
+    model.update_items(
+        [
+            {"item": "i0", "price": None, "tags": None, "stock": None},
+            {"item": "i1", "price": 7, "stock": False},
+            {"item": "new", "tags": ["b"]},
+        ]
+    )
+    empty = {"price": None, "stock": None, "tags": []}
+    assert model.get_items(["i0", "i1", "new", "other"]) == [
+        trilith.Item("i0", "available", empty),
+        trilith.Item("i1", "unavailable", {"price": 7, "stock": "false", "tags": ["a", "t1"]}),
+        trilith.Item("new", "available", empty | {"tags": ["b"]}),
+        trilith.Item("other", "unknown", empty),
+    ]
+    assert offered(model) == ITEMS - {"i1"} | {"new"}
+    for where in {"price": trilith.Between(at_most=99)}, {"tags": "a"}, {"stock": "yes"}:
+        assert offered(model, where=where) == ITEMS - {"i0", "i1"}
+    model.update_items({"item": "i0", "price": 0.5})
+    assert offered(model, where={"price": trilith.Between(at_most=1)}) == {"i0"}
+
+
+@pytest.mark.parametrize(
+    ("record", "message"),
+    [
+        ({"item": "x", "prize": 1}, "no field 'prize', did you mean 'price'"),
+        ({"item": "x", "user": "u1"}, "no field 'user'"),
+        ({"price": 1}, "item is None at index 1"),
+        ({"item": "undefined"}, "send an item's ID"),
+        ({"item": "x", "price": "cheap"}, "item 'x'.*cheap"),
+    ],
+)
+def test_one_invalid_record_rejects_the_whole_update(record, message):
+    model = trained()
+    with pytest.raises(trilith.RecordsError, match=message):
+        model.update_items([{"item": "valid"}, record])
+    assert offered(model) == ITEMS
+
+
+def test_a_filter_on_the_item_ranks_only_the_given_items(model):
+    model.withdraw_items("i5")
+    where = {"item": ["i3", "i5", "i8", "unknown"]}
+    assert offered(model, where=where) == {"i3", "i8"}
+    assert offered(model, where=where | {"tags": "t0"}) == {"i8"}
+    assert set(model.similar("i0", where=where).items) == {"i3", "i8"}
+    assert offered(model, where={"item": trilith.Not("i3")}) == ITEMS - {"i3", "i5"}
+
+
+def test_an_empty_page_has_no_next_page(model):
+    pages = [model.recommend("new", 5)]
+    while pages[-1].next_page and len(pages) < 9:
+        pages.append(model.recommend("new", 5, page=pages[-1].next_page))
+    assert [len(page.items) for page in pages] == [5, 5, 2, 0]
+
+
+@pytest.mark.parametrize(
+    ("setting", "word"),
+    [("auto", "Out of Stock"), ("auto", "SOLD_OUT"), ("auto", "f"), (["leer"], "leer")],
+)
+def test_the_setting_unavailable_adds_words(setting, word):
+    model = trained(unavailable=setting)
+    model.update_items([{"item": "i0", "stock": word}, {"item": "i1", "stock": "In stock"}])
+    assert offered(model) == ITEMS - {"i0"}
+
+
+def test_an_unknown_word_counts_as_available_with_a_warning():
+    model = trained()
+    with pytest.warns(trilith.DataWarning, match="serve.recommend.unavailable"):
+        model.learn_one({"item": "i0", "stock": "out of stock"})
+    assert offered(model) == ITEMS
+
+
+def test_a_save_ends_only_the_withdrawals_that_the_model_has_restored(tmp_path):
+    model = trained()
+    model.withdraw_items(["i0", "i1"])
+    model.save(tmp_path)
+    other = trilith.load(tmp_path)
+    other.withdraw_items("i2")
+    other.save(tmp_path)
+    model.restore_items("i0")
+    model.save(tmp_path)
+    assert offered(trilith.load(tmp_path)) == ITEMS - {"i1", "i2"}

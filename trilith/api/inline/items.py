@@ -1,0 +1,55 @@
+"""Update, withdraw and restore the items of an inline engine."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.api.errors import warn
+from trilith.ingest.events_service.item_records import ItemRecords
+from trilith.ps.withdrawals import Cause, WithdrawalChange
+from trilith.serving.recommend.messages import values_to_strings
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.api.inline.single_records import SingleRecords
+    from trilith.engine.engine import Engine
+    from trilith.serving.requests import FeatureValue
+
+_BATCH_RECORDS = 1_024
+
+
+class InlineItems:
+    """The item calls of a Model. Methods raise RecordsError, and then change nothing. Not thread-safe."""
+
+    def __init__(self, engine: Engine, runner: SingleRecords) -> None:
+        self._engine = engine
+        self._runner = runner
+        self._reader = ItemRecords(engine.spec.examples)
+
+    def update(self, records: Sequence[Mapping[str, Any]]) -> None:
+        updates = self._reader.to_updates(records)
+        for note in updates.notes:
+            warn(note)
+        for first in range(0, len(records), _BATCH_RECORDS):
+            self._runner.apply_updates(updates.records.slice(first, _BATCH_RECORDS).to_pylist())
+        ended = Cause.UNLISTED.keys(updates.items)
+        if (availability := self._engine.spec.examples.availability) is not None:
+            # The model now has the latest value, even if its clock is behind that of the job that stored it.
+            is_stated = [availability.feature.columns[0] in record for record in records]
+            ended = np.append(ended, Cause.UNAVAILABLE.keys(updates.items[is_stated]))
+        self._change(WithdrawalChange(ended, is_withdrawn=False, times_us=np.iinfo(np.int64).max))
+
+    def withdraw(self, items: FeatureValue) -> None:
+        identities = self._reader.identities(values_to_strings("items", items))
+        self._change(WithdrawalChange.withdraw(identities))
+
+    def restore(self, items: FeatureValue) -> None:
+        identities = self._reader.identities(values_to_strings("items", items))
+        self._change(WithdrawalChange.restore(identities))
+
+    def _change(self, change: WithdrawalChange) -> None:
+        served = self._engine.withdrawals
+        served.update(served.current.apply([change]))

@@ -1,0 +1,169 @@
+"""Validate the arguments of item calls, and turn them into catalog updates and withdrawals."""
+
+from __future__ import annotations
+
+import difflib
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+from zoneinfo import ZoneInfo
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.errors import RecordsError
+from trilith.ingest.events_service.python_records import values_to_column
+from trilith.ingest.joiner.records import with_timestamps
+from trilith.ingest.joiner.spec import TIME
+from trilith.ingest.sources.memory import MemorySource
+from trilith.ingest.sources.stored_columns import find_column
+from trilith.model.assembly.catalog_updates import CLEARED, read_cleared
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.errors import FeatureError
+from trilith.model.features.entries import fids_to_values
+from trilith.model.features.rows import InputRows
+from trilith.model.fids import is_anonymous
+from trilith.ps.withdrawals import Cause, WithdrawalChange
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.model.assembly.assemble import ExampleSpec
+
+
+class ItemUpdates(NamedTuple):
+    """Valid catalog updates, the identities of their items, and warnings about their values."""
+
+    records: pa.RecordBatch
+    items: I64
+    notes: Collection[str]
+
+
+class ItemRecords:
+    """Reads the items of a model. Methods raise RecordsError for invalid input. Thread-safe.
+
+    column: The column of the item. attributes: The raw columns of its attributes.
+    """
+
+    def __init__(self, examples: ExampleSpec) -> None:
+        spec = examples.features
+        if spec.recommended is None:
+            raise RecordsError(
+                "this model recommends no items; use the model kind recommender, or set serve.recommend"
+            )
+        [self._item] = (f for f in spec.fid_features if f.name == spec.recommended)
+        features = (self._item, *(f for f in spec.features if f.attribute_of == spec.recommended))
+        spec = replace(spec, features=features, enrichers=(), held={})
+        self.column, *self.attributes = spec.columns
+        self._all_columns = examples.features.columns
+        # Only training runs text encoders.
+        spec = replace(spec, features=tuple(f for f in features if not f.dependencies))
+        self._examples = replace(examples, features=spec)
+
+    def identities(self, items: Sequence[Any]) -> I64:
+        """Return the 48-bit identities of item IDs."""
+        column = values_to_column(self.column, [*items])
+        rows = self._input_rows(pa.RecordBatch.from_pydict({self._item.columns[0]: column}))
+        try:
+            fids = self._item.extract(rows, {}).fids
+        except FeatureError as error:
+            raise RecordsError(str(error)) from error
+        if invalid := [*rows.rejections, *np.flatnonzero(is_anonymous(fids))]:
+            raise RecordsError(
+                f"{self.column} is {items[invalid[0]]!r:.50} at index {invalid[0]}; send an item's ID"
+            )
+        return fids_to_values(fids)
+
+    def to_updates(self, records: Sequence[Mapping[str, Any]]) -> ItemUpdates:
+        """Convert records with an item and some attributes to catalog updates. None and "" clear an attribute."""
+        known, names = [self.column, *self.attributes], set[str]().union(*records)
+        if unknown := min(names.difference(known), default=None):
+            nearest = difflib.get_close_matches(unknown, known, 1)
+            hint = f", did you mean {nearest[0]!r}?" if nearest else "."
+            raise RecordsError(
+                f"items have no field {unknown!r:.50}{hint} Send only: {', '.join(known)}"
+            )
+        items = self.identities([record.get(self.column) for record in records])
+        values = {name: [record.get(name) for record in records] for name in known if name in names}
+        cleared = [
+            "\t".join(name for name in record if record[name] in (None, "")) for record in records
+        ]
+        if any(cleared):
+            values[CLEARED] = [*cleared]
+        batch = pa.RecordBatch.from_pydict(
+            {name: values_to_column(name, column) for name, column in values.items()}
+        )
+        try:
+            columns = self._select_columns(batch)
+            bad_rows = self._examples.assemble_updates(columns, np.zeros_like(items)).bad_rows
+        except FeatureError as error:
+            raise RecordsError(str(error)) from error
+        if bad_rows:
+            item = records[bad_rows[0].row][self.column]
+            raise RecordsError(
+                f"item {item!r:.50}: {bad_rows[0].reason} (found {bad_rows[0].value})"
+            )
+        rows = self._input_rows(self._examples.features.with_computed_columns(columns)[0])
+        if self._examples.availability is not None:
+            self._examples.availability.read(rows)
+        return ItemUpdates(batch, items, rows.notes)
+
+    def with_time(self, records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
+        """Add the arrival time to updates, also in the column and format of the job's event time."""
+        time, values = self._examples.event_time, dict[str, Any]({TIME: now_us})
+        if isinstance(time, EventTimeSpec) and time.column != TIME:
+            now = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=now_us)
+            now = now.astimezone(ZoneInfo(time.zone) if time.zone else UTC)
+            has_pattern = "%" in time.format and not time.format.startswith("%s")
+            values[time.column] = now.strftime(time.format) if has_pattern else now.isoformat()
+        for name, value in values.items():
+            records = records.append_column(name, pa.repeat(value, records.num_rows))
+        return records
+
+    def states_availability(self, records: pa.RecordBatch) -> bool:
+        """Return whether appended records may hold the attribute that serve.recommend.available names."""
+        if (availability := self._examples.availability) is None:
+            return False
+        column = availability.feature.columns[0]
+        is_computed = column not in self.attributes
+        return is_computed or not {column, column.partition(".")[0]}.isdisjoint(
+            records.schema.names
+        )
+
+    def availability_changes(self, updates: pa.RecordBatch) -> list[WithdrawalChange]:
+        """Return the withdrawals that catalog updates begin and end by their `available` attribute.
+
+        A job without event times has none, because servers could not tell whether the model has a later value.
+        """
+        availability, time = self._examples.availability, self._examples.event_time
+        if availability is None or not isinstance(time, EventTimeSpec):
+            return []
+        columns = with_timestamps(self._select_columns(updates, TIME, time.column), time)
+        rows = self._input_rows(self._examples.features.with_computed_columns(columns)[0])
+        try:
+            times_us = EventTimeSpec(time.column).extract(rows)
+            items = fids_to_values(self._item.extract(rows, {}).fids)
+            is_stated, is_unavailable = availability.read(rows)
+        except FeatureError:
+            return []  # training reports these records
+        if (cleared := read_cleared(rows, [availability.feature])) is not None:
+            is_stated |= cleared[availability.feature.name].astype(np.bool_)
+        is_stated[[*rows.rejections]] = False
+        arrays = (
+            Cause.UNAVAILABLE.keys(items)[is_stated],
+            is_unavailable[is_stated],
+            times_us[is_stated],
+        )
+        return [WithdrawalChange(*arrays)] if is_stated.any() else []
+
+    def _select_columns(self, records: pa.RecordBatch, *more: str) -> pa.RecordBatch:
+        """Return the columns of all features as a source reads them, with nulls for those that are absent."""
+        names = [*dict.fromkeys([*self._all_columns, CLEARED, *more])]
+        for name in (name for name in names if find_column(records.schema, name) is None):
+            records = records.append_column(name, pa.nulls(records.num_rows))
+        return MemorySource(pa.Table.from_batches([records]), names).select_columns(records)
+
+    def _input_rows(self, columns: pa.RecordBatch) -> InputRows:
+        times_us = np.zeros(columns.num_rows, np.int64)
+        return InputRows(columns, times_us, self._examples.features.missing)
