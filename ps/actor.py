@@ -115,6 +115,9 @@ class ShardActor:
     inspect_fid = _make_forwarding_method(ShardServer.inspect_fid)
     inspect_slot = _make_forwarding_method(ShardServer.inspect_slot)
     expire = _make_forwarding_method(ShardServer.expire)
+    forget = _make_forwarding_method(ShardServer.forget)
+    remove = _make_forwarding_method(ShardServer.remove)
+    list_fids = _make_forwarding_method(ShardServer.list_fids)
     digest = _make_forwarding_method(ShardServer.digest)
 
     def stay(self) -> None:

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.ps.block.block import Cursor
+    from trilith.ps.deletions import Deletions
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.status import ReplicaStatus
     from trilith.ps.withdrawals import Withdrawals
@@ -51,6 +52,7 @@ class ReplicaHeartbeat:
     status: ReplicaStatus
     part: Part | None = None
     rows_address: str = ""
+    deletions_version: int = 0
     models: ModelsReport = field(default_factory=ModelsReport)
     counts: ReplicaCounts = field(default_factory=ReplicaCounts)
     http_url: str = ""
@@ -63,6 +65,7 @@ class DesiredReplicaState:
 
     publishing: If False, stop applying model updates, and serve `checkpoint` if given. stop: Shut down.
     rows_at: Replica addresses by model partition. models: The models to serve, or None for no change.
+    deletions: The deleted IDs, or None if the replica has them.
     other_checkpoints: Like `checkpoint`, for the models of other jobs, by name.
     withdrawals: The withdrawn items, or None for no change.
     """
@@ -72,6 +75,7 @@ class DesiredReplicaState:
     stop: bool = False
     rows_at: Mapping[int, Sequence[str]] = field(default_factory=dict)
     models: ServedModels | None = None
+    deletions: Deletions | None = None
     checkpoint: Cursor | None = None
     other_checkpoints: Mapping[str, Cursor] = field(default_factory=dict)
     withdrawals: Withdrawals | None = None

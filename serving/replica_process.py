@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
 from trilith.base.rpc.addresses import join_host_port
+from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.serving.errors import ServerStartError
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
+    from trilith.ps.deletions import Deletions
     from trilith.ps.net.access import DataAccess
     from trilith.ps.net.feed import Connect
     from trilith.ps.shard.spec import ShardSpec
@@ -152,6 +154,7 @@ class ReplicaProcess:
         # None if the server has only one model, as with several serving processes.
         self._models: ModelSet | SoleProcessServer | None = None
         self._desired_models: ServedModels | None = None
+        self._deletions = NO_DELETIONS
         self._is_listening = self._is_withdrawn = False
         self._open_lock = threading.Lock()
         # The reason why the server failed to start, if it did.
@@ -298,6 +301,7 @@ class ReplicaProcess:
             shards=self.replica.shard_count,
             status=status,
             part=None if exchange is None else exchange.part,
+            deletions_version=self._deletions.version,
             rows_address="" if exchange is None else exchange.address,
             http_url=self.http_url,
             withdrawals_version=withdrawals_version,
@@ -368,6 +372,7 @@ class ReplicaProcess:
             if desired is not None:
                 if desired.stop:
                     break
+                self._apply_deletions(desired.deletions)
                 self._apply_desired_state(desired)
             with self._changed:
                 self._changed.wait_for(lambda: self._stopping or self._due, self._beat_s)
@@ -380,7 +385,7 @@ class ReplicaProcess:
         models, wanted = self._models, desired.models or self._desired_models
         held = None if desired.publishing else desired.other_checkpoints
         if models is not None and wanted is not None and (desired.models or wanted.held != held):
-            self._desired_models = replace(wanted, held=held)
+            self._desired_models = replace(wanted, held=held, deletions=self._deletions)
             models.set_desired_models(self._desired_models)
         # After a restart, do not serve the job's own model while the promoted live model is loading.
         if self.replica.ready or not self.is_loading_external_model:
@@ -391,6 +396,16 @@ class ReplicaProcess:
             )
         if self._exchange is not None:
             self._exchange.set_peers(desired.rows_at, publishing=desired.publishing)
+
+    def _apply_deletions(self, deletions: Deletions | None) -> None:
+        if deletions is None or deletions.version <= self._deletions.version:
+            return
+        self.replica.forget(self._predictor.spec, deletions)
+        if self._models is not None and self._desired_models is not None:
+            self._desired_models = replace(self._desired_models, deletions=deletions)
+            self._models.set_desired_models(self._desired_models)
+        self._deletions = deletions
+        self.request_heartbeat()  # the coordinator waits for this confirmation
 
     def _send_heartbeat(self) -> DesiredReplicaState | None:
         """Send a heartbeat, and return the coordinator's instructions, or None if the call fails."""

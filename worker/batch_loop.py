@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
+from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.shard.alignment import Membership
 from trilith.ps.shard.handle import AligningShard
@@ -57,6 +58,8 @@ class BatchLoop:
         stages: StageTimer,
     ) -> None:
         self.learners = LearnerFactory(model, layout, settings, stages)
+        # The IDs whose records the next train() skips.
+        self.deletions = NO_DELETIONS
         self._open_stream = open_stream
         self._settings = settings
         self._stages = stages
@@ -118,7 +121,9 @@ class BatchLoop:
         """Read the rest of the first pass to find its last batches. Return False if interrupted."""
         own = stream.assignment
         alignment = self._build_alignment(own, client, lambda: False)
-        request = StreamRequest(own.partitions, stream.offsets_with_retired, own.skips)
+        request = StreamRequest(
+            own.partitions, stream.offsets_with_retired, own.skips, deletions=self.deletions
+        )
         with Prefetcher(next(self._open_stream(request))[1]) as ahead, suppress(StopIteration):
             while interruption() is None:
                 if (prepared := ahead.next_with_timeout(_QUIET_S)) is not IDLE:
@@ -154,6 +159,7 @@ class BatchLoop:
             is_over=is_over,
             windows=alignment,
             until=until,
+            deletions=self.deletions,
         )
         for number, batches in self._open_stream(request):  # 3
             # Validate on the first pass only. Later passes would inflate the metrics.

@@ -10,10 +10,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from trilith.base.metrics import counter, gauge
+from trilith.ps.deletions import NO_DELETIONS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.ps.deletions import Deletions
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
@@ -111,6 +113,7 @@ class DesiredWorkerState:
     state_request: When this increases, report the current state for a checkpoint.
     wait: After that report, pause until this is cleared, so that the checkpoint falls between two batches.
     beat_s: If set, the heartbeat interval for the current number of workers.
+    deletions: The IDs whose records to skip.
     """
 
     routing_table: RoutingTable
@@ -120,6 +123,7 @@ class DesiredWorkerState:
     wait: bool = False
     stop: bool = False
     beat_s: float | None = None
+    deletions: Deletions = NO_DELETIONS
 
 
 class WorkerCoordination(Protocol):

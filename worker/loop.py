@@ -272,6 +272,7 @@ class WorkerLoop:
             self._leaders = tuple(leaders)
             self._heartbeats.set_reported_state(stream.state, stream.offsets_in_metrics)
             self._heartbeats.set_phase(seen, "learning")
+            self._batch_loop.deletions = desired.deletions
             self._has_ended = self._batch_loop.train(
                 stream,
                 client,

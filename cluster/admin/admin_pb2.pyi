@@ -1468,6 +1468,85 @@ class ExpireResponse(google.protobuf.message.Message):
 Global___ExpireResponse: typing_extensions.TypeAlias = ExpireResponse
 
 @typing.final
+class ForgetRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FEATURE_FIELD_NUMBER: builtins.int
+    IDS_FIELD_NUMBER: builtins.int
+    DRY_RUN_FIELD_NUMBER: builtins.int
+    feature: builtins.str
+    """A categorical feature, and its IDs as they appear in the data."""
+    dry_run: builtins.bool
+    @property
+    def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        feature: builtins.str = ...,
+        ids: collections.abc.Iterable[builtins.str] | None = ...,
+        dry_run: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "feature", b"feature", "ids", b"ids"]) -> None: ...
+
+Global___ForgetRequest: typing_extensions.TypeAlias = ForgetRequest
+
+@typing.final
+class RemainingData(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    WHAT_FIELD_NUMBER: builtins.int
+    UNTIL_FIELD_NUMBER: builtins.int
+    RETENTION_S_FIELD_NUMBER: builtins.int
+    kind: builtins.str
+    """One of checkpoints, snapshots, streams, crosses, aggregates and models."""
+    what: builtins.str
+    until: builtins.str
+    retention_s: builtins.float
+    def __init__(
+        self,
+        *,
+        kind: builtins.str = ...,
+        what: builtins.str = ...,
+        until: builtins.str = ...,
+        retention_s: builtins.float | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_retention_s", b"_retention_s", "retention_s", b"retention_s"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_retention_s", b"_retention_s", "kind", b"kind", "retention_s", b"retention_s", "until", b"until", "what", b"what"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_retention_s", b"_retention_s"]) -> typing.Literal["retention_s"] | None: ...
+
+Global___RemainingData: typing_extensions.TypeAlias = RemainingData
+
+@typing.final
+class ForgetReport(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DRY_RUN_FIELD_NUMBER: builtins.int
+    FEATURE_FIELD_NUMBER: builtins.int
+    IDS_FIELD_NUMBER: builtins.int
+    IS_COMPLETE_FIELD_NUMBER: builtins.int
+    REMAINING_FIELD_NUMBER: builtins.int
+    dry_run: builtins.bool
+    feature: builtins.str
+    ids: builtins.int
+    is_complete: builtins.bool
+    """False if the deletion is saved, but a shard or replica has yet to apply it."""
+    @property
+    def remaining(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RemainingData]: ...
+    def __init__(
+        self,
+        *,
+        dry_run: builtins.bool = ...,
+        feature: builtins.str = ...,
+        ids: builtins.int = ...,
+        is_complete: builtins.bool = ...,
+        remaining: collections.abc.Iterable[Global___RemainingData] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "feature", b"feature", "ids", b"ids", "is_complete", b"is_complete", "remaining", b"remaining"]) -> None: ...
+
+Global___ForgetReport: typing_extensions.TypeAlias = ForgetReport
+
+@typing.final
 class CancelRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

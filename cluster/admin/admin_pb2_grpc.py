@@ -119,6 +119,11 @@ class AdminStub(object):
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireRequest.SerializeToString,
                 response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireResponse.FromString,
                 _registered_method=True)
+        self.Forget = channel.unary_unary(
+                '/trilith.admin.v1.Admin/Forget',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ForgetRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ForgetReport.FromString,
+                _registered_method=True)
         self.Cancel = channel.unary_unary(
                 '/trilith.admin.v1.Admin/Cancel',
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.CancelRequest.SerializeToString,
@@ -247,6 +252,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Forget(self, request, context):
+        """Delete IDs for good, and list the data that remains. Idempotent.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Cancel(self, request, context):
         """Cancel an operation that is still waiting. Returns once it has ended, with the job unchanged.
         """
@@ -333,6 +345,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Expire,
                     request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireRequest.FromString,
                     response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireResponse.SerializeToString,
+            ),
+            'Forget': grpc.unary_unary_rpc_method_handler(
+                    servicer.Forget,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ForgetRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ForgetReport.SerializeToString,
             ),
             'Cancel': grpc.unary_unary_rpc_method_handler(
                     servicer.Cancel,
@@ -738,6 +755,33 @@ class Admin(object):
             '/trilith.admin.v1.Admin/Expire',
             trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireRequest.SerializeToString,
             trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Forget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/Forget',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.ForgetRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.ForgetReport.FromString,
             options,
             channel_credentials,
             insecure,

@@ -257,6 +257,22 @@ _AdminExpireType = typing_extensions.TypeVar(
     ],
 )
 
+_AdminForgetType = typing_extensions.TypeVar(
+    '_AdminForgetType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.ForgetRequest,
+        trilith.cluster.admin.admin_pb2.ForgetReport,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.ForgetRequest,
+        trilith.cluster.admin.admin_pb2.ForgetReport,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.ForgetRequest,
+        trilith.cluster.admin.admin_pb2.ForgetReport,
+    ],
+)
+
 _AdminCancelType = typing_extensions.TypeVar(
     '_AdminCancelType',
     grpc.UnaryUnaryMultiCallable[
@@ -289,7 +305,7 @@ _AdminServeModelsType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _AdminInspectFidType, _AdminInspectSlotType, _AdminListCheckpointsType, _AdminCreateSnapshotType, _AdminPruneType, _AdminRollbackType, _AdminReshardType, _AdminScaleType, _AdminFailoverType, _AdminPauseType, _AdminResumeType, _AdminExpireType, _AdminCancelType, _AdminServeModelsType]):
+class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _AdminInspectFidType, _AdminInspectSlotType, _AdminListCheckpointsType, _AdminCreateSnapshotType, _AdminPruneType, _AdminRollbackType, _AdminReshardType, _AdminScaleType, _AdminFailoverType, _AdminPauseType, _AdminResumeType, _AdminExpireType, _AdminForgetType, _AdminCancelType, _AdminServeModelsType]):
     """Any call may return these status codes:
 
     INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
@@ -366,6 +382,10 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
             trilith.cluster.admin.admin_pb2.ExpireResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
+            trilith.cluster.admin.admin_pb2.ForgetRequest,
+            trilith.cluster.admin.admin_pb2.ForgetReport,
+        ],
+        grpc.UnaryUnaryMultiCallable[
             trilith.cluster.admin.admin_pb2.CancelRequest,
             trilith.cluster.admin.admin_pb2.CancelResponse,
         ],
@@ -434,6 +454,10 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
             trilith.cluster.admin.admin_pb2.ExpireResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            trilith.cluster.admin.admin_pb2.ForgetRequest,
+            trilith.cluster.admin.admin_pb2.ForgetReport,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             trilith.cluster.admin.admin_pb2.CancelRequest,
             trilith.cluster.admin.admin_pb2.CancelResponse,
         ],
@@ -484,6 +508,9 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
 
     Expire: _AdminExpireType
     """Free every expired row now."""
+
+    Forget: _AdminForgetType
+    """Delete IDs for good, and list the data that remains. Idempotent."""
 
     Cancel: _AdminCancelType
     """Cancel an operation that is still waiting. Returns once it has ended, with the job unchanged."""
@@ -547,6 +574,10 @@ AdminAsyncStub: typing_extensions.TypeAlias = AdminStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ExpireRequest,
         trilith.cluster.admin.admin_pb2.ExpireResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.ForgetRequest,
+        trilith.cluster.admin.admin_pb2.ForgetReport,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.CancelRequest,
@@ -687,6 +718,14 @@ class AdminServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[trilith.cluster.admin.admin_pb2.ExpireResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ExpireResponse]]:
         """Free every expired row now."""
+
+    @abc.abstractmethod
+    def Forget(
+        self,
+        request: trilith.cluster.admin.admin_pb2.ForgetRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ForgetReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ForgetReport]]:
+        """Delete IDs for good, and list the data that remains. Idempotent."""
 
     @abc.abstractmethod
     def Cancel(

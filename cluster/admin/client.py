@@ -25,6 +25,7 @@ from trilith.cluster.admin.messages import encode_pause_target, encode_ranges, r
 from trilith.cluster.coordinator.reports import (
     Checkpoint,
     FailoverReport,
+    ForgetReport,
     JobStatus,
     Operation,
     PruneReport,
@@ -37,7 +38,7 @@ from trilith.ps.net.grpc_errors import FACTS_KEY, KIND_KEY, deserialize_error
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
     from trilith.base.errors import PsError
@@ -214,6 +215,12 @@ class AdminClient(CloseOnExit):
                 "deleted instead of only counted",
             )
         return dict(sorted(response.rows.items()))
+
+    def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
+        """Delete IDs of a categorical feature for good. Idempotent."""
+        request = pb.ForgetRequest(feature=feature, ids=ids, dry_run=dry_run)
+        response = self._call(self._stub.Forget, request, LONG_S, changes=not dry_run)
+        return report_from_proto(ForgetReport, response)
 
     def cancel(self, name: str | None = None) -> Operation:
         """Cancel a waiting operation by name, or the only running operation if `name` is None.

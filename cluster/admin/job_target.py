@@ -18,6 +18,7 @@ from trilith.cluster.coordinator.operations.rollback import (
     prepare_rollback,
     roll_back,
 )
+from trilith.cluster.coordinator.reports import ForgetReport
 from trilith.cluster.coordinator.status import job_status, training_state
 from trilith.job.errors import ClusterError
 from trilith.ps.features import resolve_fid, resolve_slot
@@ -53,6 +54,8 @@ T = TypeVar("T")
 
 # How long resharding waits for other operations once there is capacity for the new shards.
 _LONG_TURN_S = 600.0
+# How long a deletion waits for the shards and replicas. It continues afterward.
+_FORGET_S = 20.0
 
 
 class JobTarget:
@@ -215,6 +218,25 @@ class JobTarget:
         return self._run_operation(
             operation_names.EXPIRE, expire, journal.summarize_expiry, is_alone=True
         )
+
+    def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
+        """Delete IDs without waiting for other operations. The log does not get the IDs."""
+        from trilith.cluster.admin.deletion_requests import remaining_data, resolve_ids
+        from trilith.cluster.coordinator.operations.forgetting import forget
+
+        self._check_running("forget")
+        job, model = self._job, describe_model(self._job.layout.specs)
+        resolved = resolve_ids(model, feature, ids)
+        count = sum(map(len, resolved.values()))
+        checkpoints = [] if job.plan.store is None else self.checkpoints()
+        is_complete = not dry_run and self._journal.record(
+            f"forget {count:,} ID(s) of {feature}",
+            partial(forget, job, resolved, _FORGET_S),
+            lambda is_done: "deleted" if is_done else "saved",
+        )
+        others = self._coordinator.models.names[1:]
+        remaining = tuple(remaining_data(model, feature, checkpoints, others, job.plan))
+        return ForgetReport(dry_run, feature, count, is_complete, remaining)
 
     def cancel(self, name: str | None = None) -> Operation:
         cancelled = self._operations.cancel(name)

@@ -193,6 +193,13 @@ class AdminService(pb_grpc.AdminServicer):
 
         return self._run_operation("expire", context, handle_request, dry_run=request.dry_run)
 
+    def Forget(self, request: pb.ForgetRequest, context: grpc.ServicerContext) -> pb.ForgetReport:  # noqa: N802
+        def handle_request() -> pb.ForgetReport:
+            report = self._target.forget(request.feature, [*request.ids], dry_run=request.dry_run)
+            return report_to_proto(pb.ForgetReport, report)
+
+        return self._run_operation("forget", context, handle_request, dry_run=request.dry_run)
+
     def Cancel(  # noqa: N802
         self, request: pb.CancelRequest, context: grpc.ServicerContext
     ) -> pb.CancelResponse:

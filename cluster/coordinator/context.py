@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.compatibility import CodeVersionCheck
+    from trilith.cluster.coordinator.deletions import DeletionList
     from trilith.cluster.coordinator.fanout import Fanout
     from trilith.cluster.coordinator.fleet import Fleet
     from trilith.cluster.coordinator.leaders import LeaderRegistry
@@ -163,6 +164,7 @@ class CoordinatorContext:
     layout: ShardLayout
     publishing: Publishing
     lifecycle: Lifecycle
+    deletions: DeletionList
 
     @property
     def term(self) -> int:

@@ -21,6 +21,7 @@ from trilith.cluster.coordinator.context import (
     Publishing,
     ShardLayout,
 )
+from trilith.cluster.coordinator.deletions import DeletionList
 from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
 from trilith.cluster.coordinator.history import HistorySwitch
@@ -45,6 +46,8 @@ from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.cluster.coordinator.withdrawals import WithdrawalList
 from trilith.job.recipe.delay import delayed_examples_folder
+from trilith.ps.store.deletions import read_deletions
+from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.worker.state import read_worker_state
@@ -170,6 +173,7 @@ class Coordinator:
             layout=ShardLayout(recovery.specs),
             publishing=Publishing(),
             lifecycle=Lifecycle(notify),
+            deletions=DeletionList(store, plan.examples.features),
         )
         self.models = ServedModelSet(self.job)
         self.withdrawals = WithdrawalList(self.job)
@@ -193,6 +197,12 @@ class Coordinator:
         self._close_lock = threading.Lock()
         store.start_writer(recovery.specs, recovery.chains, recovery.manifest)
         try:
+            self.job.deletions.current = store.read_deletions()
+            if start is not None:
+                inherited = read_deletions(open_location(start.url)).ids
+                self.job.deletions.change(lambda deletions: deletions.with_ids(inherited))
+            resumed = None if recovery.is_new else recovery.manifest
+            self.job.deletions.prepare_return_to(0 if resumed is None else resumed.at.epoch)
             if recovery.manifest is not None:
                 if start is None:
                     self._restore_stream(recovery.manifest, (resume_from or ResumeSpec()).reset)
@@ -243,6 +253,7 @@ class Coordinator:
             "supervise": self.supervisor.run,
             "deal": partial(self.supervisor.run_assignment_loop, must_wait),
             "watch": self.supervisor.run_watch_loop,
+            "purge": self.schedule.purge_loop,
         }
         if self.plan.store is not None:
             threads |= {"commit": self.schedule.checkpoint_loop, "lease": self.schedule.lease_loop}
@@ -344,6 +355,8 @@ class Coordinator:
         try:
             if self._training.has_unusable_data:
                 return job.store.newest
+            if to_end:
+                self.schedule.purge_deleted_ids()  # a short run ends before the loop's turn
             with self.operations.track_shutdown("stop") as requested:
                 self._last_checkpoint.commit(requested, to_end=to_end)  # 1
         finally:
@@ -397,6 +410,7 @@ class Coordinator:
             recovery = plan_recovery(
                 self.plan, store, ResumeSpec(), successor=self._is_successor, damaged=damaged
             )
+            job.deletions.prepare_return_to(0)
             job.epochs.record(recovery.newest)
             store.replace_chains(recovery.chains)
             store.resume_from(recovery.manifest)

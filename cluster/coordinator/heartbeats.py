@@ -75,6 +75,7 @@ class HeartbeatHandler:
             routing_table,
             assignment=assignment,
             barrier=job.barrier.request_id,
+            deletions=job.deletions.current,  # read after the barrier, whose end must bring them
             state_request=self._checkpoints.state_request,
             wait=self._checkpoints.is_cutting,
             beat_s=heartbeat_interval_s(job.fleet.workers),
@@ -91,6 +92,7 @@ class HeartbeatHandler:
             empty = RoutingTable(routing_table.version, (None,) * routing_table.shard_count)
             return DesiredReplicaState(empty, stop=self.ending)
         job.members.record_replica(heartbeat)
+        deletions = job.deletions.current
         return DesiredReplicaState(
             routing_table,
             publishing=job.publishing.is_enabled,
@@ -102,6 +104,7 @@ class HeartbeatHandler:
             models=self._models.models_for_replica(heartbeat.models),
             checkpoint=job.publishing.checkpoint,
             other_checkpoints=job.publishing.others,
+            deletions=deletions if deletions.version > heartbeat.deletions_version else None,
         )
 
     def _check_not_replaced(self) -> None:

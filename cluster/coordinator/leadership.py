@@ -268,6 +268,7 @@ class LeaderElector:
                 f"{instance.name} cannot become the shard's leader: it has applied a rollback that was "
                 "never committed"
             )
+        job.deletions.send_to(instance.port)
         leader = Leader(shard, status.address, generation)
         job.leaders.put(shard, ShardLeader(leader, instance, status.process))  # 6
         job.fleet.request_heartbeat()

@@ -175,6 +175,27 @@ class PruneReport:
 
 
 @dataclass(frozen=True, slots=True)
+class RemainingData:
+    """A place that may still hold data of deleted IDs, the event that ends this, and its time if known."""
+
+    kind: str
+    what: str
+    until: str
+    retention_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ForgetReport:
+    """The result of deleting IDs. Unless it `is_complete`, a shard or replica may still have their rows."""
+
+    dry_run: bool
+    feature: str
+    ids: int
+    is_complete: bool
+    remaining: Sequence[RemainingData]
+
+
+@dataclass(frozen=True, slots=True)
 class RollbackReport:
     """The effect of a rollback, or its expected effect in a dry run.
 

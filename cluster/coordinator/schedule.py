@@ -27,6 +27,8 @@ _LEAST_PAUSE_S = 0.005
 # An idle job publishes a version after this long. By default its checkpoints come sooner, and publish one each.
 # Shards publish on their own after 2 s.
 _IDLE_SEAL_S = 1.2
+# Each purge pauses the workers and commits a checkpoint, so deletions are gathered for this long.
+_PURGE_S = 0.5
 
 
 class IntervalTimer:
@@ -115,6 +117,28 @@ class Schedule:
                 self._checkpoints.commit(is_wanted=is_wanted)
 
         self._run_periodically(min(every_s, _RENEW_S), commit)
+
+    def purge_loop(self) -> None:
+        """Complete the pending deletions of IDs, including those that a rollback has reopened."""
+        reported = None
+        while not self._job.lifecycle.stopped.wait(_PURGE_S):
+            error = self.purge_deleted_ids()
+            if error is not None and reported is None and not self._job.lifecycle.stopped.is_set():
+                self._job.notify(f"a deletion is not complete yet, and will be retried: {error}")
+            reported = error
+
+    def purge_deleted_ids(self) -> str | None:
+        """Try once to complete the pending deletions, and return any error."""
+        job = self._job
+        if (
+            job.deletions.current.pending
+            and job.leaders.has_all_leaders
+            and self._is_worth_saving(True)
+        ):
+            from trilith.cluster.coordinator.operations.forgetting import purge
+
+            return self._try_task(partial(purge, job, self._checkpoints))
+        return None
 
     def lease_loop(self) -> None:
         """Renew the checkpoint store lock regularly, even while a checkpoint takes minutes."""

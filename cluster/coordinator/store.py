@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoStoreError
 from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.ps.block.block import Cursor
+from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.store.serving_record import ServingRecord
 from trilith.ps.withdrawals import Withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.ps.deletions import Deletions
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.status import StoreStatus
     from trilith.ps.store.manifest import Manifest, ShardChain
@@ -60,6 +63,12 @@ class NoStore:
 
     def require_store(self, requested: str) -> CheckpointStore:
         raise NoStoreError(requested)
+
+    def read_deletions(self) -> Deletions:
+        return NO_DELETIONS
+
+    def save_deletions(self, deletions: Deletions) -> Deletions:
+        return replace(deletions, version=deletions.version + 1)
 
     def read_serving_record(self) -> ServingRecord:
         return ServingRecord()

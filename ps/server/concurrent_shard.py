@@ -191,10 +191,10 @@ class ConcurrentShard:
         return predictions
 
     @contextmanager
-    def borrow(self) -> Iterator[Shard]:
-        """Hold the lock while the caller trains the shard. Raises NotLeadingError unless this is the leader."""
+    def borrow(self, purpose: str = "per-example training") -> Iterator[Shard]:
+        """Hold the lock while the caller changes the shard. Raises NotLeadingError unless this is the leader."""
         with self._lock:
-            self._require_leader("per-example training")
+            self._require_leader(purpose)
             yield self._shard
 
     def copy_weights(self, most_rows: int) -> ShardWeights | None:

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Literal, Protocol
 from trilith.base.errors import ShardUnavailableError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
+    from trilith.base.arrays import U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.shard.spec import ShardSpec
@@ -180,6 +181,18 @@ class ShardPort(Protocol):
 
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
         """Remove all expired rows now, or only count them with dry_run. Return the counts by table."""
+        ...
+
+    def forget(self, term: int, fids: U64) -> None:
+        """Keep these keys out of all later model versions of this leader. Raises NotLeadingError."""
+        ...
+
+    def remove(self, term: int, tables: Collection[str], fids: U64) -> None:
+        """Remove rows from those of the tables that exist. Raises NotLeadingError."""
+        ...
+
+    def list_fids(self, tables: Collection[str]) -> U64:
+        """Return the keys in those of the tables that exist."""
         ...
 
     def digest(self) -> str:

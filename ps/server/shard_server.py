@@ -29,8 +29,9 @@ from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.store.opening import LazyStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
+    from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.row_order import RowOrder
@@ -294,6 +295,19 @@ class ShardServer(ShardAccess):
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
         self._accept_term(term)
         return self._get_shard("expiry").expire(dry_run=dry_run)
+
+    def forget(self, term: int, fids: U64) -> None:
+        self._accept_term(term)
+        with self._get_shard("a deletion").borrow("a deletion") as shard:
+            shard.forget(fids)
+
+    def remove(self, term: int, tables: Collection[str], fids: U64) -> None:
+        self._accept_term(term)
+        with self._get_shard("a deletion").borrow("a deletion") as shard:
+            shard.remove(tables, fids)
+
+    def list_fids(self, tables: Collection[str]) -> U64:
+        return self._get_shard("its keys").call_under_lock(lambda shard: shard.list_fids(tables))
 
     def digest(self) -> str:
         """Return a hash of the shard's state. Pulls and pushes wait meanwhile."""

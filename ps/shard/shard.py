@@ -39,7 +39,7 @@ from trilith.ps.table.budget import MemoryBudget
 from trilith.ps.table.checks import check_update
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor, TableDelta
@@ -74,6 +74,7 @@ class Shard:
         self._sealing_block: Block | None = None
         # The moving average of the number of pushes between a batch's pull and its push. Not saved.
         self.gradient_delay = 0.0
+        self._forgotten: U64 = np.empty(0, np.uint64)
 
     @property
     def cursor(self) -> Cursor:
@@ -276,6 +277,22 @@ class Shard:
             for name, table in self._tables.items()
         }
 
+    def forget(self, fids: U64) -> None:
+        """Remove these keys from all tables, now and before each model version. Checkpoints omit the list."""
+        self._forgotten = np.union1d(self._forgotten, fids)
+        self.remove(self._tables, fids)
+
+    def remove(self, tables: Collection[str], fids: U64) -> None:
+        """Remove rows from those of the tables that exist."""
+        for name in self._tables.keys() & tables:
+            self._tables[name].remove(fids)
+
+    def list_fids(self, tables: Collection[str]) -> U64:
+        """Return the keys in those of the tables that exist."""
+        names = self._tables.keys() & tables
+        parts = [rows.fids.copy() for name in names for rows in self._tables[name].export_pieces()]
+        return np.concatenate([np.empty(0, np.uint64), *parts])
+
     def count_expired(self, now_s: int) -> dict[str, int]:
         """Return the number of expired rows that have not been removed yet, by table."""
         return {name: table.count_expired(now_s=now_s) for name, table in self._tables.items()}
@@ -310,6 +327,7 @@ class Shard:
             )
         progress = self._progress
         after = progress.begin_epoch(epoch)
+        self.remove(self._tables, self._forgotten)
         self._state.remove_orphans()
         self._sealing_block = replace(
             new_header(self.spec, progress, self._tables, sealed_us, base=False),

@@ -36,6 +36,7 @@ class FileKind(IntEnum):
     DEFINITION = 6
     RETIRED = 7
     PARTITIONS = 8
+    DELETIONS = 9
     WITHDRAWALS = 10
 
 

@@ -12,6 +12,7 @@ withdrawals/v00000000008589934592.items        the withdrawn items; the highest 
 model.definition                               the job keys that concern the model
 stream.partitions                              where the job began to read a topic
 serving.models                                 the models to serve, and any pause or hold
+deletions/v00000000008589934592.ids            the deleted IDs; the highest version wins
 replicas.addresses                             the addresses of a cluster job's ready replicas
 guard.state                                    the guard's baseline of normal behavior
 waiting/…                                      what a replay served, until the labels arrive
@@ -37,6 +38,7 @@ IDENTITY = "store.identity"
 DEFINITION = "model.definition"
 PARTITIONS = "stream.partitions"
 SERVING = "serving.models"
+DELETIONS = "deletions"
 ADDRESSES = "replicas.addresses"
 LOCK = "store.lock"
 GUARD = "guard.state"
@@ -46,6 +48,7 @@ LAST_GOOD = "last-good"
 # The prefix of the other snapshots that keep the checkpoints which replicas serve during a pause or hold.
 HELD_BY = "held-by-"
 
+_DELETIONS = re.compile(rf"{DELETIONS}/v(\d{{20}})\.ids")
 _CURSOR = re.compile(r"e(\d{12})-g(\d{6,})\.(block|merged|base|commit)")
 _LEASE = re.compile(r"g(\d{6,})\.claim")
 _RETIRED = re.compile(rf"{RETIRED}/g\d{{12}}\.offsets")
@@ -116,6 +119,15 @@ def serving_snapshot_name(job: str, at: Cursor) -> str:
     return f"{HELD_BY}{job[:64].replace('.tmp-', '-tmp-')}_{at.epoch}"
 
 
+def deletions_name(version: int) -> str:
+    return f"{DELETIONS}/v{version:020d}.ids"
+
+
+def parse_deletions_version(name: str) -> int | None:
+    match = _DELETIONS.fullmatch(name)
+    return int(match[1]) if match else None
+
+
 def parse_fencing_token(name: str) -> int | None:
     """Parse the fencing token from a lease file's name, or return None for any other file."""
     found = _LEASE.fullmatch(name.rsplit("/", 1)[-1])
@@ -150,6 +162,8 @@ def is_store_file(name: str) -> bool:
         parse_snapshot(name),
     )
     expected = {IDENTITY, DEFINITION, PARTITIONS, LOCK, SERVING, GUARD, ADDRESSES}
+    if _DELETIONS.fullmatch(name):
+        return True
     if at is not None:
         expected.add(manifest_name(at))
         if shard is not None:

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.definition import read_definition
+from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.lease_record import check_lease_file
 from trilith.ps.store.names import (
     BLOCKS,
     DEFINITION,
+    DELETIONS,
     IDENTITY,
     LEASES,
     PARTITIONS,
@@ -172,6 +174,7 @@ class _Verification:
         self._run_check(DEFINITION, partial(read_definition, self.location))
         self._run_check(PARTITIONS, partial(read_partition_names, self.location))
         self._run_check(SERVING, partial(check_serving_record, self.location))
+        self._run_check(DELETIONS, partial(read_deletions, self.location))
 
     def verify_files(self, files: dict[str, int]) -> None:
         """Read and verify base snapshots and incremental change files. `files` maps names to sizes."""

@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
+    from trilith.model.features import FeatureSpec
     from trilith.ps.block.block import Block, Cursor
+    from trilith.ps.deletions import Deletions
+    from trilith.serving.replica.deleted_rows import DeletedRows
     from trilith.serving.replica.row_store import StoreFactory
     from trilith.serving.replica.shard_set import Owner
 
@@ -108,6 +111,7 @@ class Replica:
         self._clock = clock
         self._needed = frozenset(dense)
         self._prepare = prepare
+        self._deleted: DeletedRows | None = None
         self._window = StalenessWindow(4_096)
         self._apply_lock = threading.Lock()
         self.blocks_applied = 0
@@ -221,7 +225,21 @@ class Replica:
         mismatched arrays. If a table fills up midway, the version does not advance, and the update can be
         applied again.
         """
-        return self._apply_block(block, lambda shards: shards.apply(self._prepare(block)))
+        return self._apply_block(block, lambda shards: shards.apply(self._without_deleted(block)))
+
+    def _without_deleted(self, block: Block) -> Block:
+        return self._prepare(block if self._deleted is None else self._deleted.filter_block(block))
+
+    def forget(self, features: FeatureSpec, deletions: Deletions) -> None:
+        """Remove the rows of deleted IDs from the served weights and from all later ones."""
+        if not deletions.ids:
+            return
+        from trilith.serving.replica.deleted_rows import DeletedRows
+
+        with self._apply_lock:
+            self._deleted = self._deleted or DeletedRows()
+            self._deleted.add(features, deletions)
+            self._deleted.remove_from(self._published.shards)
 
     def _apply_block(self, block: Block, changed: Callable[[ShardSet], ShardSet]) -> bool:
         with self._apply_lock:
@@ -326,6 +344,8 @@ class Replica:
 
     def _publish(self, shards: ShardSet) -> list[Callable[[], None]]:
         """Atomically publish a shard set, and return the callbacks to run if the replica became ready."""
+        if self._deleted is not None:
+            self._deleted.remove_from(shards)
         before = self._published
         present = shards.loaded_shards()
         held = {key: weights for shard in present for key, weights in shard.dense.items()}

@@ -75,6 +75,10 @@ class ModelSet:
     def set_desired_models(self, wanted: ServedModels) -> None:
         """Set the desired models without blocking. Each loads in the background and serves once ready."""
         with self._lock:
+            if wanted.deletions.version > self._desired_models.deletions.version:
+                self._desired_models = replace(self._desired_models, deletions=wanted.deletions)
+                for model in self._followed.values():
+                    model.predictor.replica.forget(model.wanted.features, wanted.deletions)
             if (wanted.version, wanted.held) == (
                 self._desired_models.version,
                 self._desired_models.held,
@@ -127,6 +131,7 @@ class ModelSet:
 
     def _follow_model(self, model: FollowedModel) -> _FollowedModelState:
         replica = build_replica(model.specs, self._clock, make_model=model.make_model)
+        replica.forget(model.features, self._desired_models.deletions)
         predictor = Predictor(
             model.features, model.make_model, replica, self._clock, name=model.name
         )

@@ -5,12 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from trilith.ps.deletions import NO_DELETIONS
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.block.block import Cursor
+    from trilith.ps.deletions import Deletions
     from trilith.ps.shard.spec import ShardSpec
 
 
@@ -35,7 +38,7 @@ class ServedModels:
     """The models that a server should serve: the main model, other jobs' models, and their traffic shares.
 
     held: None while publishing is on. Otherwise, the checkpoints that other jobs' models must serve, by name.
-        A model without one keeps its weights. This changes independently of `version`.
+        A model without one keeps its weights. This and `deletions` change independently of `version`.
     """
 
     version: int
@@ -43,6 +46,7 @@ class ServedModels:
     shares: Mapping[str, float] = field(default_factory=dict)
     followed: tuple[FollowedModel, ...] = ()
     held: Mapping[str, Cursor] | None = None
+    deletions: Deletions = NO_DELETIONS
 
 
 @dataclass(frozen=True, slots=True)

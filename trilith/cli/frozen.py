@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -88,6 +89,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events_endpoint
     from trilith.job.opening.checkpoint import open_checkpoint
+    from trilith.ps.store.deletions import follow_deletions
     from trilith.ps.store.withdrawals import read_withdrawals
     from trilith.serving.errors import ConfigError
     from trilith.serving.sharded.part import NO_BUCKETS, Part
@@ -123,6 +125,8 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
         )
         replica = checkpoint.read_replica(clock, shared=config.is_multiprocess, buckets=buckets)
         with ExitStack() as ends:
+            forget = partial(replica.forget, checkpoint.spec.examples.features)
+            ends.enter_context(follow_deletions(lambda: checkpoint.location, forget))
             server: AnyServer | RowsServer
             if part is not None:
                 server = _serve_rows(replica, part, config, options.listen)

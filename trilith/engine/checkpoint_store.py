@@ -14,6 +14,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.status import StoreStatus
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.definition import Definition, write_definition
+from trilith.ps.store.deletions import read_deletions, write_deletions
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.lease_record import LeaseHolder
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.engine.warm_start import WarmStart
+    from trilith.ps.deletions import Deletions
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan
@@ -285,6 +287,16 @@ class CheckpointStore:
             f"store {redact_url(self.url)} has not responded for {silent_s:.0f} s; check that it is "
             "reachable. Training continues, and saving resumes when the store responds"
         )
+
+    def read_deletions(self) -> Deletions:
+        return read_deletions(self.location)
+
+    def save_deletions(self, deletions: Deletions) -> Deletions:
+        """Write the deletions, and return them as stored. Raises FencedError, StoreUnavailableError."""
+        self._lease.check()
+        stored = write_deletions(self.location, deletions, self.term)
+        self._lease.check()  # a successor may have read the previous version
+        return stored
 
     def read_serving_record(self) -> ServingRecord:
         """Read the record of the models that the job serves. Raises StoreError."""

@@ -16,6 +16,7 @@ from trilith.engine.warm_start import plan_warm_start, write_warm_start
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
@@ -29,9 +30,12 @@ from trilith.ps.withdrawals import WithdrawalChange
 from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.clock import Clock
     from trilith.job.model_spec import ModelSpec
     from trilith.job.opening.checkpoint import Checkpoint
+    from trilith.ps.shard.shard import Shard
     from trilith.ps.store.definition import Definition
     from trilith.ps.store.location import Location
 
@@ -50,6 +54,7 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     for shard in shards:  # the model may be saved to another store
         positions = load_retired_offsets(location, shard.positions())
         shard.finish_restore(replace(shard.current_header(), positions=positions))
+    _remove_deleted_ids(shards, spec, location, manifest)
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
     engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
     engine.withdrawals.current = engine.stored_withdrawals = read_withdrawals(location)
@@ -67,6 +72,7 @@ def warm_start_engine(
         location, memory_bytes = open_location(folder), CompactSection().memory_bytes
         manifest = write_warm_start(start, location, Cursor(1, 1), lambda _: None, memory_bytes)
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
+    _remove_deleted_ids(shards, spec, open_location(start.url), start.manifest)
     return Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
 
 
@@ -107,6 +113,8 @@ def save_engine_to_store(
             [ShardChain(shard_spec.shard, None, ()) for shard_spec in spec.shards],
             None,
         )
+        if (deletions := store.read_deletions()).ids:
+            store.save_deletions(deletions.as_of(0))  # this model may have their rows
         headers, n_bytes = {}, 0
         rows = dict.fromkeys((table.name for table in spec.shards[0].tables), 0)
         for shard in engine.shards:
@@ -145,6 +153,25 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     if (merged := stored.apply(changes)) is not stored:
         store.save_withdrawals(merged)
     engine.stored_withdrawals = current
+
+
+def _remove_deleted_ids(
+    shards: Sequence[Shard], spec: ModelSpec, location: Location, manifest: Manifest
+) -> None:
+    """Remove the rows of a store's deleted IDs from the shards of one of its checkpoints."""
+    if not (deletions := read_deletions(location).as_of(manifest.at.epoch)).ids:
+        return
+    from trilith.model import deleted_ids
+
+    features = spec.examples.features
+    items = [shard.list_fids(deleted_ids.ITEM_TABLES) for shard in shards]
+    users = deleted_ids.deleted_fids(features, deletions.pending)
+    for shard in shards:
+        shard.forget(deleted_ids.own_row_keys(features, deletions.ids))
+        for keys in deleted_ids.pair_row_keys(
+            users, items, [table.name for table in shard.spec.tables]
+        ):
+            shard.remove(deleted_ids.PAIR_TABLES, keys)
 
 
 def _record_count(manifest: Manifest) -> int:

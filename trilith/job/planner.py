@@ -194,7 +194,9 @@ def _build_job_config(
         actions="actions" if settings.join is None else settings.join.actions,
         has_separate_joiners=settings.join is not None and settings.join.joiners is not None,
         cluster=cluster,
-        open_join=None if settings.join is None else partial(open_join, job, workers=workers),
+        open_join=None
+        if settings.join is None
+        else partial(open_join, job, workers=workers, store_url=store.url if store else None),
         open_topic=impressions_producer_factory(job, errors),
         follow_model=partial(_describe_followed_model, host=job),
     )

@@ -33,6 +33,7 @@ from trilith.ingest.stream.events import (
     replace_bad_times,
 )
 from trilith.model.assembly.event_time import OffsetClock
+from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.stream import min_positions
 from trilith.worker.stream.aligned import TICKS_PER_PASS, BatchingRules, align_to_windows
 from trilith.worker.stream.batching import iter_batches, iter_slate_batches
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.event_times import TimedChunk
     from trilith.ingest.stream.events import EventChunk, LiveSource, Source
     from trilith.model.assembly.event_time import EventTimeSpec
+    from trilith.ps.deletions import Deletions
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.worker.stream.aligned import Windows
@@ -75,7 +77,7 @@ class StreamRequest:
 
     partitions: The partitions to read, by their names in the first pass.
     states: Each shard's stream offsets. Reading starts at the oldest.
-    skips: Offset ranges to leave out.
+    skips, deletions: The offset ranges and the IDs whose records to leave out.
     only_uneven: Read only the records that some shards have applied and others have not.
     is_over: Returns whether to end a live stream.
     windows: Aligns the stream with the streams of other workers, if there are any.
@@ -89,6 +91,7 @@ class StreamRequest:
     is_over: Callable[[], bool] = lambda: False
     windows: Windows | None = None
     until: Positions | None = None
+    deletions: Deletions = NO_DELETIONS
 
 
 class StreamReader:

@@ -11,6 +11,7 @@ from trilith.base.errors import SpecError, StoreUnavailableError
 from trilith.cluster.coordinator.reports import PruneReport, ReshardReport
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.deletions import read_deletions, write_deletions
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.lease import acquire_lease, current_holder
 from trilith.ps.store.lease_record import LeaseHolder
@@ -18,6 +19,7 @@ from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import (
     BASES,
     BLOCKS,
+    DELETIONS,
     IDENTITY,
     LEASES,
     LOCK,
@@ -60,6 +62,7 @@ _PARTS_OF_A_COPY = (
     f"{BASES}/",
     f"{RETIRED}/",
     f"{WITHDRAWALS}/",
+    f"{DELETIONS}/",
 )
 
 
@@ -184,6 +187,8 @@ def export(
                     done += len(piece)
                     lease.renew()
                     on_progress(done, total)
+        if (deletions := read_deletions(source).as_of(manifest.at.epoch)).ids:
+            write_deletions(destination, replace(deletions, version=0), lease.fencing_token)
         lease.check()
         encoded = encode_manifest(manifest)
         destination.write(manifest_name(manifest.at), [encoded])  # 3

@@ -27,12 +27,14 @@ from trilith.ps.state.counters import decode_counters
 from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
 from trilith.ps.store.checkpoint_reader import CheckpointReader, split_bucket_ranges
+from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.inspection import (
     counter_tables,
     embedding_tables,
     inspectable_state_tables,
     unexpired_mask,
 )
+from trilith.ps.store.rows import select_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -106,6 +108,7 @@ def export_parquet(
     files = table_file_names(manifest)
     read = [*files, *inspectable_state_tables(manifest)]
     counts = dict.fromkeys(files, 0)
+    deleted = _deleted_keys(source, manifest)
     with ExitStack() as stack:
         writers = {
             table: stack.enter_context(
@@ -120,6 +123,9 @@ def export_parquet(
         windows = list(split_bucket_ranges(3 * reader.size_bytes(), memory_bytes))
         for done, window in enumerate(windows, start=1):
             tables = reader.read_rows(*window, read)
+            for table, stored in tables.items():
+                if (is_deleted := np.isin(stored.fids, deleted)).any():
+                    tables[table] = select_rows(stored, np.flatnonzero(~is_deleted), np.arange(0))
             names = {name: tables.pop(name) for name in filter_name_tables(tables)}
             for table, rule in counter_tables(manifest).items():
                 if (rows := tables.pop(table, None)) is not None:
@@ -139,6 +145,23 @@ def export_parquet(
     destination.write(DESCRIPTION, [json.dumps(description, indent=2).encode()])
     written = destination.list()
     return len(written), sum(info.size for info in written)
+
+
+def _deleted_keys(source: Location, manifest: Manifest) -> U64:
+    """Return the keys that the store's deleted IDs have in the exported tables."""
+    ids, keys = read_deletions(source).ids, [np.empty(0, np.uint64)]
+    for feature in manifest.description.features or ():
+        column = dict(feature.settings).get("column", "")
+        if (
+            column in ids
+            and feature.slot is not None
+            and feature.kind in ("categorical", "multi_valued")
+        ):
+            from trilith.model.deleted_ids import label_count_keys
+
+            fids = ids[column] | np.uint64(feature.slot << _SLOT_BITS)
+            keys += [fids, label_count_keys(fids)]
+    return np.concatenate(keys)
 
 
 class _StatisticsFile:

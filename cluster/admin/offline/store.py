@@ -10,7 +10,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError
 from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
-from trilith.cluster.coordinator.reports import summarize_checkpoint
+from trilith.cluster.coordinator.reports import ForgetReport, summarize_checkpoint
 from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
 from trilith.ps.store.lease_record import active_lease, newest_lease, read_leases
@@ -19,7 +19,7 @@ from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from trilith.base.clock import Clock
@@ -219,6 +219,27 @@ class OfflineStore:
         pinned = CheckpointCatalog(self.location).take_inventory().pins.get(name)
         delete_snapshot(self.location, name, dry_run=dry_run)
         return SnapshotDeletion(dry_run, name, None if pinned is None else pinned.epoch)
+
+    def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
+        """Add IDs to the store's deletions, which readers of its model and the job's next run obey."""
+        from trilith.cluster.admin.deletion_requests import remaining_data, resolve_ids
+        from trilith.cluster.admin.offline.changes import hold_lease
+        from trilith.ps.store.deletions import read_deletions, write_deletions
+        from trilith.ps.store.serving_record import read_serving_record
+
+        location, newest = self.location, self.manifest(None)
+        resolved = resolve_ids(newest.description, feature, ids)
+        others = [source.name for source in read_serving_record(location).sources]
+        remaining = tuple(
+            remaining_data(newest.description, feature, self.checkpoints(), others, None)
+        )
+        if not dry_run:
+            with hold_lease(location, "forget", above=newest.at.generation) as lease:
+                deletions = read_deletions(location).with_ids(resolved)
+                write_deletions(location, deletions, lease.fencing_token)
+                lease.check()
+        count = sum(map(len, resolved.values()))
+        return ForgetReport(dry_run, feature, count, is_complete=False, remaining=remaining)
 
     def reshard(self, shards: int, *, dry_run: bool, on_progress: OnProgress) -> ReshardReport:
         """Write a copy of the newest checkpoint with a different number of shards."""

@@ -30,7 +30,7 @@ _CALL_TIMEOUT_S = 60.0
 
 def table_statuses(job: CoordinatorContext) -> list[TableStatus]:
     """Return each table's status, summed over all shards. Raises ShardUnavailableError."""
-    by_shard = _call_all_leaders(job, "tables", lambda port: port.tables())
+    by_shard = call_all_leaders(job, "tables", lambda port: port.tables())
     return [
         _merge_tables([mine[number] for mine in by_shard]) for number in range(len(by_shard[0]))
     ]
@@ -52,7 +52,7 @@ def inspect_slot(
     job: CoordinatorContext, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
 ) -> list[InspectedSlot]:
     """Summarize the embeddings of one feature across all shards. Raises the same errors as inspect_fid()."""
-    by_shard = _call_all_leaders(
+    by_shard = call_all_leaders(
         job, "inspect", lambda port: port.inspect_slot(slot, table, rows, order)
     )
     return [
@@ -66,7 +66,7 @@ def expire_rows(
 ) -> dict[str, int]:
     """Delete expired rows and count them by table. ShardUnavailableError may leave the work partly done."""
     freed: dict[str, int] = {}
-    for mine in _call_all_leaders(
+    for mine in call_all_leaders(
         job, "expire", lambda port: port.expire(job.term, dry_run=dry_run), requested
     ):
         for table, rows in mine.items():
@@ -74,7 +74,7 @@ def expire_rows(
     return freed
 
 
-def _call_all_leaders(
+def call_all_leaders(
     job: CoordinatorContext,
     what: str,
     ask: Callable[[ShardPort], R],

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.fleet import ShardInstance
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.engine.checkpoint_store import CheckpointStore
+    from trilith.ps.server.port import ShardServerStatus
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
 
@@ -242,13 +243,19 @@ def _activate_leaders(
     requested: WaitReporter,
 ) -> list[ShardLeader]:
     epoch = job.epochs.newest
+
+    def lead(_: int, process: InstanceProcess) -> ShardServerStatus:
+        status = process.instance.port.lead(job.term, generation, epoch=epoch)
+        job.deletions.send_to(process.instance.port)
+        return status
+
     answers = job.fanout.call_all(
         "lead",
         {
             shard: InstanceProcess(instance, instance.process)
             for shard, instance in enumerate(instances)
         },
-        lambda _, process: process.instance.port.lead(job.term, generation, epoch=epoch),
+        lead,
         _LEAD_S,
         requested,
     )

@@ -137,6 +137,7 @@ def _roll_back(
     ):
         began_s = job.clock.monotonic_s()
         present = commit_current_state(coordinator, requested)  # 2
+        job.deletions.prepare_return_to(target.at.epoch)
         stage = current_stream_stage(target.positions) or "history"
         manifest, generation, went = switch_to_checkpoint(
             coordinator, target, present, left_out, stage, requested

@@ -30,9 +30,11 @@ from trilith.job.errors import ClusterError
 from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.model.errors import ModelError
+from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.lease import current_holder
 from trilith.ps.store.names import LAST_GOOD
@@ -102,6 +104,7 @@ class WaitingProcess:
         self._withdrawals = Withdrawals()
         self._held_at: Cursor | None = None
         self._models = ServedModels(0, plan.name)
+        self._deletions = NO_DELETIONS
         self._reported: dict[str, str] = {}
         self._fleet: tuple[ReplicaCoordination, Connect] | None = None
 
@@ -168,6 +171,7 @@ class WaitingProcess:
         return DesiredReplicaState(
             _NO_LEADERS,
             publishing=held is None,
+            deletions=self._deletions,
             models=None if models.version == heartbeat.models.version else models,
             other_checkpoints={} if held is None else held.others,
         )
@@ -300,6 +304,7 @@ class WaitingProcess:
         """Load the list of served models from the store. If any model is unreadable, keep the previous list."""
         plan = self._plan
         try:
+            self._deletions = read_deletions(self._location, self._deletions)
             record = self._record = read_serving_record(self._location)
             is_known = record.version == self._models.version
             if is_known or plan.follow_model is None or plan.serve.is_multiprocess:

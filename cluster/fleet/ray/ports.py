@@ -73,6 +73,9 @@ class ActorPort:
     inspect_fid = _make_remote_method(ShardServer.inspect_fid, _POLL_S)
     inspect_slot = _make_remote_method(ShardServer.inspect_slot, _TURN_S)
     expire = _make_remote_method(ShardServer.expire, _TURN_S)
+    forget = _make_remote_method(ShardServer.forget, _TURN_S)
+    remove = _make_remote_method(ShardServer.remove, _TURN_S)
+    list_fids = _make_remote_method(ShardServer.list_fids, _TURN_S)
     digest = _make_remote_method(ShardServer.digest, _SAVE_S)
 
     def restore(

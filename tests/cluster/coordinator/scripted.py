@@ -19,6 +19,7 @@ from trilith.cluster.coordinator.context import (
     Publishing,
     ShardLayout,
 )
+from trilith.cluster.coordinator.deletions import DeletionList
 from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.leaders import LeaderRegistry, ShardLeader
 from trilith.cluster.coordinator.members import Members
@@ -102,6 +103,7 @@ class Job:
             Lifecycle(self.notify),
             CodeVersionCheck("code", self.notify),
         )
+        self.deletions = DeletionList(self.store, None)
         self.fanout = self.saving = Fanout()
         self.layout = ShardLayout(
             tuple(SimpleNamespace(model="ctr", shard=shard) for shard in range(shards))

@@ -181,6 +181,7 @@ def test_job_runs_only_needed_tasks_and_none_after_it_is_abandoned(
         world.cluster.plan = replace(world.cluster.plan, store=None)
     coordinator = world.start()
     assert {thread.name for thread in coordinator._threads} == {
+        "purge",
         "supervise",
         "deal",
         "watch",

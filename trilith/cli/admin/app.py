@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from trilith.cli.admin.exit_codes import EXIT_CODES
+from trilith.cli.admin.forget import forget
 from trilith.cli.admin.inspection import diff, inspect_app
 from trilith.cli.admin.operations import (
     cancel,
@@ -38,7 +39,7 @@ _STATUS, _OPERATIONS, _CHECKPOINTS = "Status", "Operations on a running job", "C
 for command in (status, top, tables):
     app.command(rich_help_panel=_STATUS)(command)
 app.add_typer(inspect_app, name="inspect", rich_help_panel=_STATUS)
-for command in (rollback, restore, reshard, scale, failover, pause, resume, expire, cancel):
+for command in (rollback, restore, reshard, scale, failover, pause, resume, expire, forget, cancel):
     app.command(rich_help_panel=_OPERATIONS)(command)
 app.add_typer(snapshot_app, name="snapshot", rich_help_panel=_CHECKPOINTS)
 app.command(rich_help_panel=_CHECKPOINTS)(diff)

@@ -12,6 +12,7 @@ how the examples are split, which a restart may change. So every example is writ
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -38,6 +39,8 @@ from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, SettingsEra
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live_source, as_retaining_source
+from trilith.ps.deletions import NO_DELETIONS
+from trilith.ps.store.deletions import follow_deletions
 
 if TYPE_CHECKING:
     import threading
@@ -55,6 +58,8 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import Source
     from trilith.model.assembly.catalog_updates import UpdateRule
     from trilith.model.assembly.event_time import EventTimeSpec
+    from trilith.ps.deletions import Deletions
+    from trilith.ps.store.location import Location
 
 logger = logging.getLogger(__name__)
 
@@ -96,6 +101,7 @@ class JoinPlan:
     event_time: Set if impressions have the job's time as a timestamp in another column. Updates then get it too.
     is_feed: Whether the copied records are marked as OUTSIDE.
     before_append: Receives the state of each commit before its examples are appended, and may raise.
+    store: Returns the job's checkpoint store. No examples are written for the IDs that it lists as deleted.
     """
 
     spec: JoinSpec
@@ -117,6 +123,7 @@ class JoinPlan:
     event_time: EventTimeSpec | None = None
     is_feed: bool = False
     before_append: Callable[[JoinState], None] | None = None
+    store: Callable[[], Location] | None = None
 
     @property
     def consumer_name(self) -> str:
@@ -134,6 +141,7 @@ class JoinerProcess(CloseOnExit):
     def __init__(self, plan: JoinPlan, clock: Clock | None = None) -> None:
         """Open the state folder and resume from it. Raises JoinStoreError if it is in use or out of date."""
         self._plan = plan
+        self._deletions = NO_DELETIONS
         self._clock = SystemClock() if clock is None else clock
         # Finite streams are joined chunk by chunk, so that the order of the examples does not depend on timing.
         is_live = all(
@@ -199,13 +207,19 @@ class JoinerProcess(CloseOnExit):
 
         Raises SourceError, SinkError or JoinStoreError. A restart resumes from the last commit.
         """
-        while not stop.is_set() and self.process_next_chunk():
-            if tell is not None:
-                tell()
+        store = self._plan.store
+        with nullcontext() if store is None else follow_deletions(store, self.forget):
+            while not stop.is_set() and self.process_next_chunk():
+                if tell is not None:
+                    tell()
         self.commit()
         self._store.clear_pending_examples()
         self._commit_source_offsets()
         return self.counts
+
+    def forget(self, deletions: Deletions) -> None:
+        """Write no more examples of these IDs, not even for waiting impressions. Thread-safe."""
+        self._deletions = deletions
 
     def process_next_chunk(self) -> bool:
         """Read the next chunk of input, and join and commit if it is time. Return False once both streams end."""
@@ -299,6 +313,11 @@ class JoinerProcess(CloseOnExit):
             self._join_buffered(BEFORE_ALL)
         changes, joiner = self._changes, self._joiner
         examples = concat_batches(changes.examples) if changes.examples else None
+        if examples is not None and self._deletions.ids:
+            from trilith.model.deleted_ids import deleted_record_mask
+
+            is_kept = ~deleted_record_mask(examples, self._deletions.ids)
+            examples = filter_rows(examples, is_kept) if is_kept.any() else None
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
         state = replace(
             self._state,

@@ -22,6 +22,7 @@ from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
 from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
@@ -105,6 +106,7 @@ class Checkpoint:
         """Replace a replica's weights with those of the checkpoint."""
         location, source, specs = self.location, self.manifest, self.shard_specs()
         damaged: set[str] = set()
+        replica.forget(self.spec.examples.features, read_deletions(location))
         while True:
             try:
                 replica.reshard(

@@ -18,10 +18,11 @@ from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import join_bypass_rule, resolve_event_time
 from trilith.job.recipe.recommender import feed_event_reader, is_labeled_recommender
 from trilith.job.recipe.state import counter_record_columns
-from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.ps.store.opening import LazyStore, open_location
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -137,12 +138,13 @@ def open_join(
     *,
     follow: bool = True,
     workers: int | None = None,
+    store_url: str | None = None,
 ) -> Iterator[JoinPlan]:
     """Open a joiner's streams. Raises JobFileError, SourceError, SinkError, JoinSpecError or JoinStoreError.
 
     part: The 0-based index of this joiner among `parts`.
     follow: Wait for new records. Otherwise all windows close at the end of the streams.
-    workers: The number of training workers, or None for the job file's number.
+    workers, store_url: The number of training workers and the checkpoint store, or None for the job file's.
     """
     from trilith.ingest.joiner.process import JoinPlan, joiner_consumer_name
     from trilith.ingest.joiner.store import read_saved_state
@@ -173,6 +175,7 @@ def open_join(
     saved = read_saved_state(state / consumer)
     own = _JoinerPartSettings(part, parts, follow, partitions, state / consumer, saved)
     opened = _open_log_streams if section.kafka is None else _open_kafka_streams
+    url = store_url or (settings.store and url_or_path(settings.store.url, job.document.folder))
     with opened(job, section, errors, own) as streams:
         yield JoinPlan(
             spec,
@@ -194,6 +197,7 @@ def open_join(
             event_time=_logged_event_time(job, errors),
             is_feed=is_labeled_recommender(job),
             before_append=streams.before_append,
+            store=LazyStore(partial(open_location, url), consumer) if url else None,
         )
 
 

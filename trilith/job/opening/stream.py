@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import ReadFailures, Source
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
-    from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Span, Stage
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.counts import Counting
@@ -82,10 +81,10 @@ def open_stream(
 
             prepared = check_determinism(prepared, plan.examples.features)
         if _may_have_count_weights(plan):
-            counting = _make_repeat_counting(plan, clock, request.skips, request.partitions)
+            counting = _make_repeat_counting(plan, clock, request)
             prepared = counting.apply_to(prepared)
         if plan.train.replay is not None:
-            earlier = partial(_reread_examples, plan, clock, request.skips)
+            earlier = partial(_reread_examples, plan, clock, request)
             prepared = with_replays(prepared, plan.train.replay, earlier)
         if number:
             prepared = (batch.mark_already_trained(0) for batch in prepared)
@@ -135,8 +134,20 @@ def iter_passes(
             stop=_record_limit(plan, len(existing), partitions, place),
             only_uneven=request.only_uneven,
         )
-        skips = skipped_ranges_in_pass(request.skips, number)
-        yield number, drop_skipped_records(stream, skips, plan.examples.unskipped_rule)
+        yield number, _drop_unwanted(stream, plan, request, number)
+
+
+def _drop_unwanted(
+    stream: Iterator[MicroBatch], plan: Plan, request: StreamRequest, number: int
+) -> Iterator[MicroBatch]:
+    """Drop the skipped ranges of pass `number`, and the records of deleted IDs."""
+    skips = skipped_ranges_in_pass(request.skips, number)
+    stream = drop_skipped_records(stream, skips, plan.examples.unskipped_rule)
+    if not request.deletions.ids:
+        return stream
+    from trilith.worker.stream.deleted_records import drop_deleted_records
+
+    return drop_deleted_records(stream, plan.examples, request.deletions.ids)
 
 
 def _records_in_pass(at: Positions, number: int) -> int:
@@ -242,15 +253,13 @@ def _may_have_count_weights(plan: Plan) -> bool:
     return plan.examples.weight is not None and plan.examples.weight.counts is not False
 
 
-def _make_repeat_counting(
-    plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str]
-) -> Counting:
+def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> Counting:
     """Return the repeats of a job with weights. A source that can be live has no second reader."""
     from trilith.worker.stream.counts import Counting
 
     examples, model = plan.examples, Pipeline.from_model(plan.make_model())
     assert examples.weight is not None  # noqa: S101  # the caller checks it
-    source, stage = source_for_partitions(plan.source, partitions)
+    source, stage = source_for_partitions(plan.source, request.partitions)
     is_bandit = hasattr(model.core, "uncertainty")  # it filters each batch by example
     is_stepwise = plan.train.grain != "example" and not is_bandit
     is_finite, is_fake = not isinstance(source, LiveSource), model.loss.name.startswith("fake")
@@ -264,7 +273,7 @@ def _make_repeat_counting(
     def read_span(span: Span) -> list[PreparedBatch]:
         found: list[PreparedBatch] = []
         with suppress(SourceError):  # the stream's own reader raises it at that offset
-            found.extend(_reread_span(plan, clock, skips, span))
+            found.extend(_reread_span(plan, clock, request, span))
         return found
 
     is_timed, reads = not isinstance(examples.event_time, OffsetClock), is_finite and is_possible
@@ -272,7 +281,9 @@ def _make_repeat_counting(
     return Counting(examples.weight, reader, is_timed, is_stepwise, is_possible, size)
 
 
-def _reread_span(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Iterator[PreparedBatch]:
+def _reread_span(
+    plan: Plan, clock: Clock, request: StreamRequest, span: Span
+) -> Iterator[PreparedBatch]:
     """Yield the batches of a range of stream offsets, which are also their places. Raises SourceError."""
     number = pass_number(span.partition)
     source, _ = source_for_partitions(plan.source, [strip_pass_suffix(span.partition)])
@@ -280,14 +291,12 @@ def _reread_span(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Iterator
     stream = _make_stream_reader(
         plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
     ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
-    yield from prepare_batches(
-        drop_skipped_records(stream, skipped_ranges_in_pass(skips, number)), plan.examples, clock
-    )
+    yield from prepare_batches(_drop_unwanted(stream, plan, request, number), plan.examples, clock)
 
 
-def _reread_examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
+def _reread_examples(plan: Plan, clock: Clock, request: StreamRequest, span: Span) -> Batch:
     """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
-    batches = [prepared.batch for prepared in _reread_span(plan, clock, skips, span)]
+    batches = [prepared.batch for prepared in _reread_span(plan, clock, request, span)]
     if not batches:
         raise SourceError(span.partition, span.begin, "the source no longer holds these records")
     return concat_batches(batches)

@@ -58,8 +58,12 @@ class AttributeEnricher(Enricher):
     def id_columns(self) -> tuple[str, ...]:
         return (*super().id_columns, *(cross.name for cross in self.crosses))
 
+    @property
+    def salted_keys(self) -> Sequence[tuple[str, np.uint64]]:
+        return [*map(attribute_owner_and_salt, self.features)]
+
     def keys(self, examples: Examples) -> Keys:
-        return examples.keys([*map(attribute_owner_and_salt, self.features)])
+        return examples.keys(self.salted_keys)
 
     def _recompute_crosses(self, columns: dict[str, FidColumn]) -> None:
         for cross in self.crosses:

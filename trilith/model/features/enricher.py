@@ -150,6 +150,11 @@ class Enricher(ABC):
         return False
 
     @property
+    def salted_keys(self) -> Sequence[tuple[str, np.uint64]]:
+        """All keys that this enricher may pass to Examples.keys(), so that an ID's rows can be deleted."""
+        return ()
+
+    @property
     def id_columns(self) -> tuple[str, ...]:
         """The names of the categorical features that this enricher fills in."""
         return tuple(feature.name for feature in self.features if isinstance(feature, FidFeature))

@@ -30,7 +30,7 @@ from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
 from trilith.ps.merge_rules import AppendLatest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
     from typing import Self
 
     from trilith.base.arrays import F32, U64
@@ -126,8 +126,12 @@ class Histories(Enricher):
     def key_features(self) -> list[str]:
         return [feature.by for feature in self.features]
 
+    @property
+    def salted_keys(self) -> Sequence[tuple[str, np.uint64]]:
+        return [(feature.by, _salt(feature)) for feature in self.features]
+
     def keys(self, examples: Examples) -> Keys:
-        return examples.keys([(feature.by, _salt(feature)) for feature in self.features])
+        return examples.keys(self.salted_keys)
 
     def merged_history(self, feature: History, owners: U64, pull: Pull) -> FidColumn:
         """Return one example's history, with the latest items of all `owners`, which are IDs of `feature.by`."""

@@ -1,0 +1,63 @@
+"""Delete IDs from a running job, and purge their rows from its shards (docs/design/state.md#deletions)."""
+
+from __future__ import annotations
+
+from operator import methodcaller
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import JobBusyError
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.members import HEARD_WITHIN_S
+from trilith.cluster.coordinator.operations.inspection import call_all_leaders
+from trilith.model.deleted_ids import ITEM_TABLES, PAIR_TABLES, deleted_fids, pair_row_keys
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import U64
+    from trilith.cluster.coordinator.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.context import CoordinatorContext
+
+_PAUSE_WORKERS_S = 30.0
+_POLL_S = 0.05
+
+
+def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bool:
+    """Save a deletion. Return whether the shards and reachable replicas have completed it within `wait_s`."""
+    job.deletions.change(lambda deletions: deletions.with_ids(ids))
+    version, by_s = job.deletions.current.version, job.clock.monotonic_s() + wait_s
+    job.fleet.request_heartbeat()
+    while job.deletions.current.pending or any(
+        beat.deletions_version < version for beat in job.members.replica_heartbeats(HEARD_WITHIN_S)
+    ):
+        if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.wait(_POLL_S):
+            return False
+    return True
+
+
+def purge(job: CoordinatorContext, checkpoints: Checkpoints) -> None:
+    """Remove the rows of the pending IDs. After an error or a change of leaders, they stay pending.
+
+    1. Remove the IDs' own rows.
+    2. Pause the workers once, after which none has a record of these IDs in flight.
+    3. Remove the IDs' pairs with all items.
+    4. Commit a checkpoint, and save its epoch with the IDs.
+
+    Blocking checkpoints keeps a step apart from rollbacks and resharding.
+    """
+    pending, leaders = job.deletions.current.pending, job.leaders.routing_table.version
+    with checkpoints.block_checkpoints():
+        call_all_leaders(job, "forget", job.deletions.send_to)  # 1
+    with paused_workers(job, "forget", _PAUSE_WORKERS_S):  # 2
+        pass
+    items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))
+    tables = [table.name for table in job.layout.specs[0].tables]
+    for keys in pair_row_keys(deleted_fids(job.plan.examples.features, pending), items, tables):
+        with checkpoints.block_checkpoints():  # 3
+            call_all_leaders(job, "forget", methodcaller("remove", job.term, PAIR_TABLES, keys))
+    with checkpoints.block_checkpoints():  # 4
+        if job.lifecycle.stopped.is_set():
+            raise JobBusyError("forget: the job has stopped")
+        epoch = checkpoints.seal() if job.plan.store is None else checkpoints.commit_all().at.epoch
+        if job.leaders.routing_table.version == leaders:
+            job.deletions.change(lambda deletions: deletions.with_ids(pending, epoch))

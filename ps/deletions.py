@@ -1,0 +1,53 @@
+"""The IDs that a job has deleted for good (docs/design/state.md#deletions)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import U64, Bool
+
+
+@dataclass(frozen=True, eq=False)
+class Deletions:
+    """An immutable list of deleted IDs, by the column that holds them, so that it applies to any model.
+
+    ids: Sorted identities, the low 48 bits of feature IDs. version: Rises with each saved change.
+    purged_at: For each ID, the epoch from which checkpoints lack all its rows, or 0 if there is none yet.
+    """
+
+    ids: dict[str, U64] = field(default_factory=dict)
+    purged_at: dict[str, U64] = field(default_factory=dict)
+    version: int = 0
+
+    @property
+    def pending(self) -> dict[str, U64]:
+        """The IDs that may still have rows in the newest checkpoint."""
+        return {name: self.ids[name][at == 0] for name, at in self.purged_at.items() if 0 in at}
+
+    def with_ids(self, added: Mapping[str, U64], purged_at: int = 0) -> Deletions:
+        """Return a copy that lists these IDs, with this epoch."""
+        ids, epochs = dict(self.ids), dict(self.purged_at)
+        for name, new in added.items():
+            ids[name], first = np.unique(np.append(new, ids.get(name, new[:0])), return_index=True)
+            epochs[name] = np.append(np.full_like(new, purged_at), epochs.get(name, new[:0]))[first]
+        return Deletions(ids, epochs, self.version)
+
+    def as_of(self, epoch: int) -> Deletions:
+        """Return a copy in which the IDs that the checkpoint `epoch` may hold are pending."""
+        epochs = {name: at * (at <= epoch) for name, at in self.purged_at.items()}
+        return replace(self, purged_at=epochs)
+
+
+NO_DELETIONS = Deletions()
+
+
+def is_among(values: U64, ascending: U64) -> Bool:
+    """Return a mask of the values that a sorted, nonempty array has."""
+    mask: Bool = ascending.take(ascending.searchsorted(values), mode="clip") == values
+    return mask
