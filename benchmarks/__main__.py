@@ -52,6 +52,7 @@ NAMES = (
     "recommend",
     "recommender",
     "feed_requests",
+    "catalog",
 )
 DEADLINE_S = 900.0
 # To end servers, and remove files.

@@ -53,10 +53,10 @@ class Shop(Site):
     def catalog(items, at_s):
         return [{"item": item, "author": item % 7, "event_ts_us": at_s * 10**6} for item in items]
 
-    def show(self, *, is_bad=False):
-        """Send a window of impressions, and wait until it is saved. A bad one has new items and inverted labels."""
+    def show(self, *, is_bad=False, new_items=()):
+        """Send a window of impressions, and wait until it is saved. A bad one has inverted labels."""
         begin_s = BEGIN_S + self.windows * WINDOW_S
-        records = self.catalog(range(200, 220), begin_s) if is_bad else []
+        records = self.catalog(new_items, begin_s)
         for user in range(USERS):
             at_us = (begin_s + user * WINDOW_S // USERS) * 10**6
             for at, item in enumerate(self.random.choice(200, 8, replace=False).tolist()):
@@ -112,7 +112,6 @@ def test_a_rollback_restores_the_slates_and_resharding_keeps_them(tmp_path):
         assert shop.published() == slates
         target.reshard(3, dry_run=False)
         assert shop.published() == slates
-        # The items of the skipped records are new again.
         shop.post(EVENTS, shop.catalog(range(200, 220), BEGIN_S + 4 * WINDOW_S))
         shop.show()
         assert shop.published()[0][0] == 220
@@ -129,13 +128,17 @@ def test_replicas_serve_the_last_good_slates_during_an_alarm(tmp_path):
             # The guard must record this checkpoint, not one from the middle of the window.
             polled_s = run.target._guard._polled_s
             until(lambda: run.target._guard._polled_s > polled_s, "the guard polls")  # noqa: B023
-        shop.show(is_bad=True)
+        shop.show(is_bad=True, new_items=range(200, 220))
         epoch = until_held(run)
         [good] = (
             checkpoint for checkpoint in run.target.checkpoints() if checkpoint.epoch == epoch
         )
         assert shop.slates() == versions[good.event_ts_us]
+        best = shop.slates()[-1][1][0]
+        shop.post("/v1/items/withdraw", {"items": [best]})
+        until(lambda: best not in shop.eligible_items("new"), "the withdrawal holds in the alarm")
         while guard_of(run).state == "holding":
             shop.show()
         assert run.target.status().skips
-        assert shop.published()[0][0] == 200
+        until(lambda: shop.published()[0][0] == 220, "the skipped range's catalog updates are back")
+        assert shop.post("/v1/items/get", {"items": [best]})["items"][0]["state"] == "withdrawn"

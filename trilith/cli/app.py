@@ -53,6 +53,7 @@ _COMMANDS = {
     "promote": "models.promote",
     "warm-up": "warm_up.warm_up",
     "models": "models.models_app",
+    "items": "items.items_app",
     "job": "job.job_app",
     "events": "events.events_app",
 }

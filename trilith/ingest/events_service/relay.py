@@ -76,7 +76,7 @@ def publish_address(section: EventsServiceSection, address: str) -> None:
         logger.warning("cannot publish the events address; events.listen will be used: %s", error)
 
 
-def _published_address(folder: Path) -> str | None:
+def published_address(folder: Path) -> str | None:
     try:
         return (folder / ADDRESS_FILE).read_text().strip() or None
     except (OSError, UnicodeError):
@@ -185,7 +185,7 @@ class EventsRelay:
 
     def _find_connection(self) -> _Connection:
         section = self._section
-        target = self._target or _published_address(section.folder) or section.listen
+        target = self._target or published_address(section.folder) or section.listen
         with self._connect_lock:
             way = self._connection
             if way is None or (way.address.target != target and not self._closed.is_set()):

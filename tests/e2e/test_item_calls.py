@@ -1,0 +1,172 @@
+"""The item calls of a served feed, over HTTP and gRPC and on the command line."""
+
+import json
+import threading
+from contextlib import contextmanager
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+import trilith
+from tests.conditions import until
+from tests.e2e.serving import serving
+from tests.e2e.test_served_feed import Site
+from trilith.base.clock import SystemClock
+from trilith.base.errors import JobBusyError
+from trilith.cli.app import app
+from trilith.cluster.admin.offline.changes import export
+from trilith.job import load_job
+from trilith.job.opening.checkpoint import open_checkpoint
+from trilith.job.planner import resolve_plan
+from trilith.ps.store.opening import open_location
+from trilith.serving.recommend import served_items
+from trilith.serving.stored_withdrawals import follow_withdrawals
+
+pytestmark = pytest.mark.system
+
+ITEMS = {f"i{number}" for number in range(20)}
+ACTIONS = "/v1/events/actions"
+JOB = {
+    "job": "shop",
+    "source": {"format": "log", "path": "events/examples"},
+    "label": {"column": "click"},
+    "features": [
+        {"name": "user", "kind": "categorical"},
+        {"name": "item", "kind": "categorical"},
+        {"name": "brand", "kind": "categorical", "attribute_of": "item", "keep_names": True},
+        {"name": "stock", "kind": "numeric", "attribute_of": "item"},
+    ],
+    "model": {"kind": "recommender", "user": "user", "item": "item", "neighbors": 16},
+    "serve": {
+        "listen": "127.0.0.1:0",
+        "http": "127.0.0.1:0",
+        "impressions": {},
+        "recommend": {"item": "item", "available": "stock"},
+    },
+    "events": {"path": "events", "listen": "127.0.0.1:0"},
+    "join": {"labels": {"click": {"window": "10m"}}},
+    "store": {"url": "store"},
+    "status_page": "off",
+}
+
+
+class Shop(Site):
+    def __init__(self, run, job):
+        super().__init__(run.fleet.replica_processes[0].http_url)
+        self.run, self.job = run, job
+
+    def expect(self, items):
+        def offered():
+            request = {"k": 50, "will_report": True}
+            return set(self.web.send_unchecked("/v1/recommend", request).body.get("items", ()))
+
+        until(lambda: offered() == items, lambda: f"the items differ in {offered() ^ items}")
+
+    def command(self, name, *words, code=0):
+        target = ["--target", self.run.addresses[0]] if name in ("get", "sync") else []
+        result = CliRunner().invoke(
+            app, ["items", name, *map(str, [self.job, *words]), *target, "--json"]
+        )
+        assert result.exit_code == code, result.output
+        return json.loads(result.stdout)
+
+
+@contextmanager
+def shop_in(folder, **serve):
+    is_new = not (job := folder / "job.yaml").exists()
+    job.write_text(yaml.safe_dump(JOB | {"serve": JOB["serve"] | serve}))
+    with serving(resolve_plan(load_job(job), follow=True)) as run:
+        shop = Shop(run, job)
+        if is_new:
+            shop.post("/v1/items", [{"item": item, "brand": "acme", "stock": 3} for item in ITEMS])
+            shop.expect(ITEMS)
+        yield shop
+
+
+def test_withdrawals_outlive_a_pause_a_rollback_a_restart_and_an_export(tmp_path):
+    with shop_in(tmp_path) as shop:
+        target, stop = shop.run.target, threading.Event()
+        good = target.create_snapshot("good")
+        checkpoint = open_checkpoint(
+            shop.run.coordinator.plan, str(tmp_path / "store"), "good", print
+        )
+        frozen = checkpoint.predictor(SystemClock())
+        target.pause("training")
+        shop.post("/v1/items/withdraw", {"items": ["i0", "i1"]})
+        shop.post(ACTIONS, [{"item": "i2", "stock": 0}, {"item": "new"}])
+        # The model has a later value than this update.
+        shop.post(ACTIONS, {"item": "i3", "stock": 0, "event_ts_us": good.event_ts_us - 1})
+        shop.expect(expected := ITEMS - {"i0", "i1", "i2"})
+        follow_withdrawals(frozen, checkpoint.location, stop)
+        until(lambda: len(frozen.withdrawals.current.items) == 2, "a frozen server has them")
+        stop.set()
+        target.resume("training")
+        shop.expect(expected := expected | {"new"})
+        ends = target.create_snapshot("later").positions
+        skips = {name: ((good.positions[name], end),) for name, end in ends.items()}
+        target.rollback(good.epoch, skips, dry_run=False)
+    with shop_in(tmp_path, processes=2) as shop:
+        shop.expect(expected)
+        shop.post("/v1/items/restore", {"items": ["i0"]})
+        shop.post("/v1/items", {"item": "i2", "stock": None})
+        shop.expect(expected | {"i0", "i2"})
+    export(
+        checkpoint.location,
+        checkpoint.manifest,
+        open_location(str(tmp_path / "copy")),
+        on_progress=print,
+    )
+    assert set(trilith.load(tmp_path / "copy", job=shop.job).recommend(k=50).items) == ITEMS - {
+        "i1"
+    }
+
+
+def test_the_client_and_the_commands_change_and_read_items(tmp_path, monkeypatch):
+    with (
+        shop_in(tmp_path) as shop,
+        trilith.Client(shop.run.addresses, shop.run.events_address, timeout_s=60) as client,
+    ):
+        with pytest.raises(trilith.RecordsError, match="did you mean 'brand'"):
+            client.update_items({"item": "i0", "brnad": "x"})
+        client.update_items([{"item": "i0", "brand": None}, {"item": 7, "brand": "zeta"}])
+        client.withdraw_items(["i0", "i1", "i2"])
+        client.restore_items("i1")
+        shop.command("restore", "i2")
+        shop.command("update", "7", "8", "--set", "stock=2")
+        shop.expect(ITEMS - {"i0"} | {"7", "8"})
+        assert client.get_items("i0") == [
+            trilith.Item("i0", "withdrawn", {"brand": None, "stock": 3})
+        ]
+        assert shop.command("get", "7")["items"][0]["attributes"] == {"brand": "zeta", "stock": 2}
+
+        def fail(*_, **__):
+            raise JobBusyError("it is restarting")
+
+        monkeypatch.setattr(shop.run.coordinator.withdrawals, "change", fail)
+        assert "once they are trained on" in shop.post(ACTIONS, {"item": 8, "stock": 0})["warning"]
+        shop.expect(ITEMS - {"i0"} | {"7"})
+
+
+def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, monkeypatch):
+    monkeypatch.setattr(served_items, "_PAGE_ITEMS", 6)
+
+    def sync(items, *options, stock=1, code=0):
+        (tmp_path / "new.csv").write_text(
+            "item,brand,stock\n" + "".join(f"{item},,{stock}\n" for item in items)
+        )
+        return shop.command("sync", tmp_path / "new.csv", *options, code=code)
+
+    with shop_in(tmp_path) as shop:
+        shop.command("withdraw", "i0")
+        few = {"i1", "i2", "new"}
+        until(lambda: sync(few, "--dry-run")["withdrawn"] == 17, "the server lists its items")
+        assert "lacks 17 of the job's 19 items" in sync(few, code=2)["message"]
+        assert "plenty" in sync(few, "--yes", stock="plenty", code=1)["message"]
+        shop.expect(ITEMS - {"i0"})
+        report = sync(few, "--yes")
+        assert (report["added"], report["updated"], report["withdrawn"]) == (1, 2, 17)
+        shop.expect(few)
+        assert shop.command("get", "i1")["items"][0]["attributes"] == {"brand": None, "stock": 1}
+        sync(ITEMS, "--keep-missing")
+        shop.expect(ITEMS - {"i0"} | {"new"})

@@ -1,0 +1,256 @@
+"""The `trilith items` commands: change, withdraw, restore and read the items of a running job."""
+
+from __future__ import annotations
+
+import json
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from pathlib import Path  # noqa: TC003  # typer reads it
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.base.errors import SpecError
+from trilith.cli.admin import confirmation
+from trilith.cli.exit_codes import exit_on_error
+from trilith.cli.options import JobFile  # typer reads it
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.ingest.events_service.client import EventsClient
+    from trilith.serving.client import PredictClient
+
+_HELP = """Change, withdraw, restore and read the items that a running job recommends.
+
+The job file gives the addresses, tokens and TLS settings.
+
+\b
+Examples:
+  trilith items withdraw job.yaml lamp
+  trilith items sync job.yaml products.csv --dry-run
+"""
+# A server that is still loading a large catalog lists it only afterward.
+_TIMEOUT_S = 60.0
+_IDS_SHOWN = 5
+
+Items = Annotated[list[str], typer.Argument(metavar="ITEM...", help="The IDs of the items.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+Events = Annotated[
+    str | None, typer.Option(metavar="HOST:PORT", help="Address of the events service.")
+]
+Target = Annotated[str | None, typer.Option(metavar="HOST:PORT", help="Address of a server.")]
+
+items_app = typer.Typer(help=_HELP, no_args_is_help=True)
+
+
+@items_app.command()
+def update(
+    job: JobFile,
+    items: Items,
+    values: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set", metavar="K=V", help="Set an attribute, or with K= clear it. Repeatable."
+        ),
+    ] = None,
+    events: Events = None,
+    as_json: AsJson = False,
+) -> None:
+    """Add items, or change or clear their attributes. For a file of items, use sync --keep-missing.
+
+    \b
+    Examples:
+      trilith items update job.yaml lamp --set price=19 --set sale_price=
+    """
+    if not all("=" in text for text in values or ()):
+        raise typer.BadParameter("--set takes an attribute and its value, such as price=19")
+    attributes = dict(text.split("=", 1) for text in values or ())
+    with _connect(job, as_json=as_json) as served, served.events(events) as client:
+        client.update_items(attributes | {served.items.column: item} for item in items)
+    _show({"updated": len(items)}, as_json=as_json)
+
+
+@items_app.command()
+def withdraw(job: JobFile, items: Items, events: Events = None, as_json: AsJson = False) -> None:
+    """Remove items from all recommendations at once, until they are restored.
+
+    \b
+    Examples:
+      trilith items withdraw job.yaml lamp desk
+    """
+    with _connect(job, as_json=as_json) as served, served.events(events) as client:
+        client.withdraw_items(items)
+    _show({"withdrawn": len(items)}, as_json=as_json)
+
+
+@items_app.command()
+def restore(job: JobFile, items: Items, events: Events = None, as_json: AsJson = False) -> None:
+    """End the withdrawal of items.
+
+    \b
+    Examples:
+      trilith items restore job.yaml lamp
+    """
+    with _connect(job, as_json=as_json) as served, served.events(events) as client:
+        client.restore_items(items)
+    _show({"restored": len(items)}, as_json=as_json)
+
+
+@items_app.command()
+def get(job: JobFile, items: Items, target: Target = None, as_json: AsJson = False) -> None:
+    """Show the state and the attributes of items, as they are served.
+
+    \b
+    Examples:
+      trilith items get job.yaml lamp desk --json
+    """
+    with _connect(job, as_json=as_json) as served, served.servers(target) as client:
+        described = client.get_items(items)
+    if as_json:
+        typer.echo(json.dumps({"items": [*map(asdict, described)]}, indent=2))
+        return
+    for item in described:
+        typer.echo(f"{item.item}  {item.state}  {json.dumps(item.attributes, ensure_ascii=False)}")
+
+
+@items_app.command()
+def sync(
+    job: JobFile,
+    file: Annotated[Path, typer.Argument(help="A new export of the catalog.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the changes.")] = False,
+    keep_missing: Annotated[
+        bool, typer.Option("--keep-missing", help="Do not withdraw the items that the file lacks.")
+    ] = False,
+    ask_above: Annotated[
+        float,
+        typer.Option(
+            min=0, max=1, help="Ask before withdrawing more than this share of the items."
+        ),
+    ] = 0.1,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    events: Events = None,
+    target: Target = None,
+    as_json: AsJson = False,
+) -> None:
+    """Update the items in an export, and withdraw all others until an export has them again.
+
+    An empty cell clears its attribute. The whole file is checked before anything changes, and the command is safe to
+    repeat. It does not restore items that `trilith items withdraw` has removed.
+
+    \b
+    Examples:
+      trilith items sync job.yaml products.csv --dry-run
+      trilith items sync job.yaml new-prices.csv --keep-missing
+    """
+    import numpy as np
+
+    with _connect(job, as_json=as_json) as served:
+        exported = np.concatenate(
+            [
+                np.empty(0, np.int64),
+                *(served.items.to_updates(part).items for part in served.read(file, "checking")),
+            ]
+        )
+        served.status.update("listing the job's items")
+        with served.servers(target) as servers:
+            names = [*servers.list_items()]
+        known = served.items.identities(names)
+        missing = (
+            [] if keep_missing else [names[at] for at in np.flatnonzero(~np.isin(known, exported))]
+        )
+        updated = int(np.isin(exported, known).sum())
+        report = {"added": len(exported) - updated, "updated": updated, "withdrawn": len(missing)}
+        examples = f"such as {', '.join(missing[:_IDS_SHOWN])}"
+        if len(missing) > ask_above * len(names) and not (yes or dry_run):
+            served.status.stop()
+            _confirm(f"{file} lacks {len(missing):,} of the job's {len(names):,} items, {examples}")
+            served.status.start()
+        if not dry_run:
+            with served.events(events) as client:
+                client.update_items(
+                    record for part in served.read(file, "sending") for record in part
+                )
+                client.withdraw_items(missing, until_updated=True)
+    if as_json:
+        typer.echo(json.dumps({**report, "dry_run": dry_run, "withdrawn_items": missing}))
+    else:
+        prefix = "dry run, nothing was changed: " if dry_run else ""
+        typer.echo(prefix + _format_counts(report) + (f", {examples}" if missing else ""))
+
+
+class _ServedJob:
+    """A job file, with clients of the job's services. `status` is the progress line."""
+
+    def __init__(self, file: Path) -> None:
+        from trilith.cli.terminal.console import make_console
+        from trilith.ingest.events_service.item_records import ItemRecords
+        from trilith.job import load_job
+        from trilith.job.planner import resolve_job_config
+
+        self._job = load_job(file)
+        self._config = resolve_job_config(self._job, follow=True)
+        self.items = ItemRecords(self._config.examples)
+        self.status = make_console(stderr=True).status("calling the job", spinner="line")
+
+    def events(self, address: str | None) -> EventsClient:
+        from trilith.ingest.events_service.client import EventsClient
+        from trilith.ingest.events_service.relay import published_address
+        from trilith.job.opening.events import events_address
+
+        if (section := self._config.events) is None:
+            raise SpecError("the job has no events service; add events: {} to the job file")
+        address = address or published_address(section.folder) or section.listen
+        return EventsClient(events_address(section, address))
+
+    def servers(self, address: str | None) -> PredictClient:
+        from trilith.base.rpc.addresses import join_host_port
+        from trilith.base.rpc.certificates import internal_client_tls
+        from trilith.base.rpc.tokens import pick_internal_token
+        from trilith.cluster.admin.replica_addresses import replicas_from_store
+        from trilith.serving.client import PredictClient
+
+        serve, store = self._config.serve, self._config.store_url
+        addresses = [address or join_host_port(serve.host, serve.port)]
+        if address is None and store is not None:
+            with suppress(SpecError):  # only a job on a cluster lists its replicas
+                addresses = [*dict.fromkeys([*replicas_from_store(store)(), *addresses])]
+        token, tls = pick_internal_token(serve.tokens), internal_client_tls(serve.tls)
+        return PredictClient(addresses, timeout_s=_TIMEOUT_S, token=token, tls=tls)
+
+    def read(self, file: Path, step: str) -> Iterator[list[dict[str, Any]]]:
+        """Yield the items of an export in parts, and show the progress."""
+        from trilith.api.frames import as_records
+        from trilith.job.opening.catalog import read_catalog
+
+        count = 0
+        for batch in read_catalog(self._job, file):
+            if batch.num_rows:
+                yield as_records(batch.to_pylist())
+            count += batch.num_rows
+            self.status.update(f"{step} {file.name}: {count:,} items")
+
+
+@contextmanager
+def _connect(file: Path, *, as_json: bool) -> Iterator[_ServedJob]:
+    with exit_on_error(str(file), as_json=as_json):
+        served = _ServedJob(file)
+        with served.status:
+            yield served
+
+
+def _confirm(problem: str) -> None:
+    if not (
+        confirmation.is_interactive() and typer.confirm(f"{problem}. Withdraw them?", err=True)
+    ):
+        raise SpecError(
+            f"nothing was changed: {problem}; give --yes to withdraw them, or --keep-missing"
+        )
+
+
+def _show(counts: dict[str, int], *, as_json: bool) -> None:
+    typer.echo(json.dumps(counts) if as_json else _format_counts(counts))
+
+
+def _format_counts(counts: dict[str, int]) -> str:
+    return ", ".join(f"{count:,} {change}" for change, count in counts.items())
