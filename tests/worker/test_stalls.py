@@ -75,6 +75,11 @@ def test_hung_push_is_a_stall_until_it_completes(staleness: int) -> None:
         hangs.set()
         responded.wait()
 
+    def has_stalled(report) -> bool:
+        # An earlier batch may complete after the push has begun to hang, so time must keep passing.
+        clock.advance_s(3.0)
+        return report.stalled_s >= 9.0
+
     shards.at_push(3, hang)
     loop = worker(
         0, command, ONE_ID, make_open_stream(live_source(), ONE_ID, BATCH), staleness, clock=clock
@@ -82,8 +87,7 @@ def test_hung_push_is_a_stall_until_it_completes(staleness: int) -> None:
     with running_workers(command, loop):
         try:
             hangs.wait()
-            clock.advance_s(9.0)
-            command.wait(lambda report: report.stalled_s >= 9.0, 0)
+            command.wait(has_stalled, 0)
         finally:
             responded.set()
         command.wait(lambda report: report.stalled_s == 0.0, 0)
