@@ -52,16 +52,20 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
     finally:
         remove_marker(location, marker)
         cloudpickle.unregister_pickle_by_value(node_check)
+    # Ray lists a machine as alive for several seconds after it has left, and then fails its check.
+    alive = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
+    requested = {ref: node for ref, node in requested.items() if node["NodeID"] in alive}
     faults = [
         NodeFault(
             node_name(requested[ref]),
             f"no response in {timeout_s:g} s; check that it is alive, or raise cluster.start_timeout",
         )
         for ref in late
+        if ref in requested
     ]
     for ref in late:
         ray.cancel(ref, force=True)
-    for ref in ready:
+    for ref in requested.keys() & ready:
         name = node_name(requested[ref])
         try:
             response = ray.get(ref, timeout=PROBE_S)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import ray
-from ray.exceptions import ActorUnavailableError
+from ray.exceptions import ActorUnavailableError, TaskUnschedulableError
 
 from trilith.base.clock import ManualClock
 from trilith.cluster.errors import UnfitNodesError
@@ -63,15 +63,33 @@ def test_unresponsive_process_is_killed_only_after_the_hang_timeout(monkeypatch,
     assert (killed, "cluster.hang_timeout" in messages[0]) == (["job.events"], True)
 
 
+class Task:
+    def options(self, **_):
+        return self
+
+    def remote(self, *_):
+        return "call"
+
+
+@pytest.mark.parametrize("is_alive", [False, True])
+def test_a_failed_node_check_counts_unless_the_machine_has_left(monkeypatch, tmp_path, is_alive):
+    def fail(*_, **__):
+        raise TaskUnschedulableError("the node does not exist any more")
+
+    listings = iter([[NODE], [NODE | {"Alive": is_alive}]])
+    monkeypatch.setattr(ray, "nodes", lambda: next(listings))
+    monkeypatch.setattr(ray, "remote", lambda **_: lambda _: Task())
+    monkeypatch.setattr(ray, "wait", lambda calls, **_: (calls, []))
+    monkeypatch.setattr(ray, "get", fail)
+    if is_alive:
+        with pytest.raises(UnfitNodesError, match="cannot be checked"):
+            probe.check_nodes(str(tmp_path), ManualClock(), 1.0)
+    else:
+        assert probe.check_nodes(str(tmp_path), ManualClock(), 1.0) == []
+
+
 @pytest.mark.parametrize(("start_s", "waited_s"), [(600.0, 600.0), (1.0, 30.0)])
 def test_node_check_waits_for_the_start_timeout(monkeypatch, tmp_path, start_s, waited_s) -> None:
-    class Task:
-        def options(self, **_):
-            return self
-
-        def remote(self, *_):
-            return "call"
-
     waits = []
     monkeypatch.setattr(ray, "nodes", lambda: [NODE])
     monkeypatch.setattr(ray, "remote", lambda **_: lambda _: Task())

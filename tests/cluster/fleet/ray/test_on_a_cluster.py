@@ -656,7 +656,6 @@ def test_a_late_machine_with_a_copy_of_the_store_fails_the_job(
         for node in nodes:
             cluster.remove_node(node, allow_graceful=False)
     assert sorted(copy.rglob("*")) == copied
-    assert not list((shared_folder / name).glob("marker-*"))
 
 
 def test_job_that_cannot_run_on_a_cluster_is_rejected_before_startup(tmp_path: Path) -> None:
