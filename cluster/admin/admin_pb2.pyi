@@ -1468,6 +1468,35 @@ class ExpireResponse(google.protobuf.message.Message):
 Global___ExpireResponse: typing_extensions.TypeAlias = ExpireResponse
 
 @typing.final
+class WithdrawRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: builtins.int
+    RESTORE_FIELD_NUMBER: builtins.int
+    restore: builtins.bool
+    @property
+    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        items: collections.abc.Iterable[builtins.str] | None = ...,
+        restore: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["items", b"items", "restore", b"restore"]) -> None: ...
+
+Global___WithdrawRequest: typing_extensions.TypeAlias = WithdrawRequest
+
+@typing.final
+class WithdrawResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___WithdrawResponse: typing_extensions.TypeAlias = WithdrawResponse
+
+@typing.final
 class ForgetRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

@@ -119,6 +119,11 @@ class AdminStub(object):
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireRequest.SerializeToString,
                 response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireResponse.FromString,
                 _registered_method=True)
+        self.Withdraw = channel.unary_unary(
+                '/trilith.admin.v1.Admin/Withdraw',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.WithdrawRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.WithdrawResponse.FromString,
+                _registered_method=True)
         self.Forget = channel.unary_unary(
                 '/trilith.admin.v1.Admin/Forget',
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ForgetRequest.SerializeToString,
@@ -252,6 +257,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Withdraw(self, request, context):
+        """Withdraw or restore items, as the events service does, which a job may lack. Idempotent.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Forget(self, request, context):
         """Delete IDs for good, and list the data that remains. Idempotent.
         """
@@ -345,6 +357,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Expire,
                     request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireRequest.FromString,
                     response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireResponse.SerializeToString,
+            ),
+            'Withdraw': grpc.unary_unary_rpc_method_handler(
+                    servicer.Withdraw,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.WithdrawRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.WithdrawResponse.SerializeToString,
             ),
             'Forget': grpc.unary_unary_rpc_method_handler(
                     servicer.Forget,
@@ -755,6 +772,33 @@ class Admin(object):
             '/trilith.admin.v1.Admin/Expire',
             trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireRequest.SerializeToString,
             trilith_dot_cluster_dot_admin_dot_admin__pb2.ExpireResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Withdraw(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/Withdraw',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.WithdrawRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.WithdrawResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -257,6 +257,22 @@ _AdminExpireType = typing_extensions.TypeVar(
     ],
 )
 
+_AdminWithdrawType = typing_extensions.TypeVar(
+    '_AdminWithdrawType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.WithdrawRequest,
+        trilith.cluster.admin.admin_pb2.WithdrawResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.WithdrawRequest,
+        trilith.cluster.admin.admin_pb2.WithdrawResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.WithdrawRequest,
+        trilith.cluster.admin.admin_pb2.WithdrawResponse,
+    ],
+)
+
 _AdminForgetType = typing_extensions.TypeVar(
     '_AdminForgetType',
     grpc.UnaryUnaryMultiCallable[
@@ -305,7 +321,7 @@ _AdminServeModelsType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _AdminInspectFidType, _AdminInspectSlotType, _AdminListCheckpointsType, _AdminCreateSnapshotType, _AdminPruneType, _AdminRollbackType, _AdminReshardType, _AdminScaleType, _AdminFailoverType, _AdminPauseType, _AdminResumeType, _AdminExpireType, _AdminForgetType, _AdminCancelType, _AdminServeModelsType]):
+class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _AdminInspectFidType, _AdminInspectSlotType, _AdminListCheckpointsType, _AdminCreateSnapshotType, _AdminPruneType, _AdminRollbackType, _AdminReshardType, _AdminScaleType, _AdminFailoverType, _AdminPauseType, _AdminResumeType, _AdminExpireType, _AdminWithdrawType, _AdminForgetType, _AdminCancelType, _AdminServeModelsType]):
     """Any call may return these status codes:
 
     INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
@@ -382,6 +398,10 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
             trilith.cluster.admin.admin_pb2.ExpireResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
+            trilith.cluster.admin.admin_pb2.WithdrawRequest,
+            trilith.cluster.admin.admin_pb2.WithdrawResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
             trilith.cluster.admin.admin_pb2.ForgetRequest,
             trilith.cluster.admin.admin_pb2.ForgetReport,
         ],
@@ -454,6 +474,10 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
             trilith.cluster.admin.admin_pb2.ExpireResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            trilith.cluster.admin.admin_pb2.WithdrawRequest,
+            trilith.cluster.admin.admin_pb2.WithdrawResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             trilith.cluster.admin.admin_pb2.ForgetRequest,
             trilith.cluster.admin.admin_pb2.ForgetReport,
         ],
@@ -508,6 +532,9 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
 
     Expire: _AdminExpireType
     """Free every expired row now."""
+
+    Withdraw: _AdminWithdrawType
+    """Withdraw or restore items, as the events service does, which a job may lack. Idempotent."""
 
     Forget: _AdminForgetType
     """Delete IDs for good, and list the data that remains. Idempotent."""
@@ -574,6 +601,10 @@ AdminAsyncStub: typing_extensions.TypeAlias = AdminStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ExpireRequest,
         trilith.cluster.admin.admin_pb2.ExpireResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.WithdrawRequest,
+        trilith.cluster.admin.admin_pb2.WithdrawResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ForgetRequest,
@@ -718,6 +749,14 @@ class AdminServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[trilith.cluster.admin.admin_pb2.ExpireResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ExpireResponse]]:
         """Free every expired row now."""
+
+    @abc.abstractmethod
+    def Withdraw(
+        self,
+        request: trilith.cluster.admin.admin_pb2.WithdrawRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.cluster.admin.admin_pb2.WithdrawResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.WithdrawResponse]]:
+        """Withdraw or restore items, as the events service does, which a job may lack. Idempotent."""
 
     @abc.abstractmethod
     def Forget(

@@ -216,6 +216,11 @@ class AdminClient(CloseOnExit):
             )
         return dict(sorted(response.rows.items()))
 
+    def withdraw(self, items: Sequence[str], *, restore: bool = False) -> None:
+        """Withdraw items from all recommendations, or restore them. Idempotent."""
+        request = pb.WithdrawRequest(items=items, restore=restore)
+        self._call(self._stub.Withdraw, request, LONG_S, changes=True)
+
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Delete IDs of a categorical feature for good. Idempotent."""
         request = pb.ForgetRequest(feature=feature, ids=ids, dry_run=dry_run)

@@ -20,9 +20,11 @@ from trilith.cluster.coordinator.operations.rollback import (
 )
 from trilith.cluster.coordinator.reports import ForgetReport
 from trilith.cluster.coordinator.status import job_status, training_state
+from trilith.ingest.errors import RecordsError
 from trilith.job.errors import ClusterError
 from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.description import describe_model
+from trilith.ps.withdrawals import WithdrawalChange
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -218,6 +220,17 @@ class JobTarget:
         return self._run_operation(
             operation_names.EXPIRE, expire, journal.summarize_expiry, is_alone=True
         )
+
+    def withdraw(self, items: Sequence[str], *, restore: bool = False) -> None:
+        """Withdraw or restore items without waiting for other operations."""
+        from trilith.ingest.events_service.item_records import ItemRecords
+
+        try:
+            identities = ItemRecords(self._job.plan.examples).identities(items)
+        except RecordsError as error:
+            raise SpecError(str(error)) from error
+        change = WithdrawalChange.restore if restore else WithdrawalChange.withdraw
+        self._coordinator.change_withdrawals([change(identities)], wait=True)
 
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Delete IDs without waiting for other operations. The log does not get the IDs."""

@@ -193,6 +193,13 @@ class AdminService(pb_grpc.AdminServicer):
 
         return self._run_operation("expire", context, handle_request, dry_run=request.dry_run)
 
+    def Withdraw(  # noqa: N802
+        self, request: pb.WithdrawRequest, context: grpc.ServicerContext
+    ) -> pb.WithdrawResponse:
+        with _errors_as_status("withdraw", context):
+            self._target.withdraw(request.items, restore=request.restore)
+        return pb.WithdrawResponse()
+
     def Forget(self, request: pb.ForgetRequest, context: grpc.ServicerContext) -> pb.ForgetReport:  # noqa: N802
         def handle_request() -> pb.ForgetReport:
             report = self._target.forget(request.feature, [*request.ids], dry_run=request.dry_run)

@@ -170,3 +170,19 @@ def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, mo
         assert shop.command("get", "i1")["items"][0]["attributes"] == {"brand": None, "stock": 1}
         sync(ITEMS, "--keep-missing")
         shop.expect(ITEMS - {"i0"} | {"new"})
+
+
+def test_a_job_without_an_events_service_can_withdraw_items(tmp_path):
+    (tmp_path / "log.csv").write_text("user,item\n" + "".join(f"u,{item}\n" for item in ITEMS))
+    settings = {key: JOB[key] for key in ("job", "model", "store", "status_page")} | {
+        "source": {"format": "csv", "path": "log.csv"},
+        "features": JOB["features"][:2],
+        "event_time": {"records_per_s": 1},
+        "serve": {"listen": "127.0.0.1:0", "http": "127.0.0.1:0"},
+    }
+    (job := tmp_path / "job.yaml").write_text(yaml.safe_dump(settings))
+    with serving(resolve_plan(load_job(job), follow=True)) as run:
+        shop = Shop(run, job)
+        shop.command("withdraw", "i0", "i1")
+        shop.command("restore", "i1")
+        shop.expect(ITEMS - {"i0"})

@@ -79,8 +79,8 @@ def withdraw(job: JobFile, items: Items, events: Events = None, as_json: AsJson 
     Examples:
       trilith items withdraw job.yaml lamp desk
     """
-    with _connect(job, as_json=as_json) as served, served.events(events) as client:
-        client.withdraw_items(items)
+    with _connect(job, as_json=as_json) as served:
+        served.withdraw(items, events, restore=False)
     _show({"withdrawn": len(items)}, as_json=as_json)
 
 
@@ -92,8 +92,8 @@ def restore(job: JobFile, items: Items, events: Events = None, as_json: AsJson =
     Examples:
       trilith items restore job.yaml lamp
     """
-    with _connect(job, as_json=as_json) as served, served.events(events) as client:
-        client.restore_items(items)
+    with _connect(job, as_json=as_json) as served:
+        served.withdraw(items, events, restore=True)
     _show({"restored": len(items)}, as_json=as_json)
 
 
@@ -199,9 +199,28 @@ class _ServedJob:
         from trilith.job.opening.events import events_address
 
         if (section := self._config.events) is None:
-            raise SpecError("the job has no events service; add events: {} to the job file")
+            raise SpecError("the job has no events service; write catalog updates to its source")
         address = address or published_address(section.folder) or section.listen
         return EventsClient(events_address(section, address))
+
+    def withdraw(self, items: list[str], events: str | None, *, restore: bool) -> None:
+        """Withdraw or restore items through the events service, or the admin service if there is none."""
+        from trilith.base.rpc.certificates import internal_client_tls
+        from trilith.base.rpc.tokens import pick_internal_token
+        from trilith.cluster.admin.client import AdminClient
+        from trilith.cluster.admin.offline import OfflineStore
+
+        admin, store = self._config.admin, self._config.store_url
+        if self._config.events is not None or admin is None:
+            with self.events(events) as client:
+                (client.restore_items if restore else client.withdraw_items)(items)
+            return
+        address = admin.listen if store is None else OfflineStore.open(store).admin_address()
+        if address is None:
+            raise SpecError("the job is not running; start it with trilith serve")
+        token, tls = pick_internal_token(admin.tokens), internal_client_tls(admin.tls)
+        with AdminClient(address, token=token, tls=tls) as coordinator:
+            coordinator.withdraw(items, restore=restore)
 
     def servers(self, address: str | None) -> PredictClient:
         from trilith.base.rpc.addresses import join_host_port
