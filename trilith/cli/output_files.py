@@ -41,7 +41,8 @@ def check_outputs(job_file: Path, *outputs: Path | None) -> None:
         if file.is_file() and job_file.is_file():
             document = read_document(job_file, os.environ)
             paths = (
-                document.value_at((*at, "path")) for at in (("source",), ("stages", "history"))
+                document.value_at((*at, "path"))
+                for at in (("source",), ("stages", "history"), ("stages", "items"))
             )
             check_not_input(file, document.folder, str(job_file.absolute()), *paths)
 

@@ -115,7 +115,7 @@ class PredictionsFile:
 def _check_path(job: LoadedJob, file: Path) -> None:
     """Create the file's folder. Raises RunError if that is not writable, or BadParameter for an input file."""
     stages = job.settings.stages
-    for section in (job.settings.source, None if stages is None else stages.history):
+    for section in (job.settings.source, stages and stages.history, stages and stages.items):
         check_not_input(file, job.document.folder, getattr(section, "path", None))
     try:
         file.parent.mkdir(parents=True, exist_ok=True)

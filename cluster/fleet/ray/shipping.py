@@ -103,9 +103,9 @@ class JobText:
 
         job = self._parse()
         events = events_at and resolve_events_section(job, ErrorLocations(job.document))
-        history = job.settings.stages and job.settings.stages.history
+        stages = job.settings.stages
         inputs: list[tuple[PathKind, str]] = []
-        for section in (job.settings.source, history):
+        for section in (job.settings.source, stages and stages.history, stages and stages.items):
             written = getattr(section, "path", None)
             if written is None or "://" in (path := url_or_path(written, job.document.folder)):
                 continue

@@ -1,47 +1,133 @@
-"""A list of items, read as catalog updates that all have one event time."""
+"""A list of items, read as catalog updates, alone or around a history of events."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from functools import partial
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from functools import cached_property, partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
+import xxhash
 
+from trilith.ingest.arrow import concat_batches
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.fingerprint import read_blocks
 from trilith.ingest.sources.parts import resume_source
-from trilith.ingest.stream.events import count_records, match_partitions
+from trilith.ingest.stream.event_times import parsable_event_times
+from trilith.ingest.stream.events import EventChunk, count_records, match_partitions, preview
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.sources.item_rows import ItemRows
+    from trilith.ingest.stream.events import Source
+    from trilith.model.assembly.event_time import EventTimeSpec
+
+# The prefixes of the list's partitions, which are read before and after the events.
+_BEFORE, _AFTER = "items-before-", "items-after-"
 
 
+@dataclass
 class ItemListSource:
-    """A finite source whose records get the time `at_us`, and nulls in those of `columns` that they lack."""
+    """A finite source of catalog updates (docs/design/sources.md#catalogs).
 
-    def __init__(self, items: Source, columns: Sequence[str], time_column: str, at_us: int) -> None:
-        self._items, self._columns = items, columns
-        self._time_column, self._at_us = time_column, at_us
+    columns: The columns of each chunk, which are null if the list lacks them.
+    at_us: The time of the updates. With `events`, they also occur at the time of the first event.
+    if_changed: The warning for a job that resumes with another list.
+    """
+
+    items: Source
+    rows: ItemRows
+    columns: Sequence[str]
+    event_time: EventTimeSpec
+    at_us: int
+    if_changed: str
+    events: Source | None = None
 
     def partitions(self) -> Sequence[str]:
-        return self._items.partitions()
+        if not self.rows.has_variants:
+            return self.items.partitions()  # the names in the stores of earlier releases
+        before, after = (
+            [f"{prefix}{self._digest}/{name}" for name in self.items.partitions()]
+            for prefix in (_BEFORE, _AFTER)
+        )
+        return after if self.events is None else [*before, *self.events.partitions(), *after]
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        source, name = self._locate(partition)
+        return self.read(partition, 0) if source is self.items else preview(source, name)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        for chunk in self._items.read(partition, begin):
-            own, size = chunk.columns, chunk.columns.num_rows
-            columns: dict[str, Any] = dict.fromkeys(self._columns, pa.nulls(size, pa.string()))
-            columns |= zip(own.schema.names, own.columns, strict=True)
-            times_us = np.full(size, self._at_us)
-            columns[self._time_column] = pa.array(times_us, pa.timestamp("us", "UTC"))
-            yield replace(chunk, columns=pa.RecordBatch.from_pydict(columns))
+        source, name = self._locate(partition)
+        if source is not self.items:
+            yield from source.read(name, begin)
+            return
+        if not (chunks := [*source.read(name, 0)]):
+            return
+        merged, last = self.rows.merge(concat_batches([chunk.columns for chunk in chunks]))
+        offsets = np.concatenate([chunk.offsets for chunk in chunks])[last]
+        columns: dict[str, Any] = dict.fromkeys(self.columns, pa.nulls(len(last), pa.string()))
+        columns |= zip(merged.schema.names, merged.columns, strict=True)
+        columns[self.event_time.column] = pa.repeat(self._time_of(partition), len(last))
+        records = pa.RecordBatch.from_pydict(columns)
+        for chunk in (chunk for chunk in chunks if chunk.span.end > begin):
+            span = replace(chunk.span, begin=max(begin, chunk.span.begin))
+            first, end = np.searchsorted(offsets, [span.begin, span.end]).tolist()
+            rejected = [record for record in chunk.rejected if record.offset >= begin]
+            skipped = span.end - span.begin - (end - first) - len(rejected)
+            own = EventChunk(span, offsets[first:end], records[first:end], rejected, skipped)
+            yield own.with_partition_name(partition)
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
-        return list(match_partitions(self._items, known))
+        by_source = self._by_source(dict.fromkeys(known, 0))
+        return [note for source, names in by_source for note in match_partitions(source, names)]
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        resume_source(self._items, learned, event_ts_us)
+        for source, offsets in self._by_source(learned):
+            resume_source(source, offsets, event_ts_us)
+        loaded = {name for name in learned if self._locate(name)[0] is self.items}
+        if event_ts_us is not None and loaded:
+            with suppress(SourceError):
+                if loaded.isdisjoint(self.partitions()):
+                    self.rows.warn(self.if_changed)
 
     def count_records(self, partition: str) -> int:
-        return count_records(partial(self._items.read, partition))
+        source, name = self._locate(partition)
+        return count_records(partial(source.read, name))
+
+    def _locate(self, partition: str) -> tuple[Source, str]:
+        if partition.startswith((_BEFORE, _AFTER)) and "/" in partition:
+            return self.items, partition.partition("/")[2]
+        return self.events or self.items, partition
+
+    def _by_source(self, offsets: Mapping[str, int]) -> Iterator[tuple[Source, dict[str, int]]]:
+        located = [(*self._locate(partition), at) for partition, at in offsets.items()]
+        for source in filter(None, (self.items, self.events)):
+            yield source, {name: at for owner, name, at in located if owner is source}
+
+    @cached_property
+    def _digest(self) -> str:
+        """A hash of the whole list. A file's fingerprint covers only its beginning."""
+        digest = xxhash.xxh32()
+        for file in self.items.files if isinstance(self.items, FileSource) else ():
+            for block in read_blocks(file):
+                digest.update(block)
+        return digest.hexdigest()
+
+    def _time_of(self, partition: str) -> Any:
+        """Return the time of a partition's updates, in the format of the job's event time."""
+        times_us = [self.at_us]
+        if self.events is not None and partition.startswith(_BEFORE):
+            for name in self.events.partitions()[:1]:
+                for chunk in islice(self.events.read(name, 0), 1):
+                    times_us += parsable_event_times(chunk, self.event_time, chunk.span.end)
+        time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=min(times_us))
+        if "%" in (pattern := self.event_time.format) and not pattern.startswith("%s"):
+            # Without a zone in the pattern, no zone may move the time past the history's end.
+            return (time - timedelta(hours=12 * bool(self.event_time.zone))).strftime(pattern)
+        return time if self.events is None else time.isoformat()

@@ -52,7 +52,7 @@ def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
 
     kind: The file format, or None to infer it from the extension.
     """
-    match kind or _detect_format(file):
+    match kind or detect_format(file):
         case "csv":
             return DelimitedReader(
                 DelimitedFormat(newlines_in_values=True), last_lines=LastLinePolicy(are_final=True)
@@ -71,7 +71,7 @@ def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
     raise _unknown_format_error(file)
 
 
-def _detect_format(file: DataFile) -> str | None:
+def detect_format(file: DataFile) -> str | None:
     suffixes = [suffix for suffix in file.suffixes if suffix in _BY_SUFFIX]
     return _BY_SUFFIX[suffixes[-1]] if suffixes else None
 
@@ -144,7 +144,7 @@ class JobDataFile:
     def _source_section(self, job: LoadedJob, kind: str | None) -> Any:
         """Return the job's source section, or a default section if the file has another format."""
         own = job.settings.source
-        reported = kind or _detect_format(self.file)
+        reported = kind or detect_format(self.file)
         # Any delimited file may be named .csv, and only the job knows its delimiter, header and encoding.
         is_own = reported == own.format or (
             kind is None and reported in _TEXT and own.format in _TEXT

@@ -41,7 +41,9 @@ if TYPE_CHECKING:
     )
 
 
-def make_job_reader(job: LoadedJob, columns: list[str], ids: IdColumns | None = None) -> Reader:
+def make_job_reader(
+    job: LoadedJob, columns: list[str], ids: IdColumns | None = None, known: Sequence[str] = ()
+) -> Reader:
     """Return a reader for the given columns of a job's source files."""
     section: Any = job.settings.source
     # With a store, a later run may resume the file, so an unterminated last line is not final.
@@ -49,7 +51,9 @@ def make_job_reader(job: LoadedJob, columns: list[str], ids: IdColumns | None = 
     # Sorting would hold each line beside its IDs, and a dotted name may need the strings of another column.
     if getattr(section, "order_by", None) or any("." in name for name in columns):
         ids = None
-    return make_reader(section, columns, numbers=number_columns(job), are_final=are_final, ids=ids)
+    return make_reader(
+        section, columns, numbers=number_columns(job), known=known, are_final=are_final, ids=ids
+    )
 
 
 def make_reader(

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from trilith.base.redaction import redact_url
 from trilith.ingest.errors import SourceError
 from trilith.ingest.joiner.spec import POSITION
 from trilith.ingest.kafka.payload import is_metadata_column
@@ -31,10 +33,11 @@ from trilith.job.opening.events import events_address, resolve_events_section
 from trilith.job.opening.reader import make_job_reader, make_reader
 from trilith.job.recipe.examples import resolve_event_time, resolve_label
 from trilith.job.recipe.recommender import has_selection_rules
-from trilith.job.schema.columns import reject_missing_column, serving_columns
+from trilith.job.schema.columns import attribute_columns, reject_missing_column, serving_columns
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
+from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import is_list
@@ -102,7 +105,7 @@ def open_source(
                 return topic
         _check_no_output_overlap(job, path, errors)
         wanted = list(dict.fromkeys(wanted))
-        plain = make_job_reader(job, wanted, ids)
+        plain = make_job_reader(job, wanted, ids, sorted(attribute_columns(job).intersection(also)))
         if isinstance(section, ParquetSource):
             table = _try_open_table(section, path, wanted)
             if table is not None:
@@ -128,6 +131,15 @@ def open_source(
             if files
             else ((), ())
         )
+        if (
+            (stages := job.settings.stages)
+            and not missing
+            and not (stages.items and stages.history == section)
+        ):
+            attributes = sorted(attribute_columns(job).intersection([*wanted, *also]))
+            _warn_of_absent_attributes(
+                path, *map(tuple, find_missing_columns(files, plain, attributes))
+            )
     if missing:
         reject_missing_column(job, missing[0], known, errors)
     if job.settings.train.metrics.group_by and job.settings.explode is None and files:
@@ -137,9 +149,20 @@ def open_source(
     return FileSource(files, _apply_order_by(job, reader, errors), find, shuffle)
 
 
+@cache  # a source is opened several times
+def _warn_of_absent_attributes(path: str, absent: Sequence[str], known: Sequence[str]) -> None:
+    for name in absent:
+        message = "%s has no column %s, so this attribute must come from other records%s"
+        logging.getLogger(__name__).warning(
+            message, redact_url(path), name, did_you_mean(name, known)
+        )
+
+
 def _required_columns(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
     """Return the columns that files must have."""
-    optional = serving_columns(job)
+    optional, stages = serving_columns(job), job.settings.stages
+    if stages is not None and stages.history == job.settings.source:
+        optional |= attribute_columns(job)  # the catalog or the live stream may bring them
     return [name for name in wanted if name not in optional]
 
 

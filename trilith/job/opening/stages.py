@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import shlex
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
+from trilith.base.redaction import redact_url
 from trilith.base.units import timestamp_us
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.drawn_negatives import with_negatives
 from trilith.ingest.sources.item_list import ItemListSource
 from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
+from trilith.job.opening.catalog import open_catalog
 from trilith.job.opening.source import open_source
 from trilith.job.recipe.examples import (
     build_feature_spec,
@@ -21,8 +24,9 @@ from trilith.job.recipe.examples import (
     resolve_event_time,
 )
 from trilith.job.recipe.feature_slots import assign_slots
-from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
+from trilith.job.schema.sources import FilesSource
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.explode import LABEL
 
@@ -43,13 +47,22 @@ _HISTORY = ("stages", "history")
 class _HistoryErrors(ErrorLocations):
     """An error locator that reports problems with the historical source under the key stages.history."""
 
+    key = _HISTORY
+
     @contextmanager
     def located_at(self, *path: str | int) -> Iterator[None]:
-        with super().located_at(*_history_key_path(path)):
+        with super().located_at(*self._key_path(path)):
             yield
 
     def reject(self, path: KeyPath, message: str) -> NoReturn:
-        super().reject(_history_key_path(path), message)
+        super().reject(self._key_path(path), message)
+
+    def _key_path(self, path: KeyPath) -> KeyPath:
+        return (*self.key, *path[1:]) if path[:1] == ("source",) else path
+
+
+class _ItemsErrors(_HistoryErrors):
+    key = ("stages", "items")
 
 
 def open_staged_source(
@@ -76,14 +89,21 @@ def open_staged_source(
     past, of_past = _with_history_as_source(job, section), _HistoryErrors(job.document)
 
     def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
-        if section.catalog and until_us is not None:
-            item = _item_columns(past, of_past)
-            others = [name for name in (*wanted, *also) if name not in (*item, event_time.column)]
-            items = open_source(past, item, of_past, also=others, events_at=events_at)
-            return ItemListSource(items, wanted, event_time.column, until_us - 1)
-        return open_with_negatives(
-            past, wanted, of_past, also=also, follow=False, events_at=events_at
+        open_events = partial(
+            open_with_negatives, past, wanted, of_past, also=also, follow=False, events_at=events_at
         )
+        listed = section.history if section.catalog else section.items
+        if listed is None or until_us is None:
+            return open_events()
+        of_items = of_past if section.catalog else _ItemsErrors(job.document)
+        items, rows = open_catalog(job, listed, of_items, events_at)
+        path = redact_url(url_or_path(getattr(listed, "path", "FILE"), job.document.folder))
+        if_changed = (
+            f"{path} has changed since the job first loaded it, and a restart does not load it again. "
+            f"Unless you have done so, run: {shlex.join(['trilith', 'items', 'sync', job.document.file, path])}"
+        )
+        events = None if section.catalog else open_events()
+        return ItemListSource(items, rows, wanted, event_time, until_us - 1, if_changed, events)
 
     def boundary_us() -> int:
         if until_us is not None:
@@ -113,10 +133,21 @@ def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
             "the history has its event time in another column than source; add event_time: {column: "
             "...}, which applies to both",
         )
-    if not _item_columns(past, _HistoryErrors(job.document)) and section.catalog:
-        errors.reject(("stages", "catalog"), "the job recommends no items; set serve.recommend")
-    if section.catalog and section.until is None:
-        errors.reject(("stages", "catalog"), "a list of items has no times; set stages.until")
+    has_list = section.catalog or section.items is not None
+    list_key = ("stages", "catalog" if section.catalog else "items")
+    if not _item_columns(past, _HistoryErrors(job.document)) and has_list:
+        errors.reject(list_key, "the job recommends no items; set serve.recommend")
+    if has_list and section.until is None:
+        errors.reject(list_key, "a list of items has no times; set stages.until")
+    if section.items is not None:
+        if section.catalog:
+            errors.reject(
+                list_key, "stages.items is already the list of items; leave one of them out"
+            )
+        if not isinstance(section.items, FilesSource) or section.items.follow:
+            errors.reject(
+                list_key, "a list of items must be finite; name files, and leave follow out"
+            )
     if _is_same_stream(section, job):
         errors.reject(
             _HISTORY,
@@ -164,10 +195,6 @@ def _parse_stage_time_us(job: LoadedJob, errors: ErrorLocations, name: str) -> i
             f"found {text}; it should be a date or a time, such as 2026-12-01T00:00:00Z",
         )
     return timestamp_us(found)
-
-
-def _history_key_path(path: tuple[str | int, ...]) -> tuple[str | int, ...]:
-    return (*_HISTORY, *path[1:]) if path[:1] == ("source",) else path
 
 
 def open_with_negatives(

@@ -55,6 +55,14 @@ def used_columns(job: LoadedJob) -> frozenset[str]:
     return frozenset([*features, *named, *computed])
 
 
+def attribute_columns(job: LoadedJob) -> set[str]:
+    """Return the raw columns of the features that set `attribute_of`."""
+    computed = job.settings.computed or {}
+    features = (section.to_feature() for section in job.settings.features)
+    names = (name for feature in features if feature.attribute_of for name in feature.columns)
+    return {raw for name in names for raw in (computed[name].of if name in computed else [name])}
+
+
 def position_column(job: LoadedJob) -> dict[str, float | str]:
     """Return the position column that the job's servers log, with its `in_requests` value, if a feature has one."""
     if job.settings.serve.impressions is None:

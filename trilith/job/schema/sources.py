@@ -169,6 +169,33 @@ SourceSection = Annotated[
 ]
 
 
+class CatalogRowsSection(PydanticSection):
+    """Merges the variants of a product into one item. The item is available if any variant is, has the
+    values of all variants in a `multi_valued` attribute, and otherwise takes the first value.
+    """
+
+    id: Text | None = key(
+        "Column of the item's ID in the catalog. If null, it is the same as in events.",
+        "id",
+        default=None,
+    )
+    parent: Text | None = key(
+        "Column in which a variant with its own ID names its product. If null, variants share an ID.",
+        "Parent",
+        default=None,
+    )
+    parent_key: Text | None = key(
+        "Column that `parent` refers to. If null, it refers only to the ID, as `12` or `id:12`.",
+        "SKU",
+        default=None,
+    )
+    published: tuple[Text, ...] = key(
+        "Columns in which a value such as draft or false sets `serve.recommend.available` to 0.",
+        ["Status"],
+        default=(),
+    )
+
+
 class StagesSection(PydanticSection):
     """Trains on historical data first, at full speed and in event time order, and then switches to `source`
     exactly where the history ends. Each event is taken from only one of the two.
@@ -195,6 +222,18 @@ class StagesSection(PydanticSection):
         "and any attributes, and its records are dated just before `until`, which must be set.",
         True,
         default=False,
+    )
+    items: SourceSection | None = key(
+        "List of the items to recommend, which is loaded with a history of events. It needs `until`. If "
+        "null, the items come from the history.",
+        {"format": "csv", "path": "products.csv"},
+        default=None,
+    )
+    catalog_rows: CatalogRowsSection | None = key(
+        "How the rows of a list of items become items. If null, `items` uses the defaults, and with "
+        "`catalog`, a later row corrects an earlier one with the same ID.",
+        {"parent": "Parent"},
+        default=None,
     )
     passes: int = key(
         "Maximum number of passes over the history. Only the first pass counts toward metrics.",
