@@ -31,11 +31,12 @@ class Deletions:
         return {name: self.ids[name][at == 0] for name, at in self.purged_at.items() if 0 in at}
 
     def with_ids(self, added: Mapping[str, U64], purged_at: int = 0) -> Deletions:
-        """Return a copy that lists these IDs, with this epoch."""
+        """Return a copy that lists these IDs. Those without an epoch get `purged_at`."""
         ids, epochs = dict(self.ids), dict(self.purged_at)
         for name, new in added.items():
-            ids[name], first = np.unique(np.append(new, ids.get(name, new[:0])), return_index=True)
-            epochs[name] = np.append(np.full_like(new, purged_at), epochs.get(name, new[:0]))[first]
+            ids[name], first = np.unique(np.append(ids.get(name, new[:0]), new), return_index=True)
+            at = epochs[name] = np.append(epochs.get(name, new[:0]), np.zeros_like(new))[first]
+            at[(at == 0) & np.isin(ids[name], new)] = purged_at
         return Deletions(ids, epochs, self.version)
 
     def as_of(self, epoch: int) -> Deletions:

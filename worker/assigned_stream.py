@@ -186,7 +186,8 @@ class AssignedStream:
             if self._uncertain_pushes:
                 first = self._uncertain_pushes.pop(spans, None)
                 # Keep the first prediction: only it was made before any training on the batch.
-                learned = learned if first is None else first.learned
+                # Its batch is kept too, because a deletion may have removed examples since.
+                prepared, learned = first or (prepared, learned)
             trained = self.ledger.record_outcome(
                 *_drop_already_counted(prepared, learned, self.ledger.positions)
             )

@@ -234,7 +234,7 @@ class JobTarget:
 
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Delete IDs without waiting for other operations. The log does not get the IDs."""
-        from trilith.cluster.admin.deletion_requests import remaining_data, resolve_ids
+        from trilith.cluster.coordinator.deletion_requests import remaining_data, resolve_ids
         from trilith.cluster.coordinator.operations.forgetting import forget
 
         self._check_running("forget")

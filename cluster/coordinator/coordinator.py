@@ -47,6 +47,7 @@ from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.cluster.coordinator.withdrawals import WithdrawalList
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.ps.store.deletions import read_deletions
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.retired import load_retired_offsets
@@ -71,6 +72,8 @@ if TYPE_CHECKING:
 # Each coordinator numbers its barriers from its term times this, so the numbers only rise.
 _BARRIERS_PER_TERM = 1 << 32
 _JOIN_S = 5.0
+# How long a deletion from the events service waits to complete. This fits into a relayed call.
+_FORGET_S = 2.0
 # How long to wait for capacity. An earlier resharding may have increased the shard count.
 _ROOM_S = 600.0
 
@@ -333,6 +336,18 @@ class Coordinator:
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
         return self._heartbeats.on_replica_heartbeat(heartbeat)
+
+    def forget(self, feature: str, ids: Sequence[str]) -> bool:
+        """Delete IDs for good, and return whether the shards and replicas have completed that."""
+        from trilith.cluster.coordinator.deletion_requests import resolve_ids
+        from trilith.cluster.coordinator.operations.forgetting import forget
+
+        if self.job.lifecycle.stopped.is_set():
+            raise JobBusyError(
+                "the job has stopped; try again, or run ps-admin forget on its store"
+            )
+        model = describe_model(self.job.layout.specs)
+        return forget(self.job, resolve_ids(model, feature, ids), _FORGET_S)
 
     def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
         self.withdrawals.change(changes, wait=wait)

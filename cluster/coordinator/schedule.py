@@ -130,14 +130,12 @@ class Schedule:
     def purge_deleted_ids(self) -> str | None:
         """Try once to complete the pending deletions, and return any error."""
         job = self._job
-        if (
-            job.deletions.current.pending
-            and job.leaders.has_all_leaders
-            and self._is_worth_saving(True)
-        ):
+        if job.deletions.current.pending and job.leaders.has_all_leaders:
             from trilith.cluster.coordinator.operations.forgetting import purge
 
-            return self._try_task(partial(purge, job, self._checkpoints))
+            return self._try_task(
+                partial(purge, job, self._checkpoints, may_save=self._is_worth_saving(True))
+            )
         return None
 
     def lease_loop(self) -> None:

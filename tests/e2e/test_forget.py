@@ -13,7 +13,7 @@ from tests.cli.admin.commands import run as ps_admin
 from tests.conditions import until
 from tests.e2e.test_feed_operations import shop_of
 from trilith.base.clock import SystemClock
-from trilith.base.errors import SpecError
+from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.engine.storing import restore_engine
 from trilith.job import load_job
@@ -141,11 +141,15 @@ def test_a_feed_forgets_during_a_pause_and_through_a_rollback(tmp_path):
         until(lambda: replica.held_at, "the replica serves a checkpoint")
         assert known_users() == [0, 1]
         for feature, ids, message in (("item", ["1"], "withdraw"), ("user", [""], "missing")):
-            with pytest.raises(SpecError, match=message):
-                target.forget(feature, ids)
-        remaining = {e.what: e.retention_s for e in target.forget("user", ["0"]).remaining}
+            response = shop.web.send_unchecked("/v1/forget", {"feature": feature, "ids": ids})
+            assert (response.status, message in str(response.body)) == (400, True)
+        request = {"feature": "user", "ids": [0]}
+        until(lambda: shop.post("/v1/forget", request)["is_complete"], "the deletion is complete")
+        assert known_users() == [1]
+        with AdminClient(shop.run.admin_address) as admin:
+            report = admin.forget("user", ["1"], dry_run=True)
+        remaining = {e.what: e.retention_s for e in report.remaining}
         assert (remaining["snapshot old"], remaining["the event log"]) == (None, 7 * 86_400)
-        until(lambda: known_users() == [1], "the paused replica forgets")
         target.resume("publishing")
         target.rollback(old.epoch, {}, dry_run=False)
         shop.show()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.simulation.clients import CoordinatorClient, ShardClient
+from tests.simulation.removals import Removals
 from tests.simulation.served import ServedChecker
 from tests.simulation.stream import counts_in, expected_counts, specs_for
 from trilith.base.errors import (
@@ -32,7 +33,7 @@ from trilith.ps.server.concurrent_shard import ConcurrentShard
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import decode_manifest
-from trilith.ps.store.names import MANIFESTS, RETIRED
+from trilith.ps.store.names import DELETIONS, MANIFESTS, RETIRED, WITHDRAWALS
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.serving import replica_process
@@ -87,6 +88,7 @@ class Checker:
         self.counts: dict[Cursor, dict[int, int]] = {}
         self.skips: list[Skips] = [{}]
         self.served = ServedChecker(cluster, self)
+        self.removals = Removals(cluster)
         # Every file of retired offsets that was ever written.
         self._retired_files: dict[str, bytes] = {}
         self._retired = SimpleNamespace(read=self._retired_files.__getitem__)
@@ -116,6 +118,8 @@ class Checker:
         }
         for chain, shard in zip(manifest.shards, restored, strict=True):
             found = counts_in(shard)
+            if manifest is self.newest:
+                self.removals.check_new_chain(chain, found)
             positions = self.expanded(chain.positions)
             expected = expected_counts(positions, manifest.skips, chain.shard, shards)
             if not self.matches(found, expected) or shard.positions() != dict(chain.positions):
@@ -151,6 +155,7 @@ class Checker:
 
     def matches(self, found: Mapping[int, float], expected: Mapping[int, int]) -> bool:
         """Return whether counts are right. A shard at its memory limit may have dropped some."""
+        found, expected = map(self.removals.certain, (found, expected))
         if self._cluster.setup.memory_rows:
             return all(0 < count <= expected.get(fid, 0) for fid, count in found.items())
         return found == expected
@@ -168,7 +173,9 @@ class Checker:
         )
 
     def _on_file(self, name: str, is_written: bool) -> None:
-        if not is_written:
+        if name.startswith((DELETIONS, WITHDRAWALS)):
+            self.removals.check_store()
+        elif not is_written:
             if name in self._needed:
                 self._scheduler.fail(RESTORES, f"{name} of the newest checkpoint was deleted")
         elif name.startswith(RETIRED):
@@ -299,6 +306,9 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
             (CoordinatorClient, "replica_heartbeat", served.on_instructions),
             (replica_process.ReplicaProcess, "hello", served.on_heartbeat),
             (replica_process, "replica_status", served.on_status),
+            (Replica, "_publish", checker.removals.on_publish),
+            (CoordinatorClient, "replica_heartbeat", checker.removals.on_instructions),
+            (replica_process.ReplicaProcess, "hello", checker.removals.on_heartbeat),
         ):
             _observe(patch, owner, name, after, with_result=True)
         yield checker

@@ -9,7 +9,7 @@ from tests.simulation.challenger import NAME, SOURCE
 from tests.simulation.invariants import BARRIER, DURABLE
 from trilith.base.errors import NoCheckpointError, PsError
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.names import BASES, MANIFESTS
+from trilith.ps.store.names import BASES, DELETIONS, MANIFESTS, WITHDRAWALS
 from trilith.ps.store.serving_record import read_serving_record
 from trilith.ps.stream import EVENT_TIME
 
@@ -32,6 +32,8 @@ _STEPS = {
     "rollback": ("roll_back", "roll_back", "save", "restore", BASES, MANIFESTS),
     "reshard": ("restore", "lead", BASES, MANIFESTS),
     "failover": ("lead", "restore", "follow"),
+    "forget": ("forget", "save", DELETIONS, MANIFESTS),
+    "withdraw": (WITHDRAWALS,),
 }
 
 
@@ -77,6 +79,12 @@ class Operator:
         """Schedule adding the challenger, and some more operations."""
         self._schedule([self._promote, *self._random.choices(self._kinds(), k=others)], within_s)
 
+    def schedule_removals(self, within_s: float) -> None:
+        """Schedule withdrawals and deletions, each followed by an operation that might undo it."""
+        removals = self._random.choices([self._withdraw, self._forget], k=2)
+        pairs = ((removal, self._random.choice(self._kinds())) for removal in removals)
+        self._schedule([operation for pair in pairs for operation in pair], within_s)
+
     def schedule_history(self) -> None:
         """Once the other operations have ended, roll back to each listed checkpoint, newest first."""
 
@@ -93,6 +101,7 @@ class Operator:
         scheduler, newest = self._scheduler, self._checker.newest
         with scheduler.atomic():
             pinned = CheckpointCatalog(self._cluster.store).take_inventory().pins
+        self._checker.removals.check_store()
         for name in self._snapshots:
             if name not in pinned:
                 scheduler.fail(DURABLE, f"snapshot {name} is gone")
@@ -199,6 +208,12 @@ class Operator:
     def _scale(self, target: JobTarget) -> None:
         replicas = self._random.choice([None, 1, 2]) if self._cluster.setup.replicas else None
         target.scale(workers=self._random.choice([1, 1, 2, 3, 4]), replicas=replicas)
+
+    def _withdraw(self, target: JobTarget) -> None:
+        self._checker.removals.withdraw(target)
+
+    def _forget(self, target: JobTarget) -> None:
+        self._checker.removals.forget(target, self._random.randrange(2))
 
     def _failover(self, target: JobTarget) -> None:
         target.failover(self._random.randrange(2))

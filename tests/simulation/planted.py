@@ -14,8 +14,10 @@ from trilith.cluster.coordinator import barrier
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.leadership import LeaderElector
 from trilith.cluster.coordinator.operations import resharding, rollback
+from trilith.cluster.coordinator.withdrawals import WithdrawalList
 from trilith.ps.server import saving
 from trilith.ps.shard.progress import Progress
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.writer import StoreWriter
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.replication import LeaderReplication
@@ -73,6 +75,24 @@ BUGS = {
         resharding._commit_new_shards,
         "coordinator.checkpoints.commit_chains()",
         "store.require_checkpoint()",
+    ),
+    "withdrawal": Bug(
+        "a new coordinator starts without the stored withdrawals",
+        WithdrawalList.load,
+        "self._job.store.read_withdrawals()",
+        "Withdrawals()",
+    ),
+    "deletion": Bug(
+        "a leader publishes the deleted rows that a rollback has restored",
+        Shard.begin_seal,
+        "self.remove(self._tables, self._forgotten)",
+        "pass",
+    ),
+    "held-deletion": Bug(
+        "a replica serves the deleted rows of a checkpoint that it loads",
+        Replica._publish,
+        "if self._deleted is not None:",
+        "if False:",
     ),
 }
 

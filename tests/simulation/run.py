@@ -133,6 +133,8 @@ class _Run:
             self._operator.schedule(draw.choice([1, 2, 3]), _BUSY_S)
         if self._cluster.setup.has_challenger:
             self._operator.schedule_promotion(draw.choice([0, 1, 2]), _BUSY_S / 2)
+        if draw.random() < 0.25:
+            self._operator.schedule_removals(_BUSY_S)
         if draw.random() < 0.2:
             self._operator.schedule_history()
         if self._cluster.setup.has_files:
@@ -179,6 +181,8 @@ class _Run:
 
         def has_converged() -> bool:
             coordinator = self._cluster.coordinator
+            if coordinator is None or coordinator.job.deletions.current.pending:
+                return False
             return self._is_finished() and self._checker.replicas_serve_all(
                 coordinator.job.ownership.skips
             )

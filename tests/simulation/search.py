@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.invariants import BARRIER, FENCED, FINISHED, ONCE, ONE_LEADER, RESTORES
 from tests.simulation.planted import BUGS, planted_bug
+from tests.simulation.removals import DELETED, WITHDRAWN
 from tests.simulation.run import run
 from tests.simulation.served import HELD, ONE_VERSION
 
@@ -29,6 +30,9 @@ INVARIANTS = {
     "fencing": FENCED,
     "barrier": BARRIER,
     "resharding": None,  # it breaks several
+    "withdrawal": WITHDRAWN,
+    "deletion": DELETED,
+    "held-deletion": DELETED,
     "retired-offsets": ONCE,
     "pruned-target": None,
     "mixed-versions": ONE_VERSION,

@@ -116,7 +116,7 @@ class ServedChecker:
         allowed = self._allowed.get(self._scheduler.current.process)
         if allowed is not None and not shards.interim:
             known = [checker.counts.get(at, served) for at in allowed if at is not None]
-            if served not in known:
+            if not any(self._are_equal(served, counts) for counts in known):
                 self._scheduler.fail(HELD, "a new replica serves weights that are held back")
 
     def on_heartbeat(self, _: ReplicaHeartbeat, process: ReplicaProcess) -> None:
@@ -125,7 +125,9 @@ class ServedChecker:
         with self._scheduler.atomic():
             for replica in filter(None, (process.replica, challenger_of(process))):
                 at = replica.held_at
-                if at in counts and served_counts(replica, lengths) != counts[at]:
+                if at in counts and not self._are_equal(
+                    served_counts(replica, lengths), counts[at]
+                ):
                     self._scheduler.fail(
                         HELD, f"a replica reports checkpoint {at}, but differs from it"
                     )
@@ -137,6 +139,9 @@ class ServedChecker:
             self._scheduler.fail(
                 ONE_VERSION, f"a replica mixes versions, and reports only: {error}"
             )
+
+    def _are_equal(self, served: Mapping[int, float] | None, counts: Mapping[int, float]) -> bool:
+        return self._checker.removals.certain(served) == self._checker.removals.certain(counts)
 
     def _has_challenger(self) -> bool:
         newest = self._checker.newest
@@ -165,7 +170,9 @@ class ServedChecker:
                 for process in processes
             )
             lengths = self._cluster.stream.lengths
-            return all(served_counts(replica, lengths) == counts for replica in replicas)
+            return all(
+                self._are_equal(served_counts(replica, lengths), counts) for replica in replicas
+            )
 
 
 def challenger_of(process: ReplicaProcess) -> Replica | None:

@@ -17,7 +17,7 @@ from trilith.job.plan import Plan
 from trilith.job.schema.train_section import TrainSection
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.model.features import Categorical, FeatureSpec
+from trilith.model.features import Categorical, FeatureSpec, describe_features
 from trilith.model.fids import make_fid
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
@@ -178,7 +178,14 @@ def specs_for(
     tables = (TableSpec(TABLE, 1, Sgd(learning_rate=1.0), capacity_rows=4_096),)
     limit = memory_rows and memory_rows * row_bytes(tables[0])
     return tuple(
-        ShardSpec("counting", tables, shard=number, memory_bytes=limit, evicts=evicts)
+        ShardSpec(
+            "counting",
+            tables,
+            shard=number,
+            memory_bytes=limit,
+            evicts=evicts,
+            features=describe_features(_FEATURES),
+        )
         for number in range(shards)
     )
 
@@ -196,6 +203,12 @@ def expected_counts(
             if not any(first <= offset < last for first, last in ranges):
                 counts.update(_fids(partition, offset))
     return counts_for_shard(counts, shard, shards)
+
+
+def fids_of_group(group: int, lengths: Mapping[str, int]) -> list[int]:
+    """Return the fid of a group, and then those of its records."""
+    offsets = ((name, at) for name, end in lengths.items() for at in range(group, end, _GROUPS))
+    return [make_fid(_GROUP, f"g{group}"), *(_fids(*offset)[0] for offset in offsets)]
 
 
 def counts_for_shard(counts: Mapping[int, int], shard: int, shards: int) -> dict[int, int]:

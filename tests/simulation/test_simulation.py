@@ -27,7 +27,7 @@ def test_no_seed_violates_an_invariant(group):
     # The runs must really have met faults and completed operations.
     expected = {"kill", "hang", "messages lost", "store operations failed", "rollback", "reshard"}
     expected |= {"scale", "pause", "alarm", "promote", "compact files", "full disk"}
-    assert expected | {"served versions checked"} <= counts.keys()
+    assert expected | {"withdraw", "forget", "served versions checked"} <= counts.keys()
 
 
 def test_a_seed_gives_the_same_trace_twice_and_other_seeds_do_not():

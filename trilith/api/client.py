@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Self
 from trilith.api.frames import as_records
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import RecordsError, SinkError
+from trilith.ingest.events_pb2 import ForgetRequest
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.joiner.spec import ITEMS, REPORT, UNUSED
 from trilith.serving.client import PredictClient
@@ -234,6 +235,14 @@ class Client:
     def get_items(self, items: FeatureValue) -> list[Item]:
         """Return the state and the attributes of one item or several, as they are served."""
         return self._predict.get_items(items)
+
+    def forget(self, feature: str, ids: FeatureValue) -> bool:
+        """Delete one user or several for good, like `ps-admin forget`. Raises like update_items().
+
+        The deletion is durable on return. The result is False if a shard or replica has yet to apply it.
+        """
+        request = ForgetRequest(feature=feature, ids=values_to_strings("ids", ids))
+        return bool(self._require_events().call("Forget", request).is_complete)
 
     def _send_action(self, request: Prediction | str, fields: Record, at_us: int | None) -> None:
         request_id = request.request_id if isinstance(request, Prediction) else request

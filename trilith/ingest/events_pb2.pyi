@@ -366,3 +366,39 @@ class ItemsResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["items", b"items", "warning", b"warning"]) -> None: ...
 
 Global___ItemsResponse: typing_extensions.TypeAlias = ItemsResponse
+
+@typing.final
+class ForgetRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FEATURE_FIELD_NUMBER: builtins.int
+    IDS_FIELD_NUMBER: builtins.int
+    feature: builtins.str
+    """A categorical feature, and up to 10,000 of its IDs as they appear in the data."""
+    @property
+    def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        feature: builtins.str = ...,
+        ids: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["feature", b"feature", "ids", b"ids"]) -> None: ...
+
+Global___ForgetRequest: typing_extensions.TypeAlias = ForgetRequest
+
+@typing.final
+class ForgetResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    IS_COMPLETE_FIELD_NUMBER: builtins.int
+    is_complete: builtins.bool
+    """False if a shard or replica has yet to apply the deletion."""
+    def __init__(
+        self,
+        *,
+        is_complete: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_complete", b"is_complete"]) -> None: ...
+
+Global___ForgetResponse: typing_extensions.TypeAlias = ForgetResponse

@@ -54,6 +54,11 @@ class EventsStub(object):
                 request_serializer=trilith_dot_worker_dot_events__pb2.RestoreItemsRequest.SerializeToString,
                 response_deserializer=trilith_dot_worker_dot_events__pb2.ItemsResponse.FromString,
                 _registered_method=True)
+        self.Forget = channel.unary_unary(
+                '/trilith.events.v1.Events/Forget',
+                request_serializer=trilith_dot_worker_dot_events__pb2.ForgetRequest.SerializeToString,
+                response_deserializer=trilith_dot_worker_dot_events__pb2.ForgetResponse.FromString,
+                _registered_method=True)
         self.Describe = channel.unary_unary(
                 '/trilith.events.v1.Events/Describe',
                 request_serializer=trilith_dot_worker_dot_events__pb2.DescribeRequest.SerializeToString,
@@ -117,6 +122,14 @@ class EventsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Forget(self, request, context):
+        """Deletes users for good, like `ps-admin forget`. The response arrives when that is durable, and it is complete or
+        two seconds have passed. It uses the same status codes as Append, and is safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Describe(self, request, context):
         """Lists the logs of a stream, one per partition. Creates the stream if it does not exist.
 
@@ -168,6 +181,11 @@ def add_EventsServicer_to_server(servicer, server):
                     servicer.RestoreItems,
                     request_deserializer=trilith_dot_worker_dot_events__pb2.RestoreItemsRequest.FromString,
                     response_serializer=trilith_dot_worker_dot_events__pb2.ItemsResponse.SerializeToString,
+            ),
+            'Forget': grpc.unary_unary_rpc_method_handler(
+                    servicer.Forget,
+                    request_deserializer=trilith_dot_worker_dot_events__pb2.ForgetRequest.FromString,
+                    response_serializer=trilith_dot_worker_dot_events__pb2.ForgetResponse.SerializeToString,
             ),
             'Describe': grpc.unary_unary_rpc_method_handler(
                     servicer.Describe,
@@ -293,6 +311,33 @@ class Events(object):
             '/trilith.events.v1.Events/RestoreItems',
             trilith_dot_worker_dot_events__pb2.RestoreItemsRequest.SerializeToString,
             trilith_dot_worker_dot_events__pb2.ItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Forget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.events.v1.Events/Forget',
+            trilith_dot_worker_dot_events__pb2.ForgetRequest.SerializeToString,
+            trilith_dot_worker_dot_events__pb2.ForgetResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -96,6 +96,22 @@ _EventsRestoreItemsType = typing_extensions.TypeVar(
     ],
 )
 
+_EventsForgetType = typing_extensions.TypeVar(
+    '_EventsForgetType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.ForgetRequest,
+        trilith.ingest.events_pb2.ForgetResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.ForgetRequest,
+        trilith.ingest.events_pb2.ForgetResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.ForgetRequest,
+        trilith.ingest.events_pb2.ForgetResponse,
+    ],
+)
+
 _EventsDescribeType = typing_extensions.TypeVar(
     '_EventsDescribeType',
     grpc.UnaryUnaryMultiCallable[
@@ -144,7 +160,7 @@ _EventsKeepType = typing_extensions.TypeVar(
     ],
 )
 
-class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _EventsWithdrawItemsType, _EventsRestoreItemsType, _EventsDescribeType, _EventsReadType, _EventsKeepType]):
+class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _EventsWithdrawItemsType, _EventsRestoreItemsType, _EventsForgetType, _EventsDescribeType, _EventsReadType, _EventsKeepType]):
     @typing.overload
     def __init__(self: EventsStub[
         grpc.UnaryUnaryMultiCallable[
@@ -162,6 +178,10 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
         grpc.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.RestoreItemsRequest,
             trilith.ingest.events_pb2.ItemsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.ForgetRequest,
+            trilith.ingest.events_pb2.ForgetResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.DescribeRequest,
@@ -194,6 +214,10 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.RestoreItemsRequest,
             trilith.ingest.events_pb2.ItemsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.ForgetRequest,
+            trilith.ingest.events_pb2.ForgetResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.DescribeRequest,
@@ -239,6 +263,11 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
     RestoreItems: _EventsRestoreItemsType
     """Ends the withdrawal of items."""
 
+    Forget: _EventsForgetType
+    """Deletes users for good, like `ps-admin forget`. The response arrives when that is durable, and it is complete or
+    two seconds have passed. It uses the same status codes as Append, and is safe to retry.
+    """
+
     Describe: _EventsDescribeType
     """Lists the logs of a stream, one per partition. Creates the stream if it does not exist.
 
@@ -274,6 +303,10 @@ EventsAsyncStub: typing_extensions.TypeAlias = EventsStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.RestoreItemsRequest,
         trilith.ingest.events_pb2.ItemsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.ForgetRequest,
+        trilith.ingest.events_pb2.ForgetResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.DescribeRequest,
@@ -339,6 +372,16 @@ class EventsServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[trilith.ingest.events_pb2.ItemsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ItemsResponse]]:
         """Ends the withdrawal of items."""
+
+    @abc.abstractmethod
+    def Forget(
+        self,
+        request: trilith.ingest.events_pb2.ForgetRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.ingest.events_pb2.ForgetResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ForgetResponse]]:
+        """Deletes users for good, like `ps-admin forget`. The response arrives when that is durable, and it is complete or
+        two seconds have passed. It uses the same status codes as Append, and is safe to retry.
+        """
 
     @abc.abstractmethod
     def Describe(

@@ -222,8 +222,8 @@ class OfflineStore:
 
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Add IDs to the store's deletions, which readers of its model and the job's next run obey."""
-        from trilith.cluster.admin.deletion_requests import remaining_data, resolve_ids
         from trilith.cluster.admin.offline.changes import hold_lease
+        from trilith.cluster.coordinator.deletion_requests import remaining_data, resolve_ids
         from trilith.ps.store.deletions import read_deletions, write_deletions
         from trilith.ps.store.serving_record import read_serving_record
 

@@ -10,6 +10,7 @@ from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.operations.inspection import call_all_leaders
 from trilith.model.deleted_ids import ITEM_TABLES, PAIR_TABLES, deleted_fids, pair_row_keys
+from trilith.ps.deletions import is_among
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,18 +28,25 @@ def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bo
     job.deletions.change(lambda deletions: deletions.with_ids(ids))
     version, by_s = job.deletions.current.version, job.clock.monotonic_s() + wait_s
     job.fleet.request_heartbeat()
-    while job.deletions.current.pending or any(
-        beat.deletions_version < version for beat in job.members.replica_heartbeats(HEARD_WITHIN_S)
-    ):
+
+    def is_incomplete() -> bool:
+        pending, beats = (
+            job.deletions.current.pending,
+            job.members.replica_heartbeats(HEARD_WITHIN_S),
+        )
+        is_pending = any(is_among(ids[name], pending[name]).any() for name in pending.keys() & ids)
+        return is_pending or any(beat.deletions_version < version for beat in beats)
+
+    while is_incomplete():
         if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.wait(_POLL_S):
             return False
     return True
 
 
-def purge(job: CoordinatorContext, checkpoints: Checkpoints) -> None:
+def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) -> None:
     """Remove the rows of the pending IDs. After an error or a change of leaders, they stay pending.
 
-    1. Remove the IDs' own rows.
+    1. Remove the IDs' own rows. The other steps wait until the job `may_save` checkpoints.
     2. Pause the workers once, after which none has a record of these IDs in flight.
     3. Remove the IDs' pairs with all items.
     4. Commit a checkpoint, and save its epoch with the IDs.
@@ -48,6 +56,8 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints) -> None:
     pending, leaders = job.deletions.current.pending, job.leaders.routing_table.version
     with checkpoints.block_checkpoints():
         call_all_leaders(job, "forget", job.deletions.send_to)  # 1
+    if not may_save:
+        return
     with paused_workers(job, "forget", _PAUSE_WORKERS_S):  # 2
         pass
     items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))

@@ -172,6 +172,9 @@ class CoordinatorActor:
                 return desired
         raise JobBusyError("this replica's run has been replaced by a newer run")
 
+    def forget(self, feature: str, ids: Sequence[str]) -> bool:
+        return self._require_running_job().coordinator.forget(feature, ids)
+
     def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
         self._require_running_job().coordinator.change_withdrawals(changes, wait=wait)
 

@@ -107,6 +107,9 @@ class _CoordinatorClient:
     def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
         self._call("change_withdrawals", changes, wait=wait)
 
+    def forget(self, feature: str, ids: Sequence[str]) -> bool:
+        return bool(self._call("forget", feature, ids))
+
     def _call(self, method: str, *arguments: object, **named: object) -> Any:
         try:
             handle = find_coordinator(self.job)

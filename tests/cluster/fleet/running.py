@@ -126,7 +126,7 @@ def running_locally(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
 
 @contextmanager
 def running_on_cluster(
-    folder: Path, cluster: Cluster, memory: int | None = None, **sections: Any
+    folder: Path, cluster: Cluster, memory: int | None = None, replicas: int = 1, **sections: Any
 ) -> Iterator[RunningCounts]:
     """On the Ray fleet. memory: The bytes to reserve for each shard."""
     from trilith.cluster.fleet.ray.launch import launch_job
@@ -134,7 +134,13 @@ def running_on_cluster(
 
     needs = {role: {"num_cpus": 0.5} for role in ("shard", "worker", "replica")}
     needs["shard"]["memory"] = memory
-    spread = {"shards": SHARDS, "standbys": 1, "workers": 2, "replicas": 1, "resources": needs}
+    spread = {
+        "shards": SHARDS,
+        "standbys": 1,
+        "workers": 2,
+        "replicas": replicas,
+        "resources": needs,
+    }
     admin = f"127.0.0.1:{free_port()}"
     file = write_job(
         folder,

@@ -2,10 +2,16 @@
 
 import os
 import signal
+from contextlib import suppress
 
 import pytest
 
 from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, running_locally, running_on_cluster
+from tests.ports import free_port
+from trilith import Client
+from trilith.base.errors import TrilithError
+from trilith.cluster.fleet.ray.names import NAMESPACE, instance_name, member_name
+from trilith.model.fids import IDENTITY_MASK
 from trilith.serving.client import PredictClient
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -43,6 +49,14 @@ def wait_for_standbys(job):
     job.until("every shard has a standby", stand_by)
 
 
+def kill(*names):
+    import ray
+
+    actors = [ray.get_actor(member_name("counts", name), NAMESPACE) for name in names]
+    for pid in ray.get([actor.__ray_call__.remote(lambda _: os.getpid()) for actor in actors]):
+        os.kill(pid, signal.SIGKILL)
+
+
 @pytest.mark.local
 def test_each_event_counts_once_after_a_rollback_a_failover_and_resharding(tmp_path):
     with running_locally(tmp_path, **JOB) as job:
@@ -66,15 +80,6 @@ def test_each_event_counts_once_after_a_rollback_a_failover_and_resharding(tmp_p
 
 @pytest.mark.ray
 def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cluster):
-    import ray
-
-    from trilith.cluster.fleet.ray.names import NAMESPACE, instance_name, member_name
-
-    def kill(*names):
-        actors = [ray.get_actor(member_name("counts", name), NAMESPACE) for name in names]
-        for pid in ray.get([actor.__ray_call__.remote(lambda _: os.getpid()) for actor in actors]):
-            os.kill(pid, signal.SIGKILL)
-
     with running_on_cluster(tmp_path, cluster, **JOB) as job:
         job.learn()
         wait_for_standbys(job)
@@ -88,3 +93,46 @@ def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cl
         job.learn()
         job.check(job.target.create_snapshot("after-kills"))
         check_serving(job, SHARDS)
+
+
+@pytest.mark.ray
+def test_an_item_and_a_user_stay_removed_on_two_replicas(tmp_path, cluster):
+    events = {"path": "events", "listen": f"127.0.0.1:{free_port()}"}
+    settings = JOB | {"events": events, "source": JOB["source"] | {"items": 2_000}}
+    with running_on_cluster(tmp_path, cluster, replicas=2, **settings) as job:
+
+        def observe(epoch):
+            """Return whether each replica offers the item and knows the user, once both serve this version."""
+            results = []
+
+            def ask_both():
+                results.clear()
+                with suppress(TrilithError):  # a process is restarting
+                    for replica in job.target.status().replicas:
+                        if replica.ready and min(replica.epochs) >= epoch:
+                            with PredictClient(replica.address, timeout_s=2) as client:
+                                offered = client.recommend({}, 100).items
+                                history = client.recommend({"user_id": user}, 100).reasons
+                                results.append((item in offered, "after" in str(history)))
+                return len(results) == 2
+
+            job.until("both replicas respond", ask_both)
+            return results
+
+        job.learn()
+        old = job.target.create_snapshot("old")
+        user, item = (
+            str(job.target.inspect_slot(name, None, 1, "weight")[0].examples[0].fid & IDENTITY_MASK)
+            for name in ("user", "item")
+        )
+        job.until("both are served", lambda: observe(old.epoch) == [(True, True)] * 2)
+        with Client(job.target.status().replicas[0].address, events=events["listen"]) as client:
+            client.withdraw_items(item)
+            job.until("the deletion is complete", lambda: client.forget("user", user))
+        removed = [(False, False)] * 2
+        assert observe(old.epoch) == removed
+        epoch = job.target.rollback(old.epoch, {}, dry_run=False).epoch
+        assert observe(epoch) == removed
+        kill("replica-0", "coordinator")
+        assert observe(epoch) == removed
+        assert observe(job.target.reshard(1, dry_run=False).epoch) == removed

@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 class EventsCoordination(Protocol):
     """The coordinator's interface for the events service. Calls raise PsError."""
 
+    def forget(self, feature: str, ids: Sequence[str]) -> bool:
+        """Delete IDs for good, and return whether the shards and replicas have completed that."""
+        ...
+
     def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
         """Save the changes. With `wait`, return only when the reachable replicas have them."""
         ...

@@ -113,6 +113,19 @@ class ItemsChanged(Struct, omit_defaults=True):
     warning: Annotated[str, Meta(description="Why a value may not have the intended effect.")] = ""
 
 
+class Forget(Struct, forbid_unknown_fields=True):
+    """The categorical feature that identifies users, and the IDs to delete."""
+
+    feature: str
+    ids: list[str | Int64]
+
+
+class Forgotten(Struct):
+    """Confirmation that the deletion is durable. Unless it `is_complete`, a process has yet to apply it."""
+
+    is_complete: bool
+
+
 class _AnyObject(Struct, gc=False):
     """A JSON object whose members are skipped."""
 
@@ -135,6 +148,7 @@ _ITEM_ROUTES = {
     "WithdrawItems": ("/v1/items/withdraw", WithdrawItems, "Stop recommending items at once."),
     "RestoreItems": ("/v1/items/restore", RestoreItems, "End the withdrawal of items."),
 }
+_FORGET = msgspec.json.Decoder(Forget)
 _OBJECTS = msgspec.json.Decoder(list[_AnyObject])
 _ELEMENTS = msgspec.json.Decoder(list[msgspec.Raw])
 
@@ -191,6 +205,13 @@ def build_events_http_service(
         response = forward(call, method, partial(_build_items_request, method, call.body))
         return ItemsChanged(response.items, response.warning)
 
+    def forget(call: HttpCall) -> Forgotten:
+        def build_request() -> pb.ForgetRequest:
+            parsed = decode_json_body(_FORGET, call.body)
+            return pb.ForgetRequest(feature=parsed.feature, ids=map(str, parsed.ids))
+
+        return Forgotten(forward(call, "Forget", build_request).is_complete)
+
     endpoints = (
         Endpoint(
             verb="POST",
@@ -232,6 +253,7 @@ def build_events_http_service(
             )
             for method, (path, body, summary) in _ITEM_ROUTES.items()
         ),
+        Endpoint("POST", "/v1/forget", "Forget", "Delete users.", forget, Forgotten, Forget),
     )
     return HttpService(
         name="events",

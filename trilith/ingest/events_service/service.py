@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import grpc
 import numpy as np
 
+from trilith.base.errors import PsError, SpecError
 from trilith.base.rpc.metadata import abort_call, bearer_token, truncate_error
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
@@ -123,6 +124,17 @@ class EventsService(pb_grpc.EventsServicer):
     ) -> pb.ItemsResponse:
         with self._request_scope(context), self._reserve(request.ByteSize()):
             return self._require_catalog().restore(request)
+
+    def Forget(self, request: pb.ForgetRequest, context: grpc.ServicerContext) -> pb.ForgetResponse:  # noqa: N802
+        with self._request_scope(context), self._reserve(request.ByteSize()):
+            coordinator = self._require_catalog().coordinator
+            try:
+                is_complete = coordinator.forget(request.feature, [*request.ids])
+            except SpecError as error:
+                raise RecordsError(str(error)) from error
+            except PsError as error:
+                raise SinkError(f"cannot save the list of deleted IDs: {error}") from error
+            return pb.ForgetResponse(is_complete=is_complete)
 
     def Describe(  # noqa: N802
         self, request: pb.DescribeRequest, context: grpc.ServicerContext
