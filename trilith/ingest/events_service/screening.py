@@ -89,7 +89,7 @@ def are_only_actions(stream: str, records: pa.RecordBatch, rules: StreamRules | 
     has_others = {*records.schema.names} - {REQUEST, ITEM, ITEMS, ACTION, VALUE, TIME}
     return not (
         has_others
-        or _catalog_update_mask(records, rules.updates, _missing_mask(records, REQUEST)).any()
+        or _catalog_update_mask(records, rules.updates, missing_mask(records, REQUEST)).any()
     )
 
 
@@ -145,9 +145,9 @@ def _screen_source_records(
 ) -> Iterator[UnusableRecords]:
     names = records.schema.names
     yield from _screen_typos(records, rules.columns)
-    yield from _screen_event_types(records, rules.events, np.ones(records.num_rows, np.bool_))
+    yield from screen_event_types(records, rules.events, np.ones(records.num_rows, np.bool_))
     if rules.required:
-        missing = np.logical_and.reduce([_missing_mask(records, name) for name in rules.required])
+        missing = np.logical_and.reduce([missing_mask(records, name) for name in rules.required])
         missing &= ~_catalog_update_mask(records, updates, missing)
         reason = (
             f"there is no value in {' or '.join(map(repr, rules.required))}, which the job needs to train on a record; "
@@ -166,10 +166,10 @@ def _screen_source_records(
         yield from _screen_event_times(records, rules.event_time)
 
 
-def _screen_event_types(
+def screen_event_types(
     records: pa.RecordBatch, label: EventWeights | None, among: Bool
 ) -> Iterator[UnusableRecords]:
-    """Find a feed's outside events whose type is missing or has no weight, within the mask `among`."""
+    """Find a recommender's events whose type is missing or has no weight, within the mask `among`."""
     if label is None or label.event is None or not among.any():
         return
     for name in label.columns:
@@ -180,8 +180,12 @@ def _screen_event_types(
     label.extract(rows := InputRows(records, np.empty(0, np.int64)))
     rejected = [at for at, rejection in rows.rejections.items() if rejection.column == label.event]
     unknown = among & np.isin(np.arange(records.num_rows), rejected)
-    types = ", ".join(name for name, _ in label.weights)
-    reason = f"{label.event} is missing or unknown; send one of: {types}, or add the type to model.weights"
+    types = [name for name, _ in label.weights]
+    reason = f"{label.event} is missing or unknown; send one of: {', '.join(types)}, or add the type to model.weights"
+    if given := _format_first_value(
+        records, label.event, unknown & ~missing_mask(records, label.event)
+    ):
+        reason = f"found {given!r}{suggest_name(given, types)}: {reason}"
     yield UnusableRecords(unknown, reason, is_quarantined=True)
 
 
@@ -224,7 +228,7 @@ def _screen_join_fields(
     yield from _screen_time_units(records)
     found = [*_screen_typos(records, (REQUEST, ITEM, TIME))]
     reason = f"{REQUEST} is missing, and the joiner needs it; found the fields {_format_field_names(records)}"
-    found.append(UnusableRecords(_missing_mask(records, REQUEST), reason))
+    found.append(UnusableRecords(missing_mask(records, REQUEST), reason))
     times_us, is_number = event_times(records, AFTER_ALL)
     for rows, problem in (
         (~is_number, "is not a number; send microseconds since the Unix epoch"),
@@ -245,10 +249,13 @@ def _screen_join_fields(
 def _screen_actions(
     records: pa.RecordBatch, rules: JoinRules, now_us: int, updates: UpdateRule | None
 ) -> Iterator[UnusableRecords]:
-    joined = ~_action_mask(records, rules.other_actions)
-    missing = _missing_mask(records, ACTION)
+    joined = ~action_mask(records, rules.other_actions)
+    missing = missing_mask(records, ACTION)
     # A feed's outside event may have its type in the column of the action.
-    is_update = _catalog_update_mask(records, updates, _missing_mask(records, REQUEST))
+    is_update = _catalog_update_mask(records, updates, missing_mask(records, REQUEST))
+    if rules.events is not None:
+        rest = joined & ~is_update & missing_mask(records, REQUEST)
+        yield from _screen_outside_events(records, rules.events, rest)
     for problem in _screen_join_fields(records, rules, now_us, joined):
         # A catalog update needs no request ID, but a valid time.
         yield (
@@ -256,15 +263,17 @@ def _screen_actions(
             if problem.reason.startswith(REQUEST)
             else problem
         )
-    yield from _screen_event_types(records, rules.events, joined & is_update)
+    yield from screen_event_types(records, rules.events, joined & is_update)
     joined, missing = joined & ~is_update, missing & ~is_update
     yield from _screen_typos(records, (ACTION, VALUE))
-    unknown = joined & ~_action_mask(records, {*rules.label_actions, UNUSED, REPORT})
+    unknown = joined & ~action_mask(records, {*rules.label_actions, UNUSED, REPORT})
     names = ", ".join(sorted(rules.label_actions))
     yield UnusableRecords(missing, f"{ACTION} is missing; send one of: {names}")
+    given = _format_first_value(records, ACTION, unknown & ~missing)
+    hint = suggest_name(given, rules.label_actions) if len(rules.label_actions) > 1 else ""
     reason = (
-        f"no label in join.labels counts the action {_format_first_value(records, ACTION, unknown & ~missing)!r}; send one of: "
-        f"{names}, or add it to events.other_actions to store it without training on it"
+        f"no label in join.labels counts the action {given!r}; send one of: "
+        f"{names}{hint}, or add it to events.other_actions to store it without training on it"
     )
     yield UnusableRecords(unknown & ~missing, reason)
     if VALUE in records.schema.names:
@@ -273,21 +282,49 @@ def _screen_actions(
         yield UnusableRecords(
             rows, f"{VALUE} {_format_first_value(records, VALUE, rows)} is not a finite number"
         )
-    reports = joined & _action_mask(records, {REPORT} - rules.label_actions)
+    reports = joined & action_mask(records, {REPORT} - rules.label_actions)
     if reports.any():
         has_lists = ITEMS in records.schema.names and is_list(records[ITEMS].type)
         reason = f"the action {REPORT} needs {ITEMS}, a list of the shown items in display order"
-        yield UnusableRecords(reports & (_missing_mask(records, ITEMS) | (not has_lists)), reason)
+        yield UnusableRecords(reports & (missing_mask(records, ITEMS) | (not has_lists)), reason)
     if rules.item is not None:
         yield from _screen_missing_items(records, rules, joined & ~reports)
+
+
+def _screen_outside_events(
+    records: pa.RecordBatch, events: EventWeights, among: Bool
+) -> Iterator[UnusableRecords]:
+    """Explain why a feed's records without a request ID, in the mask `among`, are no events or catalog updates."""
+    if not among.any():
+        return
+    has_user = ~(missing_mask(records, events.user) & missing_mask(records, events.guest or ""))
+    has_action = ~missing_mask(records, ACTION)
+    lacks_item = missing_mask(records, events.column)
+    otherwise = f"Feedback on a recommendation needs its {REQUEST} instead"
+    reason = f"an event or catalog update needs {events.column!r}; found the fields {_format_field_names(records)}"
+    yield UnusableRecords(among & lacks_item & (has_user | ~has_action), f"{reason}. {otherwise}")
+    remedy = (
+        f"leave it out, or set model.event: {ACTION} and model.weights"
+        if events.event is None
+        else f"name it {events.event!r}"
+    )
+    reason = f"the job does not read an event's type from {ACTION!r}; {remedy}. {otherwise}"
+    yield UnusableRecords(among & ~lacks_item & has_user & has_action, reason)
+
+
+def suggest_name(name: str, known: Collection[str]) -> str:
+    """Return " (did you mean 'NAME'?)" for the nearest known name, or an empty string if none is close."""
+    by_letters = {normalize_field_name(other): other for other in sorted(known)}
+    nearest = difflib.get_close_matches(normalize_field_name(name), by_letters, 1)
+    return f" (did you mean {by_letters[nearest[0]]!r}?)" if nearest else ""
 
 
 def _screen_missing_items(
     records: pa.RecordBatch, rules: JoinRules, joined: Bool
 ) -> Iterator[UnusableRecords]:
-    missing = _missing_mask(records, ITEM)
+    missing = missing_mask(records, ITEM)
     reason = f"{ITEM} is missing; only the action {UNUSED} may omit it"
-    yield UnusableRecords(joined & missing & ~_action_mask(records, {UNUSED}), reason)
+    yield UnusableRecords(joined & missing & ~action_mask(records, {UNUSED}), reason)
     if rules.item == "position" and ITEM in records.schema.names:
         rows = joined & ~missing & ~np.isfinite(parse_numbers(records[ITEM]).values)
         reason = (
@@ -303,9 +340,9 @@ def _screen_typos(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[
     for name in records.schema.names:
         right = by_letters.get(normalize_field_name(name))
         if right is not None and name not in wanted:
-            rows = ~_missing_mask(records, name)
+            rows = ~missing_mask(records, name)
             if right != TIME:  # every record has at least its arrival time by now
-                rows &= _missing_mask(records, right)
+                rows &= missing_mask(records, right)
             yield UnusableRecords(
                 rows, f"the job does not read the field {name!r}; name it {right!r}"
             )
@@ -317,7 +354,7 @@ def _column_for_field(records: pa.RecordBatch, name: str) -> str | None:
     return next((name for name in names if name in records.schema.names), None)
 
 
-def _missing_mask(records: pa.RecordBatch, name: str) -> Bool:
+def missing_mask(records: pa.RecordBatch, name: str) -> Bool:
     holder = _column_for_field(records, name)
     if holder is None:
         return np.ones(records.num_rows, np.bool_)
@@ -328,7 +365,7 @@ def _missing_mask(records: pa.RecordBatch, name: str) -> Bool:
     )
 
 
-def _action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
+def action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
     if ACTION not in records.schema.names or pt.is_nested(records[ACTION].type):
         return np.zeros(records.num_rows, np.bool_)
     names: Any = as_strings(records[ACTION])[0]

@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+# Each of the service's warnings is logged once, up to this many.
+_MOST_WARNINGS = 100
+
 _TOO_LARGE = "larger than max"
 # The timeout of one attempt. A slower server is presumed gone, and a new connection may work.
 _ATTEMPT_S = 10.0
@@ -88,6 +91,7 @@ class Sender:
         self._queue: deque[Item] = deque()
         self._queued_count = self._done_count = self._lost_count = 0
         self._failure_reason = ""
+        self._warnings = {""}
         self._stopped = threading.Event()
         # Set if the queued records must be sent without gathering more.
         self._is_urgent = threading.Event()
@@ -204,6 +208,9 @@ class Sender:
             if isinstance(outcome, pb.AppendResponse):
                 if outcome.skipped:
                     lost, why = lost + outcome.skipped, outcome.warning
+                elif outcome.warning not in self._warnings and len(self._warnings) < _MOST_WARNINGS:
+                    self._warnings.add(outcome.warning)
+                    logger.warning("stream %s: %s", self._stream, outcome.warning)
                 continue
             self._producer, self._sequence = self._new_id(), 0
             if outcome.is_rejection and len(batches) > 1 and part.num_rows == records.num_rows:

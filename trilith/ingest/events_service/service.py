@@ -26,6 +26,7 @@ from trilith.ingest.errors import (
     SourceError,
     StreamNameError,
 )
+from trilith.ingest.events_service.ignored_fields import ignored_field_warning
 from trilith.ingest.events_service.payload import read_records
 from trilith.ingest.events_service.screening import (
     are_only_actions,
@@ -53,7 +54,7 @@ logger = logging.getLogger(__name__)
 _BUSY_S, _FULL_S = 0.05, 1.0
 # The maximum duration of a Read call, and how long before its deadline the call ends.
 _LONGEST_READ_S, _LAST_S = 300.0, 0.5
-# The log has one warning for each of this many streams that the job does not read.
+# The log has at most this many distinct warnings about accepted records.
 _MOST_WARNINGS = 100
 _FEEDBACK_ONLY = "this token may only send feedback; use a token without feedback_only"
 
@@ -83,7 +84,7 @@ class EventsService(pb_grpc.EventsServicer):
         self.tokens: TokenChecker | None = None  # the server sets its own
         self._rules = rules
         self._catalog = catalog
-        self._warned_streams: set[str] = set()
+        self._warnings: set[str] = set()
         self._streams = streams
         self._served = ServedStreams(streams.folder)
         self._clock = clock
@@ -240,12 +241,15 @@ class EventsService(pb_grpc.EventsServicer):
             response.warning = unread_stream_warning(
                 stream, records, self._rules, self._streams.folder
             )
+        ignored = ignored_field_warning(stream, records, self._rules, request.json_lines)
+        response.warning = response.warning or truncate_error(ignored)
+        also = ignored and f". Also, {ignored}"
         if (
             response.warning
-            and stream not in self._warned_streams
-            and len(self._warned_streams) < _MOST_WARNINGS
+            and response.warning not in self._warnings
+            and len(self._warnings) < _MOST_WARNINGS
         ):
-            self._warned_streams.add(stream)
+            self._warnings.add(response.warning)
             logger.warning("%s", response.warning)
         found = find_unusable_records(stream, records, self._rules, self._clock.now_us())
         if not found:
@@ -254,12 +258,12 @@ class EventsService(pb_grpc.EventsServicer):
         if request.on_unusable == pb.AppendRequest.SKIP:
             response.skipped, response.warning = (
                 int(unusable.sum()),
-                truncate_error(found[0].reason),
+                truncate_error(found[0].reason + also),
             )
             return records.take(arrow_array(np.flatnonzero(~unusable)))
         if unusable.all() or not all(problem.is_quarantined for problem in found):
-            raise RecordsError(f"{found[0]}; nothing was appended")
-        response.warning = truncate_error(f"the job will quarantine {found[0]}")
+            raise RecordsError(f"{found[0]}; nothing was appended{also}")
+        response.warning = truncate_error(f"the job will quarantine {found[0]}{also}")
         return records
 
     @contextmanager

@@ -46,6 +46,11 @@ class EventsServiceSection:
         ["share"],
         default=(),
     )
+    other_fields: tuple[Text, ...] = key(
+        "Fields to store without a warning although the job does not read them.",
+        ["referrer"],
+        default=(),
+    )
     sync_every_s: Annotated[Duration, at_most("1h")] | None = key(
         "Acknowledge records before they are durable, and sync to disk at this interval. A machine "
         "crash can lose one interval of records. If null, records are durable when acknowledged.",

@@ -51,6 +51,21 @@ class JoinRules:
 
 
 @dataclass(frozen=True, slots=True)
+class FieldRules:
+    """The fields that have an effect in the stream to which an application sends its records.
+
+    attributes: The columns of the recommended items' attributes. updates: The test for catalog updates.
+    events: The reader of a recommender's events.
+    """
+
+    stream: str
+    known: frozenset[str]
+    attributes: frozenset[str]
+    updates: UpdateRule | None
+    events: EventWeights | None
+
+
+@dataclass(frozen=True, slots=True)
 class UnjoinedStream:
     """A stream of user feedback that this job does not join with impressions.
 
@@ -77,6 +92,7 @@ class StreamRules:
     misplaced: Mapping[str, str] = field(default_factory=dict)
     unjoined: UnjoinedStream | None = None
     updates: UpdateRule | None = None
+    fields: FieldRules | None = None
 
     @property
     def consumed_streams(self) -> list[str]:

@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.ingest.events_service.stream_rules import (
+    FieldRules,
     JoinRules,
     SourceRules,
     StreamRules,
     UnjoinedStream,
 )
+from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, POSITION, REQUEST, TIME, VALUE
 from trilith.job.opening.join import JOINER_STATE, streams_folder
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import (
@@ -20,10 +22,17 @@ from trilith.job.recipe.examples import (
     join_bypass_rule,
     resolve_event_time,
 )
-from trilith.job.recipe.recommender import feed_event_reader, is_labeled_recommender
+from trilith.job.recipe.recommender import (
+    event_weights,
+    feed_event_reader,
+    has_selection_rules,
+    is_labeled_recommender,
+)
 from trilith.job.schema.columns import used_columns
+from trilith.job.schema.event_source import deduplication_column
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations
@@ -132,7 +141,43 @@ def resolve_stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
     updates = (
         catalog_update_rule(job, _label_columns(job)) if join is None else join_bypass_rule(job)
     )
-    return StreamRules(source_rules, join_rules, others, misplaced, unjoined, updates)
+    fields = None
+    if join_rules is not None:
+        of_actions = {REQUEST, ITEM, ITEMS, ACTION, VALUE}
+        fields = _field_rules(job, join_rules.actions, used_columns(job) | of_actions)
+    elif source_rules is not None:
+        fields = _field_rules(job, source_rules.stream, source_rules.columns)
+    return StreamRules(source_rules, join_rules, others, misplaced, unjoined, updates, fields)
+
+
+def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldRules:
+    settings, model = job.settings, job.settings.model
+    item = None if settings.serve.recommend is None else settings.serve.recommend.item
+    names = {*columns, TIME, settings.slate_column, deduplication_column(settings.source)}
+    events = None
+    if isinstance(model, RecommenderModel):
+        item, events = model.item, event_weights(job, model)
+        names.add(model.event)
+    names.update(
+        settings.train.metrics.group_by,
+        (label.known_at for label in (settings.label, *(settings.labels or ())) if label),
+        (REQUEST, POSITION) if has_selection_rules(job) else (),
+        () if settings.guard is None else settings.guard.columns,
+        () if settings.events is None else settings.events.other_fields,
+    )
+    if settings.statistics is not None and settings.statistics != "auto":
+        names.update(settings.statistics.mean)
+    # A member such as "user.id" arrives in the field "user".
+    known = frozenset(part for name in names if name for part in (name, name.partition(".")[0]))
+    features = (section.to_feature() for section in settings.features)
+    attributes = frozenset(
+        name
+        for feature in features
+        if item and feature.attribute_of == item
+        for name in feature.columns
+    )
+    updates = catalog_update_rule(job, (*_label_columns(job), REQUEST))
+    return FieldRules(stream, known, attributes, updates, events)
 
 
 def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> SourceRules:
