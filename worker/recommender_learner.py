@@ -17,6 +17,7 @@ from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
 from trilith.model.recommender.updates import compute_batch_changes, hidden_item_changes
 from trilith.ps.messages import Origin, RowGradients, StateUpdate
+from trilith.ps.state.names import untruncated_name_mask
 from trilith.worker.feed import click_model_step, feed_updates
 from trilith.worker.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
 _ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
 # Concurrent changes of the ranker add up to this many steps, and are averaged beyond that.
 _ADDED_STEPS = 16
+# A worker warns about this many items that are not in the catalog.
+_MOST_UNLISTED = 20
 
 
 class _PlannedStep(NamedTuple):
@@ -70,10 +73,44 @@ class RecommenderLearner(SynchronousLearner):
         self._client, self._k = client, k
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
         self._planned: deque[_PlannedStep] = deque()
+        self._unlisted: set[bytes] = set()
 
     def wrap_with_push_planning(self, learner: Learner) -> Learner:
         """Wrap this learner, or a wrapper of it, so that each batch is planned when it is offered."""
         return _PlanningLearner(learner, self)
+
+    def check_catalog(self, prepared: PreparedBatch) -> PreparedBatch:
+        """Add a warning for each item that no catalog update has listed.
+
+        With catalog_only, also drop its name. Its events still count, but servers skip items without a name.
+        """
+        batch, options = prepared.batch, self._options
+        if not (options.catalog_only or options.has_catalog) or batch.names is None:
+            return prepared
+        users, _, items = self._user_guest_item_ids(batch)
+        is_update = is_anonymous(users) & (batch.labels == 0)
+        if batch.impressions is not None:
+            is_update &= np.isnan(batch.impressions[:, CLICK])
+        others = np.setdiff1d(items, items[is_update])
+        is_listed = untruncated_name_mask(
+            others, lambda table, fids: self._client.pull({table: fids})[table]
+        )
+        if is_listed.all():
+            return prepared
+        effect = (
+            "is not recommended; correct the ID, or add the item"
+            if options.catalog_only
+            else "may now be recommended; if that is wrong, withdraw it, and set model.catalog_only"
+        )
+        unlisted, notes = batch.names.subset(others[~is_listed]), [*prepared.notes]
+        for text in unlisted.texts[: _MOST_UNLISTED - len(self._unlisted)]:
+            self._unlisted.add(text)
+            name = text.decode(errors="replace")[:100]
+            notes.append(f"item {name!r} has an event but is not in the catalog, and {effect}")
+        if options.catalog_only:
+            names = batch.names.subset(np.setdiff1d(batch.names.fids, unlisted.fids))
+            batch = replace(batch, names=names)
+        return replace(prepared, batch=batch, notes=tuple(notes))
 
     def plan(self, ready: Ready) -> None:
         """Read the state that a batch needs, and compute its push."""
@@ -226,5 +263,6 @@ class _PlanningLearner(ForwardingLearner):
         self._planner = planner
 
     def enqueue(self, ready: Ready) -> None:
+        ready = ready._replace(prepared=self._planner.check_catalog(ready.prepared))
         self._planner.plan(ready)
         self._learner.enqueue(ready)

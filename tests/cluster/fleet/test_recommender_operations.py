@@ -21,7 +21,13 @@ JOB = {
     "features": [
         {"name": name, "kind": "categorical", "column": f"{name}_id"} for name in ("user", "item")
     ],
-    "model": {"kind": "recommender", "user": "user", "item": "item", "neighbors": 16},
+    "model": {
+        "kind": "recommender",
+        "user": "user",
+        "item": "item",
+        "neighbors": 16,
+        "count_reloads": True,
+    },
 }
 
 

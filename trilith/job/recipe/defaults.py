@@ -19,6 +19,7 @@ from trilith.model.models import MODELS
 from trilith.model.models.dcn import DcnModel
 from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.linear import LINEAR
+from trilith.model.models.recommender import RecommenderModel
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.floor import FLOOR
 from trilith.model.stages.stacking import STACKING, Stacking
@@ -76,9 +77,10 @@ class Defaults:
 
     @property
     def _model_options(self) -> ModelOptions:
-        return self.job.settings.model.with_job_settings(
-            self.job.code_folder, self.job.settings.train.seed
-        )
+        model, stages = self.job.settings.model, self.job.settings.stages
+        if isinstance(model, RecommenderModel) and stages is not None and stages.catalog:
+            model = replace(model, has_catalog=True)
+        return model.with_job_settings(self.job.code_folder, self.job.settings.train.seed)
 
     @property
     def _sampling_logit_shift(self) -> float:

@@ -95,6 +95,20 @@ class RecommenderModel(ModelOptions):
         le=1_000,
         default=50,
     )
+    count_reloads: bool = key(
+        "Whether each repeated event of a user on an item adds to its popularity. If true, one user can make an "
+        "item popular.",
+        True,
+        default=False,
+    )
+    catalog_only: bool = key(
+        "Whether to recommend only items that a catalog update has listed. If false, an event also adds its "
+        "item, even one with a mistyped ID.",
+        True,
+        default=False,
+    )
+    # Whether the job starts from a catalog, so that an event of an unlisted item deserves a warning.
+    has_catalog: bool = False
     seed: int = 0
     kind: Literal["recommender"] = kind_option()
 
@@ -126,7 +140,15 @@ class RecommenderModel(ModelOptions):
             )
         ids, guest = (slots[self.user], slots[self.item]), slots.get(self.guest or "")
         hides = any(weight < 0 for weight in (self.weights or {}).values())
-        state = RecommenderState(*ids, self.repeats, *sizes, guest, tuple(attributes), hides)
+        state = RecommenderState(
+            *ids,
+            self.repeats,
+            *sizes,
+            guest,
+            tuple(attributes),
+            hides,
+            count_reloads=self.count_reloads,
+        )
         if layout.selection is None:
             return state
         described = {

@@ -172,6 +172,7 @@ class RecommenderState:
     selection: SelectionRules | None = None
     contexts: tuple[str, ...] = ()
     numbers: tuple[ItemAttribute, ...] = ()
+    count_reloads: bool = False
 
     @property
     def history_width(self) -> int:

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.model.fids import IDENTITY_MASK, is_anonymous
 from trilith.model.recommender.candidates import Events
 from trilith.model.recommender.guests import LoginChanges, login_changes
-from trilith.model.recommender.kernels.merges import HISTORY_HEAD, HISTORY_USED
+from trilith.model.recommender.kernels.merges import BYTE, HISTORY_HEAD, HISTORY_USED, WEIGHT_SHIFT
 from trilith.model.recommender.kernels.pairs import AFTER, BEFORE, find_pairs
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import (
@@ -20,6 +20,7 @@ from trilith.model.recommender.tables import (
     USERS,
     AddDecayed,
     as_float64,
+    decode_weights,
     hash_id_pairs,
     hidden_item_fids,
     history_entries,
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     from trilith.model.recommender.tables import RecommenderState
 
 _US = 1_000_000
+# If users repeat items, an event counts again after this pause, which by convention ends a visit.
+_VISIT_GAP_S = 1_800
 
 
 class BatchChanges(NamedTuple):
@@ -61,7 +64,7 @@ def compute_batch_changes(
     """Return the changes that a batch makes, with requests for its first `sampled` events that have a user.
 
     Each request has its user's history up to its event, and all other state from before the batch. An event of a
-    placeholder user such as "undefined" counts only toward popularity.
+    placeholder user such as "undefined" counts only toward popularity. A reload only updates its user's history.
     """
     state, weights = retrieval.state, batch.labels
     assert weights is not None  # noqa: S101  # it is a training batch
@@ -73,7 +76,15 @@ def compute_batch_changes(
     known, numbers = np.unique(users[rows], return_inverse=True)
     pulled = pull({USERS: known, ITEMS: state.item_fids(distinct)})
 
-    counted = pack_entries(times_s, np.maximum(weights, 0))
+    seconds = batch.event_ts_us[rows] // _US
+    of_users = _history_updates(state, users[rows], identities[rows], seconds, weights[rows])
+    entries = of_users[USERS].rows
+    weights = np.maximum(weights, 0)
+    if len(rows) and not state.count_reloads:
+        histories = Requests.from_rows(known, np.zeros(len(known)), pulled[USERS])
+        weights[rows[_find_reloads(state, histories, numbers, identities[rows], entries)]] = 0
+
+    counted = pack_entries(times_s, weights)
     AddDecayed().add(pulled[ITEMS], places, counted)
     keys = np.append(items, state.global_row_key("all").repeat(len(items)))
     updates = {ITEMS: StateUpdate(keys, np.concatenate([counted, counted]))}
@@ -82,9 +93,8 @@ def compute_batch_changes(
         updates, *(source.state_updates(events, pull) for source in retrieval.sources)
     )
 
-    seconds = batch.event_ts_us[rows] // _US
-    updates |= _history_updates(state, users[rows], identities[rows], seconds, weights[rows])
-    first, entries = rows[:sampled], updates[USERS].rows
+    updates |= of_users
+    first = rows[:sampled]
     stored = pulled[USERS].view(np.uint32)[numbers[:sampled]]
     # A basket that began in an earlier batch was not shuffled as a whole, so its order could give the item away.
     is_cut = (stored[:, HISTORY_USED] > 0) & (stored[:, HISTORY_HEAD] == seconds[:sampled])
@@ -100,6 +110,40 @@ def compute_batch_changes(
     return BatchChanges(
         updates, requests, first, identities[first], ~(is_had | is_cut[in_time]), weight
     )
+
+
+def _find_reloads(
+    state: RecommenderState, histories: Requests, users: I64, items: I64, entries: F32
+) -> I64:
+    """Return the indices of the events whose user had the item before, with at least the same weight.
+
+    If users repeat items, the previous event must belong to the same visit.
+    users, items, entries: Each event's row in `histories`, its item's identity, and its history entry.
+    """
+    order = np.lexsort((items, users))
+    users, items, words = (
+        users[order],
+        items[order],
+        entries.view(np.uint32)[order].astype(np.int64),
+    )
+    times_s, codes = words[:, 0], words[:, 2] >> WEIGHT_SHIFT
+    is_first = (np.diff(users, prepend=-1) != 0) | (np.diff(items, prepend=-1) != 0)
+    pairs = np.cumsum(is_first) - 1
+    sizes = np.bincount(pairs)
+    matches = histories.items[users] == items[:, None]
+    cells = users, matches.argmax(axis=1)
+    # After a failure, the user's shard may have this batch and later ones, while the item's shard needs them.
+    age_s = times_s[np.cumsum(sizes) - 1][pairs] - histories.times_s[cells]
+    has_more = histories.counts[cells] > np.minimum(sizes, BYTE - 1)[pairs]
+    is_stored = matches.any(axis=1) & ((age_s > 0) | ((age_s == 0) & has_more))
+    ranks = pairs * (BYTE + 1) + codes
+    is_reload = ~is_first & (ranks <= np.roll(np.maximum.accumulate(ranks), 1))
+    is_reload |= is_stored & (decode_weights(codes) <= histories.weights[cells])
+    if state.repeats:
+        previous_s = np.where(is_first, histories.times_s[cells], np.roll(times_s, 1))
+        is_reload &= np.abs(times_s - previous_s) < _VISIT_GAP_S
+    reloads: I64 = order[is_reload]
+    return reloads
 
 
 def concat_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate]:
@@ -163,4 +207,5 @@ def _cooccurrence_updates(
     found = np.empty((count, 3), np.float32)
     found.view(np.uint32)[:, :2] = others[:count].view(np.uint32).reshape(-1, 2)
     found[:, 2] = added[:count]
-    return StateUpdate(state.neighbor_list_keys(lists[:count]), found)
+    kept = slice(None) if weights.all() else added[:count] > 0
+    return StateUpdate(state.neighbor_list_keys(lists[:count][kept]), found[kept])
