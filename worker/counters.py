@@ -31,6 +31,11 @@ class TrainingCounters:
         "training_catalog_updates",
         "Records without a label that only changed the attributes of an ID.",
     )
+    unscored_impressions: int = counter(
+        "training_unscored_impressions",
+        "Impressions of a feed that did not train its click model, such as those of another model.",
+        title="impressions without click model inputs",
+    )
     passed_over: int = counter(
         None, "Records skipped by request or as non-events (deletes).", title="records skipped"
     )

@@ -232,17 +232,19 @@ class Ledger:
         if self.validating and retrieval is not None and learned.retrieval is not None:
             retrieval.update(learned.retrieval, batch.event_ts_us)
         size, times_us = batch.size, batch.event_ts_us
+        observer = self._observer
         is_update = (labels == 0) & (not self._metrics.spec.has_labels)
         if batch.impressions is not None and batch.impressions.shape[1] > INPUTS:
             # A feed predicts only its impressions, and its other records are events and catalog updates.
             clicks, rows = batch.impressions[:, CLICK], np.flatnonzero(~np.isnan(at_training))
             is_update, labels = (labels == 0) & np.isnan(clicks), clicks[rows]
+            self._record_impressions(batch, clicks, unshrunk)
+            observer = None
             batch, records = (
                 replace(select_rows(batch, rows), labels=labels),
                 records.select_rows(rows),
             )
             at_training, unshrunk, scored = at_training[rows], unshrunk[rows], probabilities[rows]
-            learned = replace(learned, gradients=None)
         else:
             scored = probabilities
         if self.validating and not self._metrics.spec.has_labels:
@@ -260,8 +262,8 @@ class Ledger:
             changed = unshrunk != at_training
             for own, shrunk in zip(per_label, changed.reshape(-1, len(per_label)).T, strict=True):
                 own.shrunk += int(np.count_nonzero(shrunk))
-            if self._observer is not None:
-                self._observer.observe(batch, unshrunk, learned.gradients)
+            if observer is not None:
+                observer.observe(batch, unshrunk, learned.gradients)
             if self._on_scored is not None and batch.size:
                 self._on_scored(records, scored)
         self._record_event_times(times_us)
@@ -291,6 +293,14 @@ class Ledger:
         batches, self._uncounted, self._uncounted_rows = self._uncounted, [], 0
         if batches and self._metrics.earnings is not None:
             self._metrics.earnings.update(batches)
+
+    def _record_impressions(self, batch: Batch, clicks: F32, predictions: F32) -> None:
+        """Show the guard all of a feed's impressions, and count those that the click model could not predict."""
+        rows = np.flatnonzero(~np.isnan(clicks))
+        self.counters.unscored_impressions += int(np.isnan(predictions[rows]).sum())
+        if self._observer is not None and self.validating:
+            shown = replace(select_rows(batch, rows), labels=clicks[rows])
+            self._observer.observe(shown, predictions[rows], gradients=None)
 
     def _send_events_to_guard(self, batch: Batch, weights: F32) -> None:
         """Show the guard the features of a recommender's events, without catalog updates and with no labels."""

@@ -84,6 +84,7 @@ class Observation:
     unseen: [ID columns, 2], the number of IDs looked up and the number that were new.
     moments: [numeric columns, 3], the count, and the sums of asinh(value) and of its square.
     served: The fields of Sums from `sample` to `losses_squared`, for the predictions that were served.
+    unscored: The part of `sample`, `labels` and `labels_squared` that comes from examples without a prediction.
     """
 
     sums: F64
@@ -91,6 +92,7 @@ class Observation:
     unseen: F64
     moments: F64
     served: F64 = field(default_factory=lambda: np.zeros(8))
+    unscored: F64 = field(default_factory=lambda: np.zeros(3))
 
     @classmethod
     def empty(cls, columns: ObservedColumns) -> Self:
@@ -124,6 +126,7 @@ class Observation:
             self.unseen.copy(),
             self.moments.copy(),
             self.served.copy(),
+            self.unscored.copy(),
         )
 
     def merged_with(self, other: Observation) -> Observation:
@@ -133,10 +136,13 @@ class Observation:
             self.unseen + other.unseen,
             self.moments + other.moments,
             self.served + other.served,
+            self.unscored + other.unscored,
         )
 
     def without_served_stats(self) -> Observation:
-        return Observation(self.sums, self.values, self.unseen, self.moments)
+        return Observation(
+            self.sums, self.values, self.unseen, self.moments, unscored=self.unscored
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -204,6 +204,10 @@ class StreamObserver:
             seen.sums[2:10] += self._score_sums(
                 labels[rows][known[rows]], predictions[rows][known[rows]]
             )
+            if len(unscored := labels[rows][np.isfinite(labels[rows]) & ~known[rows]]):
+                label_sums = np.array([len(unscored), unscored.sum(), unscored @ unscored])
+                seen.sums[2:5] += label_sums
+                seen.unscored[:] += label_sums
             if (own := is_served[rows]).any():
                 seen.served[:] += self._score_sums(labels[rows][own], served[rows][own])
             positive = (labels[rows] > 0.5) & (not self._columns.of_numbers)

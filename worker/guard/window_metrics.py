@@ -141,7 +141,10 @@ class MetricSet:
             values[LABEL] = arcsine_transform(np.array(sums.labels), np.array(n))
             values[ASSOCIATION] = min(_label_correlation(seen, sums.labels / n, references), 0.0)
         own = slice(ENTROPY, RANKING + 1)
-        values[own], noise[own] = self._prediction_metrics(sums)
+        sample, labels, squares = (seen.sums[2:5] - seen.unscored).tolist()
+        scored = sums._replace(sample=sample, labels=labels, labels_squared=squares)
+        if scored.sample >= min(sums.sample, _LEAST_SERVED):
+            values[own], noise[own] = self._prediction_metrics(scored)
         served = WindowTotals(0.0, 0.0, *seen.served.tolist())
         if served.sample >= _LEAST_SERVED:
             values[-len(OF_SERVED) :], noise[-len(OF_SERVED) :] = self._prediction_metrics(served)

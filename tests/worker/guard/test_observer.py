@@ -11,9 +11,10 @@ from trilith.model.loss import LOSSES, Loss
 from trilith.model.stages.normalized import QUANTILES
 from trilith.model.stages.platt import SCALING
 from trilith.model.stages.tiers import BASE
-from trilith.worker.guard.observation import MISSING, ObservedColumns, WindowTotals
+from trilith.worker.guard.observation import MISSING, Observation, ObservedColumns, WindowTotals
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
+from trilith.worker.guard.window_metrics import MetricSet
 from trilith.worker.guard.windows import GuardWindows
 
 S = 1_000_000
@@ -65,6 +66,21 @@ def test_every_example_is_counted_in_its_window() -> None:
     assert (users[MISSING], tags[MISSING], prices[MISSING]) == (2, 25, 13)
     assert first.values.sum() == 3 * 50
     np.testing.assert_allclose(first.moments[0], [37, 37 * np.arcsinh(2), 37 * np.arcsinh(2) ** 2])
+
+
+def test_examples_without_predictions_count_only_for_the_label_metrics() -> None:
+    def metrics_of(*predictions: float) -> dict[str, float]:
+        own, monitored = observer(), MetricSet(COLUMNS)
+        for prediction in predictions:
+            own.observe(batch(101.0, 900), np.full(900, prediction, np.float32), None)
+        seen = Observation.empty(COLUMNS).merged_with(own.snapshot().windows[10].copy())
+        assert seen.sampled_count == 900 * len(predictions)
+        return dict(zip(monitored.names, monitored.compute(seen, np.empty(0)).values, strict=True))
+
+    scored, unscored = metrics_of(0.25), metrics_of(np.nan)
+    assert unscored["label"] == scored["label"]
+    assert np.isnan(unscored["calibration"])
+    assert metrics_of(0.25, np.nan)["calibration"] == scored["calibration"]
 
 
 def test_unseen_ids_are_reported_only_after_a_warm_up_period() -> None:
