@@ -53,7 +53,7 @@ STATS = (
     Graph("Examples/s", "short", {"": "sum(rate(trilith_training_examples_total{}[t]))"}),
     Graph("Requests/s", "short", {"": "sum(rate(trilith_serving_predictions_total{}[t]))"}),
     Graph(
-        "Predict, p99",
+        "Latency, p99",
         "s",
         {
             "": "histogram_quantile(0.99, sum by (le) (rate(trilith_serving_prediction_seconds_bucket{}[t])))"

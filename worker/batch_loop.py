@@ -146,17 +146,24 @@ class BatchLoop:
         own, is_left = stream.assignment, threading.Event()
 
         def is_over() -> bool:
-            # A live stream calls this whenever it is idle.
             self._last_idle_s = self._stages.clock.monotonic_s()
             return is_left.is_set()
 
+        def is_over_when_idle() -> bool:
+            # A live stream calls this whenever it is idle.
+            backlog.record_idle()
+            return is_over()
+
+        backlog = self._stages.backlog
+        backlog.reset()
+        backlog.is_live |= self._settings.metrics.loop is not None
         alignment = None if only_uneven else self._build_alignment(own, client, is_over)
         request = StreamRequest(
             own.partitions,
             stream.offsets_with_retired,
             own.skips,
             only_uneven=only_uneven,
-            is_over=is_over,
+            is_over=is_over_when_idle,
             windows=alignment,
             until=until,
             deletions=self.deletions,
@@ -261,7 +268,12 @@ class BatchLoop:
         began_s, self._stages.at = clock.monotonic_s(), "read"
         ready = ahead.next_with_timeout(wait_s)
         self._stages.add("read", clock.monotonic_s() - began_s)
-        return None if ready is IDLE else ready
+        if ready is IDLE:
+            return None
+        # Count-only records are newer than the examples beside them.
+        if (batch := (ready.prepared.seen or ready.prepared).batch).size:
+            self._stages.backlog.record_batch(int(batch.event_ts_us.max()), clock.monotonic_s())
+        return ready
 
 
 def _drain_learner(stream: AssignedStream, learner: Learner) -> None:

@@ -102,6 +102,11 @@ class WorkerHeartbeat:
     stalled_at: str = ""
     unread: str | None = None
     routing_version: tuple[int, int] | None = None
+    backlog_s: float = gauge(
+        "worker_backlog_seconds",
+        "How far a worker has fallen behind since it last reached the end of a live stream.",
+        default=0.0,
+    )
 
 
 @dataclass(frozen=True, slots=True)

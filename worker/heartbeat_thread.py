@@ -296,5 +296,6 @@ def build_heartbeat(
         stages=stages.seconds_by_stage,
         stalled_s=stages.stalled_s if is_learning else 0.0,
         stalled_at=stages.at,
+        backlog_s=stages.backlog.seconds if is_learning else 0.0,
         unread=unread,
     )

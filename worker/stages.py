@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal, get_args
 
 from trilith.base.jit.compilation import after_compile, is_compiling
+from trilith.worker.backlog import Backlog
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,6 +23,7 @@ class StageTimer:
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
+        self.backlog = Backlog()
         self.at: Stage = "wait"
         self._seconds: dict[str, float] = dict.fromkeys(get_args(Stage), 0.0)
         self._stage_began_s = clock.monotonic_s()

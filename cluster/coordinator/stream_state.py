@@ -66,7 +66,9 @@ def summarize_metrics(metrics: ProgressiveMetrics) -> dict[str, float | None]:
 def _retrieval_summary(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     if metrics.retrieval is None:
         return {}
-    total, recent = metrics.retrieval.total(), metrics.retrieval.recent().metrics(coverage=False)
+    since_s = float("-inf") if metrics.earnings is None else metrics.earnings.reach.live_since_s
+    total = metrics.retrieval.total()
+    recent = metrics.retrieval.recent(since_s).metrics(coverage=False)
     return {
         **total.metrics(),
         f"hr@{total.k}_margin": total.margin,

@@ -214,6 +214,7 @@ class RunningJob:
             counters=TrainingCounters() if stream is None else stream.counters,
             underperformance=self._compare_with_baseline(status.shards),
             loop_problem=self._diagnose_closed_loop(),
+            logged_share=1.0 if plan.serve.impressions is None else plan.serve.impressions.sample,
             evicts=plan.shards[0].evicts,
         )
 

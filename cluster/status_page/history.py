@@ -79,7 +79,7 @@ class StatusHistory:
 
     @property
     def lately(self) -> RequestCounts:
-        """The counts of the Predict requests received in the last 30 seconds."""
+        """The counts of the requests received in the last 30 seconds."""
         with self._lock:
             return sum_records(RequestCounts, (requests for _, requests in self._recent_intervals))
 

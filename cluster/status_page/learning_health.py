@@ -1,11 +1,11 @@
-"""Detect lost impressions, and stalls in reading, joining or training. A stream without new records is not a stall."""
+"""Detect lost impressions and actions, a backlog, and stalls. A stream without new records is not a stall."""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from trilith.base.formatting import summarize_reasons
+from trilith.base.formatting import format_elapsed, summarize_reasons
 from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.reports import Problem
 from trilith.ingest.joiner.status import RECENT_MINUTES
@@ -32,6 +32,10 @@ _GUESSES = {
 }
 # Past losses are reported for as long as they exceed this fraction of all impressions.
 _LOST_SHARE = 0.001
+# Every site has some actions from old tabs and bots, so only this fraction and number are a problem.
+_UNMATCHED_SHARE, _FEW_ACTIONS = 0.1, 10
+# A shorter backlog is normal after a burst of events.
+_BACKLOG_S = 60.0
 _REMEDIES = {
     "write failed": "free space on the disk of the events, or check the events service or broker",
     "queue full": "the events are written too slowly; lower serve.impressions.top or sample",
@@ -45,6 +49,41 @@ _REMEDIES = {
 def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
     yield from stall_problems(job.status.phase, job.workers, job.joining)
     yield from _impression_problems(job)
+    yield from _action_problems(job)
+    backlog_s = max((worker.backlog_s for worker in job.workers), default=0.0)
+    if job.status.phase == "training" and backlog_s >= _BACKLOG_S:
+        text = (
+            f"Training has a backlog: it has fallen {format_elapsed(backlog_s)} behind the stream"
+        )
+        advice = "records arrive faster than the job trains; give it more CPU or more workers"
+        yield Problem("warning", text, advice, "learning")
+
+
+def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
+    if not (job.joining and (now := job.joining.counts) and (earlier := job.joining.earlier)):
+        return
+    alone, late = now.actions_alone - earlier.actions_alone, now.actions_late - earlier.actions_late
+    period, total = f"In the last {RECENT_MINUTES} minutes", now.actions - earlier.actions
+    if alone + late <= 0:
+        return
+    if total < _FEW_ACTIONS / _UNMATCHED_SHARE and alone + late < _FEW_ACTIONS:  # a quiet site
+        period, total, alone, late = "So far", now.actions, now.actions_alone, now.actions_late
+    # Actions count as unmatched only after join.remember, when traffic may have changed. The expected part
+    # of a sampled log is therefore known only over all time.
+    unlogged = (1 - job.logged_share) * now.actions
+    if unlogged and now.actions_alone <= unlogged + 4 * (unlogged * job.logged_share) ** 0.5:
+        alone = 0
+    if alone + late >= max(_FEW_ACTIONS, _UNMATCHED_SHARE * total):
+        text = (
+            f"{period}, {alone + late:,} of {max(total, alone + late):,} clicks and other actions set no "
+            f"label (no matching impression: {alone:,}, too late: {late:,})"
+        )
+        advice = (
+            "send the response's request_id and item unchanged, within the label's window"
+            if alone >= late
+            else "send feedback sooner, or lengthen the window in join.labels"
+        )
+        yield Problem("warning", text, advice, "loop")
 
 
 def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:

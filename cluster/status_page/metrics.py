@@ -245,7 +245,9 @@ def _serving_metrics(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]
     requests = [(labels, beat.counts.requests) for labels, beat in replicas]
     yield from _declared_metrics(RequestCounts, requests)
     latency = HistogramMetricFamily(
-        "trilith_serving_prediction_seconds", "Latency of Predict requests.", labels=("replica",)
+        "trilith_serving_prediction_seconds",
+        "Latency of Predict and Recommend requests.",
+        labels=("replica",),
     )
     for labels, counts in requests:
         if buckets := list(zip(_BOUNDS, accumulate(counts.by_latency), strict=False)):

@@ -58,4 +58,5 @@ class JobSnapshot:
     underperformance: Underperformance | None = None
     loop_problem: LoopProblem | None = None
     evicts: bool = False  # if so, full shards are intended
+    logged_share: float = 1.0  # of the requests; actions on the others match no impression
     is_resumed: bool = False  # if so, the counts include earlier runs

@@ -29,14 +29,14 @@ QUEUE_FULL, WRITE_FAILED, TOO_LARGE, INVALID = DROP_REASONS
 
 @dataclass(frozen=True, slots=True)
 class RequestCounts:
-    """The Predict requests since the server started, and the impressions of Predict and Recommend.
+    """The Predict and Recommend requests since the server started, and their impressions.
 
     by_latency: Non-cumulative counts per LATENCY_BUCKETS_S bucket plus overflow, or empty if none were timed.
     total_s: The sum of the latencies.
     """
 
     by_code: Mapping[str, int] = counter(
-        "serving_predictions", "Predict requests, by gRPC status.", by="code"
+        "serving_predictions", "Predict and Recommend requests, by gRPC status.", by="code"
     )
     by_latency: tuple[int, ...] = ()
     total_s: float = 0.0
@@ -107,7 +107,7 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
             written += int(value)
         elif name == f"{DROPPED}_total":
             dropped[labels["reason"]] += int(value)
-        if labels.get("method") != "Predict":
+        if labels.get("method") not in ("Predict", "Recommend"):
             continue
         if name == f"{REQUESTS}_total":
             by_code[labels["code"]] = by_code.get(labels["code"], 0) + int(value)

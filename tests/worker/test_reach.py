@@ -37,6 +37,7 @@ from trilith.tools.report.run_page import build_run_report
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.progress import RunProgress
+from trilith.worker.metrics.retrieval import RetrievalMetrics, RetrievalSample
 from trilith.worker.metrics.spec import LoopSpec, MetricsSpec
 
 
@@ -135,6 +136,21 @@ def test_expired_items_leave_the_coverage_also_when_workers_merge(tmp_path):
             == expected
         )
     assert earnings_of(*logs).metrics()["loop_coverage"] == 1
+
+
+def test_items_and_hit_rates_of_a_past_log_are_not_reported_as_recent():
+    spec = MetricsSpec(loop=LoopSpec("click", starts_from_log=True))
+    log = feed_log([1, 2, 3, 4], [0] * 4, wait=[1e7, 1e7, 1e7, 2])
+    first, second, merged = (new_metrics(spec) for _ in range(3))
+    first.earnings.update([log.slice(0, 3)])
+    second.earnings.update([log.slice(3)])
+    second.merge(first)
+    merged.restore(second.to_dict())
+    merged.retrieval, items = RetrievalMetrics(1, 10**6, 10), np.ones((2, 1), np.uint64)
+    sample = RetrievalSample(np.arange(2), items[:, 0], items, items, 1.0, items[:, 0])
+    merged.retrieval.update(sample, log["event_ts_us"].to_numpy()[:2] - 10**7)
+    found = summarize_metrics(merged)
+    assert (found["loop_new_item_wait_p90_s"], found["hr@1"], found["window_hr@1"]) == (2, 1, None)
 
 
 def test_a_large_catalog_is_sampled_and_the_state_stays_small():

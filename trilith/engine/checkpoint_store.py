@@ -88,6 +88,7 @@ class CheckpointStore:
         self.is_in_doubt = False
         # The start time of each store call in flight.
         self._call_starts_s: list[float] = []
+        self._renewed_s = float("-inf")
         self._lease = StoreLease(
             self.location,
             LeaseHolder.for_this_process(job, is_replaced=is_replaced),
@@ -118,6 +119,7 @@ class CheckpointStore:
         with self.timed_call():
             self._lease.renew()
             self._lease.check()
+        self._renewed_s = self._clock.monotonic_s()
 
     def publish_admin_address(self, admin: str) -> None:
         """Publish the address of the job's admin service."""
@@ -283,9 +285,15 @@ class CheckpointStore:
         silent_s = now_s - min([now_s, *self._call_starts_s])
         if silent_s <= _TIMEOUT_S:
             return None
+        if now_s - self._renewed_s <= _TIMEOUT_S:
+            return (
+                f"a checkpoint has taken {silent_s:.0f} s so far, although the store responds; the job "
+                "may be short of CPU, or the store may write slowly"
+            )
         return (
             f"store {redact_url(self.url)} has not responded for {silent_s:.0f} s; check that it is "
-            "reachable. Training continues, and saving resumes when the store responds"
+            "reachable, and that the job is not short of CPU. Training continues, and saving "
+            "resumes when the store responds"
         )
 
     def read_deletions(self) -> Deletions:

@@ -42,6 +42,8 @@ class Reach:
     def __init__(self) -> None:
         # The time in seconds, the catalog size and the items' TTL of the latest impression.
         self._latest = (-math.inf, 0.0, math.inf)
+        # The time of the first impression, if a log of past events precedes it.
+        self._first_s = math.inf
         self._limit = 1.0
         self._shown: F64 = np.zeros((0, 2))  # hash, time of the last impression
         self._waits: F64 = np.zeros((0, 3))  # hash, time of the first impression, wait
@@ -50,6 +52,11 @@ class Reach:
     def __bool__(self) -> bool:
         """Return whether any record had the columns."""
         return self._latest[1] > 0
+
+    @property
+    def live_since_s(self) -> float:
+        """The event time before which everything belongs to the job's history, or minus infinity."""
+        return self._first_s if self._first_s < math.inf else -math.inf
 
     def update(
         self, records: pa.RecordBatch, is_impression: Bool, clicks: F64, spec: LoopSpec
@@ -75,6 +82,8 @@ class Reach:
         last_size = size[is_logged & (at_s == last_s)].max()
         latest = float(last_s), float(last_size), spec.item_ttl_s or math.inf
         self._latest = max(self._latest, latest)
+        if spec.starts_from_log:
+            self._first_s = min(self._first_s, float(at_s[is_logged].min()))
         if spec.names_items:
             hashes, has_item = hash_column(records, ITEM)
             rows = np.column_stack([hashes[:, 0] / 2.0**64, at_s, numeric_column(records, WAIT)])
@@ -106,6 +115,7 @@ class Reach:
         if not self:
             return {}
         size, shown, waits = self._latest[1], len(self._shown) / self._limit, self._waits[:, 2]
+        waits = waits[self._waits[:, 1] - waits >= self.live_since_s]
         found: dict[str, float | None] = {"loop_catalog_items": size}
         found["loop_coverage"] = min(shown / size, 1.0) if shown else None
         for percent in (50, 90):
@@ -118,6 +128,7 @@ class Reach:
 
     def merge(self, other: Reach) -> None:
         self._latest, self._limit = max(self._latest, other._latest), min(self._limit, other._limit)
+        self._first_s = min(self._first_s, other._first_s)
         self._add_shown_items(other._shown, other._waits)
         for name, counts in other._sources.items():
             self._add_source_counts(name, *counts)
@@ -125,6 +136,7 @@ class Reach:
     def to_dict(self) -> dict[str, Any]:
         return {
             "latest": [*self._latest],
+            "first_s": self._first_s,
             "limit": self._limit,
             "shown": self._shown.tobytes(),
             "waits": self._waits.tobytes(),
@@ -135,6 +147,7 @@ class Reach:
         """Restore a result of to_dict(). Raises KeyError, TypeError or ValueError."""
         at_s, size, ttl_s = map(float, state["latest"])
         self._latest, self._limit = (at_s, size, ttl_s), float(state["limit"])
+        self._first_s = float(state.get("first_s", math.inf))
         self._shown = np.frombuffer(state["shown"]).reshape(-1, 2)
         self._waits = np.frombuffer(state["waits"]).reshape(-1, 3)
         for name, (impressions, clicks) in dict(state["sources"]).items():

@@ -158,9 +158,13 @@ class RetrievalMetrics:
             popular_coverage=min(popular.estimate() / known, 1.0),
         )
 
-    def recent(self) -> RetrievalSummary:
-        """Return the metrics of the latest windows that have a few hundred requests, without the newest one."""
+    def recent(self, since_s: float = -math.inf) -> RetrievalSummary:
+        """Return the metrics of the latest windows that have a few hundred requests, without the newest one.
+
+        Windows that end by the event time `since_s` are left out.
+        """
         numbers, requests = sorted(self._windows)[:-1], 0.0
+        numbers = [n for n in numbers if (n + 1) * (self._window_us or 0) > since_s * 1e6]
         first = len(numbers)
         while first and requests < _LEAST_RECENT:
             first -= 1

@@ -17,6 +17,7 @@ class LoopSpec(NamedTuple):
     names_items: Whether impressions identify items, and not just their index in the request.
     logs_all: Whether the server logs all candidates of a request that asks for no slate.
     item_ttl_s: How long a recommended item stays in the catalog without an event, or None for ever.
+    starts_from_log: Whether the job first trains on past events, whose items are not new.
     """
 
     label: str
@@ -25,6 +26,7 @@ class LoopSpec(NamedTuple):
     names_items: bool = True
     logs_all: bool = False
     item_ttl_s: float | None = None
+    starts_from_log: bool = False
 
 
 @section

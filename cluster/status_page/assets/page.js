@@ -55,7 +55,10 @@
     {
       title: "Hit rate", kind: "metric", from_zero: true,
       lines: [["hit_rate", "model", 0], ["popular_hit_rate", "recently popular", 1]],
-      note: (job, latest) => `recently popular ${shown(latest("popular_hit_rate"), "metric")}; top ${cutoff(job)}, latest windows`,
+      note: (job, latest) => {
+        const period = hasWindow(job, `hr@${cutoff(job)}`) ? "latest windows" : "all past events";
+        return `recently popular ${shown(latest("popular_hit_rate"), "metric")}; top ${cutoff(job)}, ${period}`;
+      },
     },
     {
       title: "AUC", kind: "metric", lines: [["auc", "AUC", 0]],
@@ -73,12 +76,12 @@
       note: () => "predicted / observed; 1 is perfect",
     },
     {
-      title: "Predict, p99", kind: "seconds", from_zero: true, worst: true,
+      title: "Latency, p99", kind: "seconds", from_zero: true, worst: true,
       lines: [["latency_p99_s", "p99", 1], ["latency_p50_s", "p50", 0]],
       note: (job, latest) => `p50 ${shown(latest("latency_p50_s"), "seconds")}`,
     },
     {
-      title: "Predict requests", kind: "count", unit: "/s", from_zero: true, lines: [["requests_per_s", "requests/s", 2]],
+      title: "Requests", kind: "count", unit: "/s", from_zero: true, lines: [["requests_per_s", "requests/s", 2]],
       note: (job) => {
         const calls = Object.values(job.lately.by_code).reduce((sum, n) => sum + n, 0);
         const failed = calls - (job.lately.by_code.OK ?? 0);
@@ -88,7 +91,9 @@
   ];
   /* Return the k of the top-k metrics, or undefined if the job does not recommend. */
   const cutoff = (job) => Object.keys(job.metrics).find((name) => /^hr@\d+$/.test(name))?.slice("hr@".length);
+  const hasWindow = (job, metric) => (job.metrics[`window_${metric}`] ?? null) !== null;
   const since = (job, metric, kind) => {
+    if (!hasWindow(job, metric)) return "all examples";
     const total = job.metrics[metric];
     return total === null || total === undefined ? "" : `latest window; ${shown(total, kind)} overall`;
   };
@@ -316,12 +321,13 @@
     }
     if (job.joined) {
       fact("Impressions", whole(job.joined.impressions), `${short(job.joined.waiting)} waiting`);
-      fact("Actions", whole(job.joined.actions));
+      fact("Actions", whole(job.joined.actions), `${short(job.joined.actions_alone)} unmatched, ${short(job.joined.actions_late)} late`);
     }
     const unused = job.replicas.reduce((total, one) => total + one.unused_impressions, job.joined ? job.joined.discarded : 0);
     if (unused) fact("Discarded", whole(unused), "impressions of unused responses");
     const quarantined = Object.entries(job.quarantined).sort((one, other) => other[1] - one[1]);
     fact("Quarantined", whole(quarantined.reduce((total, [, n]) => total + n, 0)), quarantined.length ? quarantined[0][0] : "");
+    if (job.unscored_impressions) fact("Not scored", whole(job.unscored_impressions), "impressions without click model inputs");
     if (job.repeated) fact("Duplicates", whole(job.repeated), "skipped");
     if (job.guard) fact("Guard", {learning: "learning its baseline", watching: "data is normal", holding: "holding back updates"}[job.guard.state]);
     if (job.store) {

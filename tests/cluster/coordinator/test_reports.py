@@ -101,6 +101,8 @@ def test_one_failed_checkpoint_does_not_mark_the_store_as_failing(started):
         for seconds, state in ((9.9, "ok"), (0.2, "failing")):
             world.scheduler.sleep(seconds)
             assert store.status().state == state
+        store.renew_lease()
+        assert "although the store responds" in store.status().last_error
 
 
 def test_inspection_adds_up_all_shards(started):

@@ -100,6 +100,21 @@ def test_recommender_page_shows_coverage_wait_times_and_candidate_sources(
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+def test_axis_of_a_low_chart_has_distinct_labels_near_its_curve(browser: Browser) -> None:
+    draw = """async ([kind, ys]) => {
+      const spec = {kind, series: [{name: "", color: 0}], x: "wall", height: 130};
+      const plot = charts.draw(document.body, spec, [[0, 1], ys]);
+      await new Promise(requestAnimationFrame);
+      return plot.axes[1]._values;
+    }"""
+    with served(healthy_job()) as url, open_page(browser, url) as page:
+        for kind, scale in (("metric", 1), ("percent", 100)):
+            for high in (0.57, 0.571, 0.576, 0.59, 0.62):
+                labels = page.evaluate(draw, [kind, [0.57, high]])
+                assert len({*labels}) == len(labels) > 1
+                assert all(0.53 < float(label.rstrip(" %")) / scale < 0.63 for label in labels)
+
+
 def test_page_lists_the_problems_of_an_unhealthy_job(browser: Browser) -> None:
     with served(unhealthy_job()) as url, open_page(browser, url) as page:
         page.get_by_role("heading", name="4 problems need attention").wait_for()

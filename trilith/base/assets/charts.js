@@ -200,7 +200,8 @@ const charts = (() => {
               self.ctx.font = `${12 * devicePixelRatio}px ${color("font")}`;
               return Math.ceil(self.ctx.measureText(widest).width / devicePixelRatio) + 14;
             },
-            space: 36,
+            /* Steps differ by a factor of up to 2, so this gives even a low chart two labels. */
+            space: (_, __, ___, ____, pixels) => Math.min(36, pixels / 4.5),
             incrs: spec.bars ? [1, 2, 5].flatMap((n) => [0, 1, 2, 3, 4, 5, 6].map((power) => n * 10 ** power)).sort((a, b) => a - b) : undefined,
             values: (_, splits) => labels(splits, spec.kind),
             ...(spec.log && {splits: (_, __, min, max) => POWERS.filter((y) => min <= y && y <= max), filter: (_, splits) => splits}),
@@ -240,12 +241,14 @@ const charts = (() => {
 
   /* Format axis ticks with just enough digits to distinguish them. */
   const labels = (splits, kind) => {
-    if (["seconds", "count", "percent"].includes(kind)) return splits.map((y) => formats[kind](y));
-    if (Math.max(...splits.map(Math.abs)) >= 1e4) return splits.map(short);
-    const step = splits.length > 1 ? splits[1] - splits[0] : 1;
-    const isWhole = (digits) => Math.abs(step * 10 ** digits - Math.round(step * 10 ** digits)) < 1e-6;
-    const digits = [0, 1, 2, 3, 4, 5].find(isWhole) ?? 6;
-    return splits.map((y) => y.toFixed(digits));
+    const isLarge = Math.max(...splits.map(Math.abs)) >= 1e4;
+    const format = ["seconds", "count"].includes(kind) ? formats[kind] : isLarge && kind !== "percent" ? short : null;
+    if (format && new Set(splits.map(format)).size === splits.length) return splits.map(format);
+    const [scale, unit] = {percent: [100, " %"], seconds: [1, " s"]}[kind] ?? [1, ""];
+    const values = splits.map((y) => y * scale);
+    const isExact = (digits) => values.every((y) => Math.abs(y - y.toFixed(digits)) < 1e-9);
+    const digits = [0, 1, 2, 3, 4, 5].find(isExact) ?? 6;
+    return values.map((y) => y.toFixed(digits) + unit);
   };
 
   return {draw, shown, short, seconds, clock, day};

@@ -153,7 +153,7 @@ def _render_metrics(status: JobStatus) -> RenderableType:
     cells += [
         (name.replace("_", " "), formatting.format_number(value, 4))
         for name, value in status.metrics.items()
-        if not name.startswith("loop_")
+        if value is not None and not name.startswith("loop_")
     ]
     texts = [Text.assemble((f"{label} ", "dim"), (value, "bold")) for label, value in cells]
     return Constrain(Columns(texts, padding=(0, 2)), _METRICS_COLUMNS)

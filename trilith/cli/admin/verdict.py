@@ -21,7 +21,7 @@ NEXT_STEPS: Mapping[Kind, str | None] = {
     "job": None,
     "paused": None,
     "guard": "fix the data, or accept it as normal with ps-admin resume publishing",
-    "store": "check the store's free space and credentials, and the network to it",
+    "store": "check the store's free space and credentials, the network to it, and the CPU load",
     "shard": _RESTARTS,
     "worker": _RESTARTS,
     "replica": _RESTARTS,

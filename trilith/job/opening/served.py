@@ -68,4 +68,5 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
         for feature in settings.features
         if feature.name == recommended
     )
-    return LoopSpec(name, pending_s, adds_late, names_items, logs_all, next(ttls, None))
+    from_log = settings.stages is not None and settings.stages.catalog is not True
+    return LoopSpec(name, pending_s, adds_late, names_items, logs_all, next(ttls, None), from_log)
