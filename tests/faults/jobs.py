@@ -67,7 +67,13 @@ def write_stream(folder: Path, seed: int, records: int, partitions: int) -> Stre
 
 MODELS = {
     "counting": {"kind": "counting"},
-    "recommender": {"kind": "recommender", "user": "user", "item": "item", "neighbors": 8},
+    "recommender": {
+        "kind": "recommender",
+        "user": "user",
+        "item": "item",
+        "neighbors": 8,
+        "count_reloads": True,
+    },
     "fm": {"kind": "fm", "dim": 4},
     "torch": TORCH,
 }
