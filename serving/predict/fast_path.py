@@ -93,6 +93,7 @@ class FastPathReader:
         return (
             not spec.computed
             and spec.missing == USUAL_MISSING
+            and not any(isinstance(f, Numeric) and f.date_format for f in spec.input_features)
             and all(
                 feature.is_stateful and not feature.is_required and feature.name not in spec.held
                 if feature.reads == "values"

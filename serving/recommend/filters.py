@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.errors import SpecError
-from trilith.model.features import FidFeature, MultiValued
+from trilith.model.features import FidFeature, MultiValued, Numeric
 from trilith.model.features.availability import unavailable_values
 from trilith.model.features.entries import fids_to_values
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, read_exact_numbers
@@ -157,8 +157,9 @@ def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> 
         return np.append(fids_to_values(found.fids), lacking).astype(np.float64)
     if isinstance(feature, FidFeature):
         return fids_to_values(feature.extract(rows, {}).fids).astype(np.float64)
-    unreadable = rows.numeric_column(feature.name, feature.columns[0]).unreadable
+    assert isinstance(feature, Numeric)  # noqa: S101  # no other kind is filterable
+    unreadable = feature.numbers(rows).unreadable
     if unreadable is not None and unreadable.any():
         text = texts[int(unreadable.argmax())]
         raise FeatureValueError(feature.name, f"{text[:50]!r} in its filter is not a number")
-    return read_exact_numbers(columns.column(0), spec.missing)
+    return read_exact_numbers(feature.raw_values(rows), spec.missing)

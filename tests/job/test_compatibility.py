@@ -124,7 +124,7 @@ stateful feature: {features: {seen: {kind: history, of: item, by: user}}}
 "features.*.kind: vector|text": {features: {z: {kind: vector, size: 2}}}
 features.*.pooling: {features: {z: {kind: multi_valued, attribute_of: item, pooling: mean}}}
 features.*.transform|mean|scale: {features: {z: {kind: numeric, attribute_of: item, transform: log1p}}}
-features.*.max_values: {features: {z: {kind: multi_valued, max_values: 2}}}
+features.*.max_values|truncate: {features: {z: {kind: multi_valued, max_values: 2}}}
 explode.positive_in|positive_at|label_after: {explode: {columns: [item], positive_in: z}}
 explode.first_place: {explode: {columns: [item], first_place: 1}}
 Kalman: {tables: {default: {optimizer: {kind: kalman}}}}

@@ -96,6 +96,19 @@ def init(
     event: Annotated[
         str | None, _option("--event", "COLUMN", "The type of each event, or none.", _RECOMMENDER)
     ] = None,
+    catalog: Annotated[
+        str | None,
+        _option("--catalog", "FILE", "With --online, the list of the log's items.", _RECOMMENDER),
+    ] = None,
+    available: Annotated[
+        str | None,
+        _option(
+            "--available",
+            "COLUMN",
+            "The stock or status that withdraws an item, or none.",
+            _RECOMMENDER,
+        ),
+    ] = None,
     weight: Annotated[
         list[str] | None,
         _option(
@@ -145,6 +158,7 @@ def init(
       trilith init clicks.csv --label clicked && trilith train job.yaml
       trilith init purchases.csv --online && trilith serve job.yaml
       trilith init items.csv --online && trilith serve job.yaml
+      trilith init orders.csv --catalog products.csv --online
       trilith init ratings.dat --model recommender
       trilith init ratings.dat --label rating --positive-if '>= 5' -o ratings.yaml
       trilith init 'logs/*.parquet' --time shown_at --kind zip=categorical --drop score
@@ -192,6 +206,8 @@ def init(
         weights=dict(_parse_weight(given) for given in weight or () if "=" in given),
         repeats=repeats,
         online=online,
+        catalog=catalog,
+        available=available,
     )
     with exit_on_error(redact_url(data), as_json=as_json):
         if output.exists() and not force:
@@ -199,7 +215,7 @@ def init(
         if output.exists() and Path(data).exists() and output.samefile(data):
             raise InitError("--output is the data file; choose another name")
         if output.exists():
-            check_not_input(output, Path(), data)
+            check_not_input(output, Path(), data, catalog)
         with make_console(stderr=True).status("profiling the data", spinner="line"):
             draft = draft_job(data, options)
         name = name or job_text.job_name(data, output.parent, online=online)

@@ -68,7 +68,7 @@ def find_header(
             cells = _split_cells(line, file_format, delimiter)
             count = _count_known_names(cells, known)
             # One value in a line may equal a column name by chance, but hardly two.
-            if count > most and (count > 1 or not before):
+            if count > most and (count > 1 or not before or len(known) == 1):
                 is_spaced = cells != _split_quoted(line, file_format, delimiter)
                 written = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
                 best, most = Header(header_names(line, written), before, written), count

@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.model.columns.formatted_numbers import CURRENCY
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -96,7 +97,7 @@ class NumberNormalizer:
     def _normalize_column(self, column: ArrowArray) -> ArrowArray:
         if not pa.types.is_string(column.type):
             return column
-        plain = column
+        plain = bare = pc.replace_substring_regex(column, CURRENCY, "")
         if self._thousands:
             plain = pc.replace_substring_regex(plain, self._thousands, "")
         plain = pc.replace_substring(plain, self._decimal, ".")
@@ -104,7 +105,7 @@ class NumberNormalizer:
         reported = rf"\0 (the decimal sign is {self._decimal})"
         other = pc.replace_substring_regex(column, "^.*$", reported)
         found: ArrowArray = pc.if_else(
-            pc.match_substring_regex(column, self._pattern),
+            pc.match_substring_regex(bare, self._pattern),
             plain,
             pc.if_else(is_other, other, column),
         )

@@ -18,7 +18,7 @@ from trilith.job.data_notes.label_leakage import LeakageDetector
 from trilith.job.model_spec import source_columns
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
-from trilith.model.features import FidFeature
+from trilith.model.features import FidFeature, Numeric
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.recommender.impressions import CLICK
@@ -293,7 +293,11 @@ class _ColumnStats:
             for column in feature.columns:
                 at = (feature.name, column)
                 if feature.reads == "number":
-                    numbers = rows.numeric_column(feature.name, column)
+                    numbers = (
+                        feature.numbers(rows)
+                        if isinstance(feature, Numeric)
+                        else rows.numeric_column(feature.name, column)
+                    )
                     self._missing[at] += int(numbers.missing_mask.sum())
                     self._update_range(at, numbers.values[np.isfinite(numbers.values)])
                 elif feature.is_vector:

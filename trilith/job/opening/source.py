@@ -287,6 +287,14 @@ def _open_log(
     if events_at is None or events is None or not is_events_stream(path, events):
         from trilith.ingest.sources.log_source import LogSource
 
+        if (
+            events is not None
+            and not follow
+            and is_events_stream(path, events)
+            and not Path(path).exists()
+        ):
+            problem = f"{path} holds no log yet; start this job with `trilith serve`, which receives its events"
+            raise SourceError(Path(path).name, 0, problem)
         source = LogSource(
             Path(path), names, follow=follow, begin=section.begin, skip_lost=skip_lost
         )

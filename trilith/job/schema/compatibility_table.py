@@ -316,7 +316,7 @@ IGNORED = {
         "statistics.stacking": "stacking needs the logistic loss, and no bandit",
     },
     "no downsampling": {"negatives.correction": "all negatives are kept"},
-    "no stored attribute": {"features.*.max_values": "it needs attribute_of"},
+    "no stored attribute": {"features.*.max_values|truncate": "it needs attribute_of"},
     "no features.*.admission.after": {
         "tables.*.remembered_fids, tables.*.admission_window": "no feature counts occurrences for admission",
     },

@@ -20,6 +20,12 @@ if TYPE_CHECKING:
 # The Unicode minus sign, and the Arabic decimal and thousands separators.
 _SIGNS = str.maketrans({"\u2212": "-", "\u066b": ".", "\u066c": ","})
 _CURRENCIES = "$€£¥₹₩₽₺₴₪₫฿"
+_CODES = (
+    "USD|EUR|GBP|JPY|CNY|INR|CAD|AUD|NZD|CHF|SEK|NOK|DKK|PLN|CZK|HUF|RON|BGN|TRY|UAH|RUB|BRL|MXN|ARS|CLP|COP|"
+    "PEN|ZAR|NGN|KES|EGP|MAD|AED|SAR|ILS|PKR|BDT|IDR|MYR|PHP|SGD|THB|VND|HKD|TWD|KRW"
+)
+# A currency at either end of a price.
+CURRENCY = f"^(?:[{_CURRENCIES}] ?|(?:{_CODES}) )|[ \u00a0]?(?:[{_CURRENCIES}]|{_CODES})$"
 # No two parts of a pattern can match the same digit, which prevents quadratic backtracking.
 _PLAIN = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?")
 _OTHER_DIGITS = re.compile(r"[^\D0-9]")
@@ -52,10 +58,8 @@ def parse_formatted_number(text: str) -> float | None:
     share = plain.endswith("%")
     sign = plain[:1] if plain[:1] in ("-", "+") else ""
     bare = plain[len(sign) :].removesuffix("%").strip()
-    if not share and bare[:1] and bare[0] in _CURRENCIES:
-        bare = bare[1:].strip()
-    elif not share and bare[-1:] and bare[-1] in _CURRENCIES:
-        bare = bare[:-1].strip()
+    if not share:
+        bare = re.sub(CURRENCY, "", bare, count=1).strip()
     if sign and bare[:1] in ("-", "+"):
         return None
     digits = sign + bare

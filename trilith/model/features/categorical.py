@@ -82,11 +82,17 @@ class MultiValued(ValueFeature):
     attribute_of: Name | None = attribute_of_field()
     max_values: int = key(
         "With `attribute_of`, the number of values that can be stored per ID, at 8 bytes each. Records "
-        "with more values are quarantined.",
+        "with more values are quarantined, unless `truncate` is set.",
         100,
         ge=1,
         le=1_000,
         default=32,
+    )
+    truncate: bool = key(
+        "With `attribute_of`, whether to keep the first `max_values` values of a longer list or text, and "
+        "to treat a malformed list as missing, instead of quarantining the record.",
+        True,
+        default=False,
     )
 
     def __post_init__(self) -> None:
@@ -96,7 +102,7 @@ class MultiValued(ValueFeature):
 
     def identity_settings(self) -> dict[str, Any]:
         settings = ValueFeature.identity_settings(self)
-        del settings["max_values"]
+        del settings["max_values"], settings["truncate"]
         return settings
 
     def checkpointed_settings(self) -> dict[str, str]:
@@ -114,16 +120,18 @@ class MultiValued(ValueFeature):
         an example may have none. Repeated values count each time.
         """
         del done
-        fids, _, offsets = self._extract_values(rows)
+        fids, _, offsets = self._extract_values(rows.isolated_view() if self.truncate else rows)
         present = fids != missing_fid(slot_prefix(self.name, self.slot))
         found = FidColumn(fids, offsets).filter_ids(present)
         if self.attribute_of is not None:
+            if self.truncate:
+                return found.take(np.arange(rows.size), self.max_values)
             problem = f"has more than {self.max_values} values; raise the feature's max_values"
             rows.reject(found.lengths > self.max_values, self.name, self.column, problem)
         return found
 
     def fids_and_values(self, rows: InputRows) -> tuple[U64, Column]:
-        return self._extract_values(rows)[:2]
+        return self._extract_values(rows.isolated_view() if self.truncate else rows)[:2]
 
     def _extract_values(self, rows: InputRows) -> tuple[U64, Column, I64]:
         """Return the feature IDs of all values, the values, and the row offsets (int64[n + 1])."""

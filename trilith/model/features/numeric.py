@@ -9,7 +9,10 @@ import numpy as np
 
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
+from trilith.model.columns.dates import dates_to_seconds
 from trilith.model.columns.formatted_numbers import ambiguous_number_mask
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.time_patterns import compile_time_pattern
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from trilith.base.arrays import F32, F64, I64, Bool
+    from trilith.model.columns.arrow import Column
     from trilith.model.columns.numbers import NumericColumn
     from trilith.model.features.rows import InputRows
 
@@ -89,6 +93,12 @@ class Numeric(DenseFeature):
         0,
         default=None,
     )
+    date_format: str | None = key(
+        "Reads dates as seconds since 1970: `iso` or a strptime pattern. ISO 8601 dates, years and seconds "
+        "are accepted with either. If null, the column holds numbers.",
+        "%d/%m/%Y",
+        default=None,
+    )
     # Whether the scaling is learned. If not, mean defaults to 0 and scale to 1.
     normalised: bool = False
     standardised: bool = False  # whether the learned scaling is linear
@@ -101,6 +111,11 @@ class Numeric(DenseFeature):
                 f"this feature is an attribute of {self.attribute_of!r} with fixed scaling, so it needs "
                 "a default; set one (such as missing: 0), or remove mean and scale",
             )
+        if self.date_format not in (None, "iso"):
+            try:
+                compile_time_pattern(self.date_format or "")
+            except ValueError as error:
+                raise FeatureError(self.name, f"date_format: {error}") from error
         if self.transform not in get_args(Transform):
             raise FeatureError(
                 self.name,
@@ -136,6 +151,7 @@ class Numeric(DenseFeature):
         settings = DenseFeature.identity_settings(self)
         settings["mean"] = 0.0 if self.mean is None else self.mean
         settings["scale"] = 1.0 if self.scale is None else self.scale
+        del settings["date_format"]
         for flag in ("normalised", "standardised"):
             if not settings[flag]:
                 del settings[flag]
@@ -159,6 +175,17 @@ class Numeric(DenseFeature):
         # NaN maps to the median.
         return math.nan if self.normalised else 0.0
 
+    def raw_values(self, rows: InputRows) -> Column:
+        """Return the feature's column, with any dates as seconds."""
+        column = rows.scalar_column(self.name, self.column)
+        return column if self.date_format is None else dates_to_seconds(column, self.date_format)
+
+    def numbers(self, rows: InputRows) -> NumericColumn:
+        """Return the values before their transform."""
+        if self.date_format is None:
+            return rows.numeric_column(self.name, self.column)
+        return parse_numbers(self.raw_values(rows), rows.missing)
+
     def extract(self, rows: InputRows) -> F32:
         """Return the inputs as float32[n], 0 for rejected rows. Raises FeatureError for a missing column.
 
@@ -166,7 +193,9 @@ class Numeric(DenseFeature):
         scaling, or missing without a default. With learned scaling, a missing value is NaN (the median), and
         any finite value is accepted. Values below the transform's domain rank below all others.
         """
-        numbers = rows.numeric_column(self.name, self.column)
+        numbers = self.numbers(rows)
+        if self.date_format is not None and numbers.unreadable is not None:
+            rows.reject(numbers.unreadable, self.name, self.column, "is not a date in date_format")
         found = (
             self._clip_inputs(rows, numbers)
             if self.normalised

@@ -221,9 +221,7 @@ class FeatureSpec:
     def unrounded_numerics(self, rows: InputRows) -> Exact | None:
         """Return the unrounded values of the numeric attributes that requests can filter by, or None."""
         found = [
-            read_exact_numbers(
-                rows.isolated_view().scalar_column(feature.name, feature.column), self.missing
-            )
+            read_exact_numbers(feature.raw_values(rows.isolated_view()), self.missing)
             for feature in self.filterable_numerics
         ]
         return np.stack(found, axis=1) if found else None

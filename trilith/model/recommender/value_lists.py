@@ -40,6 +40,9 @@ _POPULAR = 3
 _LIMIT = 25
 # The values of one attribute whose lists a request reads.
 _VALUES = 4
+# An item with more values than this, such as the words of a text, starts the lists of only its lowest hash.
+# Two items share that value as often as they overlap (MinHash), and rare words then need no rows.
+_MOST_STARTED = 12
 _BY_RANK = (1 + np.arange(BEST_ITEMS) / 8) ** -0.5
 
 
@@ -75,7 +78,7 @@ class ValueSource(CandidateSource):
     ) -> Mapping[str, StateUpdate]:
         """Return the entries that change the lists.
 
-        values: For each attribute, indices into `events.distinct` and a value for each of them.
+        values: For each attribute, indices into `events.distinct` and a value for each of them. Lists are sorted.
         """
         own = np.concatenate([items for _, items, _ in values])
         keys = np.concatenate(
@@ -91,6 +94,15 @@ class ValueSource(CandidateSource):
         rows = as_float64(pull({BEST: lists})[BEST])
         lowest = np.where(rows[:, -2] > 0, rows[:, 1::2].min(axis=1), -np.inf)
         is_new = scores > lowest[places]
+        may_start = [
+            (np.bincount(owners)[owners] <= _MOST_STARTED)
+            | (np.diff(owners, prepend=-1) != 0)
+            | (not attribute.has_many)
+            for attribute, owners, _ in values
+        ]
+        exists = rows[:, 0] > 0
+        exists[places[np.concatenate(may_start).repeat(2)]] = True
+        is_new &= exists[places]
         # A list that is not written needs no sync.
         at = np.flatnonzero(is_new)
         again, cells = np.nonzero(rows[places[at], ::2] == items[at, None])

@@ -161,6 +161,17 @@ class ColumnProfile:
         return [[value for value in flat[a:b] if value] for a, b in pairwise(edges)]
 
 
+def profile_columns(records: pa.RecordBatch) -> dict[str, ColumnProfile]:
+    """Return the profile of each column. An object is replaced by its members."""
+    names = records.schema.names
+    parents = {name.rpartition(".")[0] for name in names}
+    return {
+        name: ColumnProfile(name, records[name])
+        for name in names
+        if name not in parents or not pt.is_nested(records[name].type)
+    }
+
+
 def find_column(columns: Mapping[str, ColumnProfile], name: str, option: str) -> ColumnProfile:
     """Return the column that an option names. Raises InitError if there is none.
 

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pyarrow.types as pt
 
 from trilith.base.formatting import limit_reasons
 from trilith.job.recipe.intercept import intercept_feature
 from trilith.model.columns.missing import USUAL
 from trilith.model.loss import LOSSES
-from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, ColumnProfile, word_set
+from trilith.tools.init.catalog import CatalogDrafter
+from trilith.tools.init.columns import (
+    ITEM_WORDS,
+    USER_WORDS,
+    ColumnProfile,
+    profile_columns,
+    word_set,
+)
 from trilith.tools.init.drafter import Draft, Drafter, ExcludedColumn, Options
 from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError
 from trilith.tools.init.features import (
@@ -22,8 +29,15 @@ from trilith.tools.init.features import (
     time_of_week_features,
     uselessness_reason,
 )
-from trilith.tools.init.label import find_label_column, infer_label
+from trilith.tools.init.label import (
+    ACTIONS,
+    LABELS,
+    find_label_column,
+    has_outcome_name,
+    infer_label,
+)
 from trilith.tools.init.leaks import detect_leak, single_column_auc
+from trilith.tools.init.log_and_catalog import draft_with_catalog, find_tables
 from trilith.tools.init.pairs import select_feature_crosses
 from trilith.tools.init.recommender import RecommenderDrafter
 from trilith.tools.init.sample import sample_data
@@ -47,15 +61,32 @@ def draft_job(path: str, options: Options) -> Draft:
 
     Data without a label gets a recommender. Raises InitError if the user must decide something, or SourceError if the data is unreadable.
     """
+    if options.catalog is not None and not options.online:
+        raise InitError("only a feed loads a catalog; add --online")
+    if options.catalog not in (None, path):
+        return draft_with_catalog([path], [str(options.catalog)], options)
+    may_be_feed = options.online and not options.wants_label
+    if may_be_feed and len(tables := find_tables(path, options)) > 1:
+        with suppress(NoIdsError):
+            draft = draft_with_catalog(tables, tables, options)
+            outcomes = profile_columns(draft.sample.records).values()
+            if options.wants_recommender or not any(
+                has_outcome_name(c, LABELS | ACTIONS) for c in outcomes
+            ):
+                unused = sorted({*tables} - {draft.data, draft.sections["stages"]["items"]["path"]})
+                notes = [
+                    f"{table} is not used; to choose the files, give LOG --catalog FILE"
+                    for table in unused
+                ]
+                return replace(draft, notes=[*draft.notes, *notes])
     sample = sample_data(path, options.source)
-    records = sample.records
-    names = records.schema.names
-    parents = {name.rpartition(".")[0] for name in names}
-    columns = {
-        name: ColumnProfile(name, records[name])
-        for name in names
-        if name not in parents or not pt.is_nested(records[name].type)  # members replace an object
-    }
+    columns, item = profile_columns(sample.records), None
+    if may_be_feed:
+        lister = CatalogDrafter(sample, columns, options)
+        with suppress(InitError):  # the other drafters report an unknown column
+            item = lister.item_column(is_certain=options.catalog is not None)
+        if item is not None and (options.wants_recommender or not lister.has_label(item)):
+            return lister.build_catalog_draft(item)
     are_named = sample.source.get("header", True) or options.source.columns is not None
     if options.wants_recommender:
         return RecommenderDrafter(sample, columns, options).build_draft(are_named=are_named)
@@ -74,8 +105,7 @@ def draft_job(path: str, options: Options) -> Draft:
                 "For a list of items, give --online and --item"
             ) from None
     draft = _LabelDrafter(sample, columns, label, options).build_draft()
-    may_be_list = options.online and not options.wants_label and not label.explode
-    if may_be_list and RecommenderDrafter(sample, columns, options).item_list_column() is not None:
+    if item is not None and not label.explode:
         note = "if the file is a list of items without a label, give --model recommender"
         return replace(draft, notes=[*draft.notes, note])
     return draft

@@ -39,6 +39,7 @@ class Options:
     kinds: Feature kinds by column. These columns are kept, like those in `keep`.
     weight: The column of example weights. weights: A recommender's weights by type of event.
     online: Whether the job will serve, and so may start from a list of items.
+    catalog: The list of items that goes with a log. available: The stock column, or "none".
     """
 
     source: FormatOptions = field(default_factory=FormatOptions)
@@ -59,10 +60,20 @@ class Options:
     repeats: bool | None = None
     online: bool = False
     weight: str | None = None
+    catalog: str | None = None
+    available: str | None = None
 
     @property
     def wants_recommender(self) -> bool:
-        given = self.user, self.guest, self.event, self.weights or None, self.repeats
+        given = (
+            self.user,
+            self.guest,
+            self.event,
+            self.weights or None,
+            self.repeats,
+            self.catalog,
+            self.available,
+        )
         return self.model == RECOMMENDER or any(option is not None for option in given)
 
     @property
@@ -89,6 +100,7 @@ class Draft:
     oldest_us, newest_us: The earliest and latest sampled event times, or None if the events have no dates.
     item: The column that identifies a candidate, if known.
     is_catalog: Whether the data is a list of items, not of events.
+    data: The path of the data, if it is not the given one.
     """
 
     sample: Sample
@@ -102,6 +114,7 @@ class Draft:
     notes: Sequence[str]
     oldest_us: int | None = None
     is_catalog: bool = False
+    data: str | None = None
 
 
 class Drafter:

@@ -44,7 +44,7 @@ _DATES = (
     *(day + year for year in ("%Y", "%y") for day in _DAYS),
     *("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d, %Y", "%B %d, %Y", "%d %B %Y"),
 )
-_PATTERNS = (*(date + clock for date in _DATES for clock in _CLOCKS), "%d/%b/%Y:%H:%M:%S %z")
+DATE_PATTERNS = (*(date + clock for date in _DATES for clock in _CLOCKS), "%d/%b/%Y:%H:%M:%S %z")
 _DATE_START = re.compile(r"\s*(\d\d?[-/. ]|[A-Za-z]{3,9} \d)")
 _DIGIT_PATTERNS = {8: "%y%m%d%H", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M"}
 
@@ -182,7 +182,7 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     numbers = column.numbers
     if numbers is None:
         has_dates = any(map(_DATE_START.match, column.values[:20]))
-        return ["auto", *_PATTERNS] if has_dates else ["auto"]
+        return ["auto", *DATE_PATTERNS] if has_dates else ["auto"]
     is_named = is_certain or (column.name_has_any_word(_TIMES) and not column.is_id)
     is_stamp = is_certain or (column.name_has_any_word(_STAMPS) and not column.is_id)
     steps = np.diff(numbers[~np.isnan(numbers)])

@@ -34,6 +34,7 @@ _CATEGORIES = word_set(
     "type category cat class group country region city device os app channel brand"
 )
 _LAST_OF_IDS = _CATEGORIES | {"num", "i"}
+_HASHES = word_set("hash hashed gtin ean upc barcode isbn")
 _POSITIONS = word_set("position pos slot")
 # An integer column with at most this many values is treated as categorical.
 _FEW = 24
@@ -173,6 +174,8 @@ def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
     if (given % 1 != 0).any() or pt.is_duration(column.column.type):
         return "numeric", f"numbers {spread}"
     is_quantity = column.name_has_any_word(_QUANTITIES) and column.words[-1] not in _LAST_OF_IDS
+    if not is_quantity and _are_hashes(column, given):
+        return "categorical", f"hashed IDs, {distinct}"
     if is_quantity and len(column.values) > 2:
         return "numeric", f"quantities {spread}"
     if target is not None and _is_better_as_category(numbers, target):
@@ -184,6 +187,13 @@ def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
     ):
         return "categorical", distinct + (UNSURE if typed["kind"] == "numeric" else "")
     return "numeric", f"integers {spread}{UNSURE}"
+
+
+def _are_hashes(column: ColumnProfile, numbers: F64) -> bool:
+    """Return whether integers are spread evenly over 31 or more bits, unlike amounts and times."""
+    sizes = np.abs(np.unique(numbers))
+    low, median, high = np.quantile(sizes, [0.1, 0.5, 1])
+    return bool(median > max(5e8, high / 4) and low < high / 3) or column.name_has_any_word(_HASHES)
 
 
 def _are_irregular_integers(numbers: F64) -> bool:

@@ -45,6 +45,8 @@ _EVENTS_ADDRESS = "127.0.0.1:8600"
 # Clients of released recommenders send their events to this stream, so a feed takes its actions from it.
 _STREAM = "interactions"
 _CLICK = "click"
+# The columns that a feed writes, or reads in a special way.
+FEED_COLUMNS = frozenset({*RESERVED, ITEM, POSITION, ACTION, _CLICK})
 # The formats of the `date` command for the units of an event time.
 _DATE_FORMATS = {"auto": "%FT%TZ", "s": "%s", "ms": "%s000", "us": "%s000000", "ns": "%s000000000"}
 _SECOND_US = 1_000_000
@@ -68,9 +70,8 @@ def store_path(name: str) -> str:
 
 def add_paths(draft: Draft, data: str, folder: Path, name: str) -> Draft:
     """Add the paths of the data and of the store, for a job file in `folder`."""
-    path = data
-    if "://" not in data and not Path(data).is_absolute():
-        path = os.path.relpath(Path(data).absolute(), folder.resolve())
+    data = draft.data or data
+    path = _relative_path(data, folder)
     # The job file and its store must not be read as data.
     if draft.sample.pattern and folder.resolve().is_relative_to(Path(data).resolve()):
         path = str(PurePosixPath(path, draft.sample.pattern))
@@ -79,8 +80,17 @@ def add_paths(draft: Draft, data: str, folder: Path, name: str) -> Draft:
         "source": {"format": source["format"], "path": path} | source,
         "store": {"url": store_path(name)},
     }
+    if items := sections.get("stages", {}).get("items"):
+        items = items | {"path": _relative_path(items["path"], folder)}
+        sections["stages"] = sections["stages"] | {"items": items}
     reason = "checkpoints; a later run resumes from them"
     return replace(draft, sections=sections, reasons=draft.reasons | {"store": reason})
+
+
+def _relative_path(data: str, folder: Path) -> str:
+    if "://" in data or Path(data).is_absolute():
+        return data
+    return os.path.relpath(Path(data).absolute(), folder.resolve())
 
 
 def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
@@ -148,18 +158,22 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
 
 def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
-    if draft.is_catalog:
+    stages, serve = dict(sections.get("stages", {})), _SERVE | sections.get("serve", {})
+    if draft.newest_us is not None:
+        _add_history_section(draft, now_us, sections, reasons, notes)
+        sections["stages"] |= stages
+    elif stages:
+        items = stages.pop("items", sections["source"])
         sections["stages"] = {
-            "history": sections["source"],
+            "history": items,
             "catalog": True,
             "until": _format_date(now_us),
-        }
+        } | stages
         sections["event_time"] = {"column": TIME, "unit": "us"}
         reasons |= {"stages": "start with these items", "event_time": "when each event arrives"}
-    elif draft.newest_us is not None:
-        _add_history_section(draft, now_us, sections, reasons, notes)
     else:
         del sections["event_time"], reasons["event_time"]
+    if draft.newest_us is None and not draft.is_catalog:
         notes.append(
             "the data has no dates, so the job starts untrained; to train on the data, convert it to "
             f"JSON lines and run `trilith events append FILE --stream {_STREAM}`"
@@ -167,7 +181,7 @@ def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) 
     events = f"runs/{name}/events"
     sections |= {
         "source": {"format": "log", "path": f"{events}/{_STREAM}"},
-        "serve": _SERVE,
+        "serve": serve,
         "events": {"path": events, "listen": _EVENTS_ADDRESS},
     }
     reasons |= {"source": "the events that you send", "events": "accept and store events"}
@@ -175,8 +189,12 @@ def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) 
         sections |= {
             "source": {"format": "log", "path": f"{events}/examples"},
             "label": {"column": _CLICK},
-            "serve": _SERVE | {"impressions": {}},
-            "join": {"actions": _STREAM, "labels": {_CLICK: {"window": window}}},
+            "serve": serve | {"impressions": {}},
+            "join": {
+                "actions": _STREAM,
+                "labels": {_CLICK: {"window": window}},
+                "late_window": "1d",
+            },
         }
         reasons |= {
             "source": "the joined examples",
@@ -214,7 +232,7 @@ def _feed_reserved_columns(draft: Draft) -> list[str]:
     # These columns mark a record as an impression or as feedback, even if no feature reads them.
     marks = {_CLICK, POSITION, REQUEST, ACTION} - {event}
     if draft.is_catalog:
-        marks &= {*used, _CLICK, POSITION}
+        marks &= used
     return sorted((logged & used) | (marks & {*draft.sample.records.schema.names}))
 
 
@@ -413,4 +431,6 @@ def _yaml_string(value: str) -> str:
         return value
     if value.isprintable():
         return "'" + value.replace("'", "''") + "'"
-    return json.dumps(value)
+    # JSON would escape an emoji as two surrogates, which YAML does not join.
+    escaped = (json.dumps(char, ensure_ascii=ord(char) <= 0xFFFF)[1:-1] for char in value)
+    return f'"{"".join(escaped)}"'

@@ -89,7 +89,7 @@ def find_label_column(
             flags = found
             break
     else:
-        slates = [column for column in everything if _has_labeled_items(column)]
+        slates = [column for column in everything if has_labeled_items(column)]
         found = slates or (ends if len(flags) == 1 or not are_named else [])
         if not found and not are_named:
             found = flags
@@ -226,7 +226,7 @@ def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -
         if column.is_list and any(len(items) > 1 for items in column.lists)
     ]
     is_flags = {value.lower() for value in flat} <= {"0", "1", "-1", "true", "false"}
-    if _has_labeled_items(column):
+    if has_labeled_items(column):
         explode = _explode_section(column, lists) | {"label_after": flat[0][-2]}
         return Label(column, "each item ends with its label", section=None, explode=explode)
     for shown in sorted(
@@ -250,7 +250,7 @@ def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -
     return None
 
 
-def _has_labeled_items(column: ColumnProfile) -> bool:
+def has_labeled_items(column: ColumnProfile) -> bool:
     """Return whether a column lists items with their labels, as in "N12-0 N7-1"."""
     flat = [item for items in column.lists for item in items] if column.is_list else []
     return bool(flat) and all(map(_LABELED_ITEM.fullmatch, flat))

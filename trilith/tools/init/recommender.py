@@ -1,16 +1,16 @@
-"""Draft a recommender for a log of positive events or a list of items: its user, item, attributes, weights and repeats."""
+"""Draft a recommender for a log of positive events: its user, item, attributes, weights and repeats."""
 
 from __future__ import annotations
 
 import re
-from contextlib import suppress
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
 from trilith.model.columns.missing import USUAL
+from trilith.model.columns.numbers import parse_numbers
+from trilith.tools.init.attributes import date_formats, infer_attribute
 from trilith.tools.init.columns import (
     ID_WORDS,
     ITEM_WORDS,
@@ -34,19 +34,22 @@ if TYPE_CHECKING:
     from trilith.tools.init.event_time import TimeColumn
 
 # The words that name each role, from the most to the least certain.
-_ROLES = {
+ROLES = {
     "user": (
         USER_WORDS | word_set("customerid cust buyer listener player subscriber student person"),
         word_set("profile household email cookie anonymous distinct"),
         word_set("session sessionid sid visit basket cart order invoice transaction playlist"),
     ),
     "item": (
-        ITEM_WORDS | word_set("productid stock isbn game episode story course job business"),
+        ITEM_WORDS
+        | word_set(
+            "productid stock isbn game episode story course job business stockcode lineitem anime show"
+        ),
         word_set("artist album app hotel venue restaurant place page url document doc title"),
     ),
 }
 _GUEST_WORDS = word_set("anonymous anonymousid anon guest cookie pseudo visitor")
-_ID_ENDINGS = ID_WORDS | word_set("no nr number idx")
+ID_ENDINGS = ID_WORDS | word_set("no nr number idx")
 _NAME_ENDINGS = word_set("name title description url session")
 _EVENT_WORDS = word_set("event action behavior behaviour interaction activity")
 # The first group with a word of an event type gives its weight. Words also match with the endings of _ENDING.
@@ -62,11 +65,10 @@ _ENDING = "(s|d|[lp]?ed)?"
 # The words that do not change the meaning of a purchase, unlike those in "order declined" or "cart abandoned".
 _NEUTRAL = ITEM_WORDS | _EVENT_WORDS | word_set("add to begin start complete place create paid")
 _TIME_OF_DAY = re.compile(r"\s*\d\d?:\d\d(:[\d.]+)?\s*([AaPp][Mm])?")
+NOT_OF_ITEM = "it does not describe the item"
 _MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
 _RETURNS = 0.03
-# A list of items may name a few of them twice.
-_DISTINCT = 0.95
 
 
 class RecommenderDrafter(Drafter):
@@ -74,18 +76,7 @@ class RecommenderDrafter(Drafter):
 
     def build_draft(self, *, are_named: bool) -> Draft:
         """Return the draft. Raises NoIdsError or InitError. `are_named` is false for columns such as c1."""
-        if self._options.wants_label:
-            raise InitError(
-                "a recommender has no label: leave out either --label, --positive-if, --loss and other "
-                "kinds of --model, or --model recommender, --user, --guest, --event, --weight and --repeats"
-            )
-        if self._options.weight is not None:
-            raise InitError(
-                "a recommender weights its events by type, so write --weight TYPE=NUMBER, such as "
-                "purchase=5; a column of weights needs a --label"
-            )
-        if self._options.online and (listed := self.item_list_column()) is not None:
-            return self._draft_from_catalog(listed)
+        self._check_options()
         user, item = self._find_user_and_item(are_named=are_named)
         self._times = {
             k: times for k, times in self._times.items() if times.column not in (user, item)
@@ -94,17 +85,18 @@ class RecommenderDrafter(Drafter):
         if time is None:
             self._sections["event_time"] = {"records_per_s": 1}
             self._reasons["event_time"] = "none; records are read in file order, a second apart"
-        features = [_id_feature(user, "user"), _id_feature(item, "item")]
+        features = [id_feature(user, "user"), id_feature(item, "item")]
         model: dict[str, Any] = {"kind": RECOMMENDER}
         model |= {"user": features[0].entry["name"], "item": features[1].entry["name"]}
-        model["repeats"] = self._infer_allow_repeats(user, item, time)
         used = [user, item, *([] if time is None else [time.column])]
         has_id = user.present
         if (guest := self._find_guest_column(user, used)) is not None:
-            features.append(_id_feature(guest, "guest"))
+            features.append(id_feature(guest, "guest"))
             model["guest"], has_id = features[-1].entry["name"], has_id | guest.present
             used.append(guest)
-        if (event := self._event_column(used)) is not None:
+        event = self._event_column(used)
+        model["repeats"] = self._infer_allow_repeats(user, item, time, event)
+        if event is not None:
             model |= {"event": event.name, "weights": self._infer_event_weights(event, user)}
             used.append(event)
         features += self._infer_attributes(has_id, item, model["item"], used)
@@ -120,56 +112,17 @@ class RecommenderDrafter(Drafter):
         self._reasons["model"] = "as given" if is_given else "the log has no label"
         return self._build_draft(time, features, label=None, item=item.name)
 
-    def item_list_column(self) -> ColumnProfile | None:
-        """Return the ID column if the data is a list of items: no column is a user, and the IDs are distinct."""
-        options, free = self._options, [*filter(_may_be_id, self._unused_columns([]))]
-        if options.item is not None:
-            item: ColumnProfile | None = find_column(self._columns, options.item, "--item")
-        elif len(self._columns) == 1:
-            [item] = self._columns.values()
-        else:
-            certain, likely = _ROLES["item"]
-            item = _best_column_by_name(free, [certain]) or next(
-                (column for column in free if [*column.words] == ["id"]),
-                _best_column_by_name(free, [likely]),
-            )
-        if item is None or item.is_typed_list or item.is_nested or not item.values:
-            return None
-        if options.user is None:
-            has_user = _best_column_by_name(
-                [column for column in free if column is not item], _ROLES["user"]
-            )
-        else:
-            has_user = None
-            with suppress(InitError):
-                has_user = find_column(self._columns, options.user, "--user")
-        return (
-            item
-            if has_user is None and len(item.values) >= _DISTINCT * item.present.sum()
-            else None
-        )
-
-    def _draft_from_catalog(self, item: ColumnProfile) -> Draft:
-        options = self._options
-        if options.event or options.weights or options.guest or options.time not in (None, "none"):
+    def _check_options(self) -> None:
+        if self._options.wants_label:
             raise InitError(
-                "the file is a list of items, so leave out --event, --weight, --guest and --time; if it is a "
-                "log of events, give the column of the user as --user"
+                "a recommender has no label: leave out either --label, --positive-if, --loss and other "
+                "kinds of --model, or --model recommender, --user, --guest, --event, --weight and --repeats"
             )
-        user = Feature(
-            {"name": options.user or "user", "kind": "categorical"}, "requests name the user"
-        )
-        features = [user, _id_feature(item, "item")]
-        names = {"user": user.entry["name"], "item": features[1].entry["name"]}
-        features += self._infer_attributes(np.zeros_like(item.present), item, names["item"], [item])
-        self._set_max_unusable(1 - item.present.mean(), "item")
-        self._sections["model"] = {"kind": RECOMMENDER, **names, "repeats": bool(options.repeats)}
-        self._reasons["model"] = "the file is a list of items"
-        self._reasons["model.repeats"] = "whether clicked items may return"
-        return replace(
-            self._build_draft(time=None, features=features, label=None, item=item.name),
-            is_catalog=True,
-        )
+        if self._options.weight is not None:
+            raise InitError(
+                "a recommender weights its events by type, so write --weight TYPE=NUMBER, such as "
+                "purchase=5; a column of weights needs a --label"
+            )
 
     def _find_user_and_item(self, *, are_named: bool) -> tuple[ColumnProfile, ColumnProfile]:
         given = {"user": self._options.user, "item": self._options.item}
@@ -183,12 +136,12 @@ class RecommenderDrafter(Drafter):
         for role, column in found.items():
             if column.is_typed_list or column.is_nested or not column.values:
                 raise InitError(f"--{role}: {column.name} must hold one ID in each record")
-        free = [column for column in self._unused_columns(found.values()) if _may_be_id(column)]
-        for role, groups in _ROLES.items():
-            if role not in found and (best := _best_column_by_name(free, groups)):
+        free = [column for column in self._unused_columns(found.values()) if may_be_id(column)]
+        for role, groups in ROLES.items():
+            if role not in found and (best := best_column_by_name(free, groups)):
                 found[role] = best
                 free.remove(best)
-        missing = [role for role in _ROLES if role not in found]
+        missing = [role for role in ROLES if role not in found]
         free = [
             column
             for column in free
@@ -255,7 +208,7 @@ class RecommenderDrafter(Drafter):
             for column in self._unused_columns(used)
             if (column.present & ~user.present).mean() > 0.01
         ]
-        return _best_column_by_name(list(filter(_may_be_id, free)), [_GUEST_WORDS])
+        return best_column_by_name(list(filter(may_be_id, free)), [_GUEST_WORDS])
 
     def _unused_columns(self, used: Collection[ColumnProfile]) -> list[ColumnProfile]:
         """Return the columns that are neither used nor dropped."""
@@ -267,7 +220,11 @@ class RecommenderDrafter(Drafter):
         ]
 
     def _infer_allow_repeats(
-        self, user: ColumnProfile, item: ColumnProfile, time: TimeColumn | None
+        self,
+        user: ColumnProfile,
+        item: ColumnProfile,
+        time: TimeColumn | None,
+        event: ColumnProfile | None,
     ) -> bool:
         if self._options.repeats is not None:
             self._reasons["model.repeats"] = "as given"
@@ -276,7 +233,10 @@ class RecommenderDrafter(Drafter):
         rows = rows[np.lexsort((rows if time is None else time.us[rows], user.codes[rows]))]
         pairs = user.codes[rows] * len(item.values) + item.codes[rows]
         # A reload or a purchase after a view is not a return to the item.
-        pairs = pairs[np.diff(pairs, prepend=-1) != 0]
+        is_other = np.diff(pairs, prepend=-1) != 0
+        if event is not None:
+            pairs = pairs * (len(event.values) + 1) + event.codes[rows]
+        pairs = pairs[is_other]
         share = 1 - len(np.unique(pairs)) / len(pairs) if len(pairs) else 0.0
         self._reasons["model.repeats"] = (
             f"{share:.1%} of events return to an item that the user had"
@@ -341,32 +301,71 @@ class RecommenderDrafter(Drafter):
         kept = {*kinds, *(self._find_column(name, "--keep") for name in self._options.keep)}
         dropped = {self._find_column(name, "--drop") for name in self._options.drop}
         features, blanks = [], set[str]()
+        stock = self._stock_column(used)
         for name, column in self._columns.items():
             if column in used:
                 continue
-            reason = None if name in kept else self._exclusion_reason(column, has_id, item)
+            is_kept = name in kept or column is stock
+            reason = None if is_kept else self._exclusion_reason(column, has_id, item)
             if name in dropped or reason:
                 self._excluded.append(
                     ExcludedColumn(name, "as given" if name in dropped else str(reason))
                 )
                 continue
-            entry = infer_feature(column, target=None, kind=kinds.get(name)).entry | {
-                "attribute_of": of
-            }
-            entry.pop("in_requests", None)
-            features.append(Feature(entry, "as given" if name in kept else "it describes the item"))
+            feature = self._attribute(column, item, kinds.get(name))
+            if column is stock:
+                is_count = column.numbers is not None and column.values[0].lower() not in (
+                    "true",
+                    "false",
+                )
+                kind = kinds.get(name, "numeric" if is_count else "categorical")
+                feature = Feature(
+                    infer_attribute(column, kind).entry,
+                    "withdraws the item while it is 0, false or sold out",
+                )
+                recommend = {"item": of, "available": feature.entry["name"], "unavailable": "auto"}
+                self._sections["serve"] = {"recommend": recommend}
+            entry = feature.entry | {"attribute_of": of}
+            has_names = (
+                entry["kind"] in ("categorical", "multi_valued") and entry.get("separator") != " "
+            )
+            if has_names and self._options.online:
+                entry["keep_names"] = True
+            features.append(Feature(entry, "as given" if name in kept else feature.reason))
             blanks.update(column.missing_markers if entry["kind"] == "numeric" else ())
+            if entry["kind"] == "numeric" and has_id.any() and "date_format" not in entry:
+                # In a log, a price such as "on request" would cost the event.
+                numbers = parse_numbers(pa.array(column.values, pa.string())).values
+                blanks.update(column.values[at] for at in np.flatnonzero(np.isnan(numbers))[:20])
         if blanks:
             self._sections["missing"] = [*sorted(blanks), *USUAL]
             self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
         return features
+
+    def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
+        """Return the column for serve.recommend.available. A log's stock is outdated, so it must be given."""
+        name = self._options.available
+        column = (
+            None if name in (None, "none") else find_column(self._columns, str(name), "--available")
+        )
+        if column is not None and column not in self._unused_columns(used):
+            raise InitError(
+                f"--available: {name} is dropped or has another role; name another column"
+            )
+        return column
+
+    def _attribute(self, column: ColumnProfile, item: ColumnProfile, kind: str | None) -> Feature:
+        del item
+        return infer_attribute(column, kind)
 
     def _exclusion_reason(
         self, column: ColumnProfile, has_id: Bool, item: ColumnProfile
     ) -> str | None:
         if useless := uselessness_reason(column, is_complete=self._sample.is_complete):
             return useless
-        if column.name in self._times:
+        if column.name in self._times and (
+            _per_item_consistency(column, item) < 0.99 or len(date_formats(column)) > 1
+        ):
             return "it is a time, but not the event time"
         whole = _as_strings(column) if column.is_typed_list else column
         is_in_catalog = not has_id[whole.present].any()
@@ -375,20 +374,20 @@ class RecommenderDrafter(Drafter):
         ):
             if column.name_has_any_word(_EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
                 return "its values have no usual weights; give --event and --weight to use it"
-            return "it does not describe the item"
+            return NOT_OF_ITEM
         is_unique = len(column.values) > 0.9 * len(np.unique(item.codes[column.present]))
-        if is_unique and infer_feature(column, None).entry["kind"] == "categorical":
+        if is_unique and infer_attribute(column, None).entry["kind"] == "categorical":
             return "it only names the item"
         return None
 
 
-def _id_feature(column: ColumnProfile, role: str) -> Feature:
+def id_feature(column: ColumnProfile, role: str) -> Feature:
     entry = infer_feature(column, target=None, kind="categorical").entry
     entry.pop("in_requests", None)
     return Feature(entry, f"the {role}, {len(column.values):,} values")
 
 
-def _may_be_id(column: ColumnProfile) -> bool:
+def may_be_id(column: ColumnProfile) -> bool:
     if column.is_typed_list or column.is_nested or len(column.values) < 2:
         return False
     if column.numbers is None:
@@ -396,16 +395,16 @@ def _may_be_id(column: ColumnProfile) -> bool:
     return not (np.nan_to_num(column.numbers) % 1).any()
 
 
-def _best_column_by_name(
+def best_column_by_name(
     columns: Sequence[ColumnProfile], groups: Sequence[frozenset[str]]
 ) -> ColumnProfile | None:
     """Return the column with a name such as product, product_id or product_name, preferring IDs to names."""
 
     def matches_name(column: ColumnProfile, words: frozenset[str]) -> bool:
         last, own = column.words[-1], column.words
-        while own[-1] not in words and len(own) > 1 and own[-1] in _ID_ENDINGS | _NAME_ENDINGS:
+        while own[-1] not in words and len(own) > 1 and own[-1] in ID_ENDINGS | _NAME_ENDINGS:
             own = own[:-1]
-        return own[-1] in words and (len(own) == 1 or last in _ID_ENDINGS or column.numbers is None)
+        return own[-1] in words and (len(own) == 1 or last in ID_ENDINGS or column.numbers is None)
 
     for words in groups:
         if found := [column for column in columns if column.words and matches_name(column, words)]:

@@ -100,7 +100,7 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
         by_name[name] for name in partitions_to_sample(sorted(by_name, key=natural_key), _FILES)
     ]
     first = max(chosen, key=lambda file: file.filesystem.size(file.path) or 0)
-    settings, names = _infer_settings(first, options)
+    settings, names = infer_settings(first, options)
     notes = []
     if unusable := [name for name, count in Counter(names).items() if count > 1 or not name]:
         shown = ", ".join(name or "(unnamed)" for name in unusable)
@@ -112,6 +112,8 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     section: Any = TypeAdapter(SourceSection).validate_python({**settings, "path": path})
     reader = ConstantColumnsReader(make_reader(section, wanted, are_final=True), wanted)
     alike = [file for file in chosen if file is first or _has_most_columns(reader, file, names)]
+    if others := [file.partition for file in chosen if file not in alike]:
+        notes.append(f"files with other columns are not sampled: {', '.join(others)}")
     reads = [partial(reader.read, file) for file in alike]
     can_seek = settings["format"] == "parquet"
     can_scan = sum(file.filesystem.size(file.path) or 0 for file in alike) <= _SCANNED_BYTES
@@ -145,7 +147,8 @@ def _data_files(path: str) -> list[DataFile]:
     return [file for file in files if file.format_suffix == kind]
 
 
-def _infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
+def infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
+    """Return the source settings of a file, and its column names."""
     with file.open() as opened:
         kind = options.format or _SIGNATURES.get(opened.read(4))
     settings: dict[str, Any] = {"format": kind}

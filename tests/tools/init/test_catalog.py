@@ -1,0 +1,147 @@
+"""A job that init writes for an export loads its items with the right attributes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from trilith.cli.init import init
+from trilith.ingest.errors import SourceError
+from trilith.job import load_job
+from trilith.job.opening.catalog import read_catalog
+from trilith.job.planner import resolve_plan
+from trilith.model.features import MultiValued, Numeric
+from trilith.model.features.rows import InputRows
+
+pytestmark = pytest.mark.system
+
+SHOP = """Handle,Tags,Size,Variant Inventory Qty,Variant Price,Status
+coat,"warm, on sale",S,0,20.5,active
+coat,,M,4,30.5,
+hat,warm,S,0,ask us,active
+cape,on sale,S,0,9.50 USD,draft
+cape,,M,7,9.50 USD,
+"""
+LOG = "user,item_id,time\n" + "".join(f"u{n % 7},{n % 5},{n + 13}/01/2024\n" for n in range(18))
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def job_for(text, **options):
+    Path("data.csv").write_text(text)
+    init("data.csv", online=True, **options)
+    return load_job("job.yaml")
+
+
+def items_of(job):
+    return [row for batch in read_catalog(job, Path("data.csv")) for row in batch.to_pylist()]
+
+
+def history_of(job):
+    return resolve_plan(job, follow=True).source.stage_source("history")
+
+
+def rows_of(values):
+    return InputRows(pa.RecordBatch.from_pydict({"x": values}), np.zeros(len(values), np.int64))
+
+
+def test_variants_become_one_item_that_no_attribute_drops(caplog):
+    job = job_for(SHOP)
+    names = "Handle", "Tags", "Size", "Variant Inventory Qty", "Variant Price"
+    expected = [
+        ("coat", "warm,on sale", "S|M", "4", "20.5"),
+        ("hat", "warm", "S", "0", None),
+        ("cape", "on sale", "S|M", "0", "9.50 USD"),
+    ]
+    assert [tuple(map(row.get, names)) for row in items_of(job)] == expected
+    assert "such as hat" in caplog.text
+    history = history_of(job)
+    for begin, first in (0, 0), (1, 0), (2, 1), (4, 2):
+        [chunk] = history.read(*history.partitions(), begin)
+        assert [tuple(map(row.get, names)) for row in chunk.columns.to_pylist()] == expected[first:]
+        assert len(chunk.offsets) + chunk.skipped == 5 - begin
+
+
+def test_variants_join_the_parent_that_they_name():
+    job = job_for("ID,SKU,In stock?,Price,Parent\n1,a,0,,\n2,b,0,,\n3,c,1,5.5,a\n4,d,0,6.5,id:2\n")
+    assert [[*row.values()] for row in items_of(job)] == [["1", "1", "5.5"], ["2", "0", "6.5"]]
+
+
+@pytest.mark.parametrize(("title", "comma"), [("", ", "), ("# Exported today\n", ",")])
+def test_a_catalog_has_no_label_and_keeps_its_attributes(title, comma):
+    rows = [("show_id", "title", "rating", "year", "added", "studio", "in_stock")]
+    rows += [
+        (
+            f"s{n}",
+            f"T{n}",
+            n % 5 + 0.5,
+            2000 + n % 3,
+            f"19{40 + n}-03-01",
+            (n % 30 - 15) * 10**17 + 1,
+            "yes",
+        )
+        for n in range(60)
+    ]
+    job = job_for(title + "".join(comma.join(map(str, row)) + "\n" for row in rows))
+    numeric = [feature.name for feature in job.settings.features if feature.kind == "numeric"]
+    assert numeric == ["rating", "year", "added"]
+    assert job.settings.serve.recommend.available == "in_stock"
+    assert items_of(job)[0] == {k: str(v) for k, v in zip(*rows[:2], strict=True) if k != "title"}
+
+
+def test_a_catalog_is_read_before_and_after_its_log():
+    Path("export").mkdir()
+    Path("export/log.csv").write_text(LOG)
+    Path("export/items.csv").write_text("id,genre\n" + "".join(f"{n},g{n % 2}\n" for n in range(9)))
+    init("export", online=True)
+    history = history_of(load_job("job.yaml"))
+    before, log, after = (next(history.read(name, 0)).columns for name in history.partitions())
+    assert [len(before), len(log), len(after)] == [9, 18, 9]
+    assert [part["time"][0].as_py() for part in (before, after)] == ["13/01/2024", "30/01/2024"]
+    assert after.select(["item_id", "genre"]).to_pylist()[8] == {"item_id": "8", "genre": "g0"}
+
+
+def test_a_history_may_lack_a_new_attribute(caplog):
+    job_for(LOG)
+    added = "features:\n  - {name: sold, kind: categorical, attribute_of: item_id}"
+    Path("job.yaml").write_text(Path("job.yaml").read_text().replace("features:", added))
+    assert history_of(load_job("job.yaml")).partitions()
+    assert "has no column sold" in caplog.text
+
+
+def test_a_restart_names_a_changed_catalog(caplog):
+    job = job_for(SHOP)
+    offsets = dict.fromkeys(history_of(job).partitions(), 5)
+    for added in "", "belt,,S,1,2.5,active\n":
+        Path("data.csv").write_text(SHOP + added)
+        resolve_plan(job, follow=True).source.resume(offsets, 0)
+        assert ("trilith items sync job.yaml" in caplog.text) == bool(added)
+
+
+def test_training_a_new_feed_points_to_serve():
+    job = job_for(SHOP, event="action", weight=["share=2"])
+    assert (job.settings.model.weights["dislike"], job.settings.model.weights["share"]) == (-1, 2)
+    with pytest.raises(SourceError, match="trilith serve"):
+        resolve_plan(job)
+
+
+def test_another_type_of_event_is_no_repeat():
+    emoji = "\N{HEAVY BLACK HEART}\N{ZERO WIDTH JOINER}\N{FIRE}"
+    rows = "".join(f"u{n},a,view\nu{n},b,view\nu{n},a,{emoji}\n" for n in range(9))
+    model = job_for("user,item,event\n" + rows).settings.model
+    assert (model.repeats, [*model.weights]) == (False, ["view", emoji])
+
+
+def test_dates_are_seconds_and_long_lists_are_truncated():
+    dates = rows_of(["02/01/1970", "1969-12-31", "1971", "1700000000"])
+    seconds = Numeric("x", "x", date_format="%d/%m/%Y").numbers(dates).values
+    assert seconds.tolist() == [86_400, -86_400, 365 * 86_400, 1_700_000_000]
+    words = MultiValued("x", "x", 1, " ", attribute_of="item", max_values=2, truncate=True)
+    texts = rows_of(["a b c", "['cut", "a"])
+    assert (words.extract(texts, {}).lengths.tolist(), texts.rejections) == ([2, 0, 1], {})

@@ -1,0 +1,37 @@
+"""Read dates as numbers. Unlike event times, they may be before 1970."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+
+from trilith.base.units import timestamp_us
+from trilith.model.columns.values import as_strings
+
+if TYPE_CHECKING:
+    from trilith.model.columns.arrow import Column
+
+
+def dates_to_seconds(column: Column, pattern: str) -> Column:
+    """Return a column as strings, in which each date is replaced with its seconds since 1970."""
+    texts = as_strings(column)[0].to_pylist()
+    seconds = {text: date_seconds(text, pattern) for text in {*texts} if text}
+    numbers = {text: str(number) for text, number in seconds.items() if number is not None}
+    return pa.array([numbers.get(text, text) for text in texts], pa.string())
+
+
+def date_seconds(text: str, pattern: str) -> int | None:
+    """Parse a date in a strptime pattern, ISO 8601 or RFC 2822, or a year. Return None for other text."""
+    text = text.strip().removesuffix(" UTC")
+    for form in (pattern, "%Y-%m", "%Y") if len(text) < 8 else (pattern,):
+        with suppress(ValueError):
+            return timestamp_us(datetime.strptime(text, form)) // 1_000_000  # noqa: DTZ007  # UTC by default
+    for parse in (datetime.fromisoformat, parsedate_to_datetime):
+        with suppress(ValueError, OverflowError):
+            if not text.isdecimal():
+                return timestamp_us(parse(text)) // 1_000_000
+    return None

@@ -1,0 +1,162 @@
+"""Infer the attributes of items, and the columns that say whether an item may be recommended."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.columns.dates import date_seconds
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.features.availability import AVAILABLE_WORDS, UNAVAILABLE_WORDS
+from trilith.tools.init.columns import word_set
+from trilith.tools.init.event_time import DATE_PATTERNS
+from trilith.tools.init.features import Feature, infer_feature
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from trilith.tools.init.columns import ColumnProfile
+
+_LISTS = word_set(
+    "tags tag genres genre categories category keywords topics labels cast actors authors artists directors "
+    "director countries languages colors sizes collections ingredients skills platforms s"
+)
+TEXTS = word_set(
+    "title name headline description body summary overview text abstract plot synopsis"
+)
+_MEASURES = word_set(
+    "year price cost rating ratings stars score runtime pages votes reviews discount stock grams width date time "
+    "timestamp at qty quantity"
+)
+_STOCK = re.compile(
+    "(is|has|g|product|variant|total|current|units?|count|qty|quantity)?"
+    "((in)?stock|inventory|available|availability|onhand|qty|quantity)"
+    "(status|qty|quantity|count|level|stock|available|forsale)?"
+)
+_STATUS = re.compile(
+    "(is|product|post)?(status|published|active|enabled|visible)(onlinestore|ononlinestore)?"
+)
+_KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {"publish", "-1"}
+_DEFAULT_MAX_VALUES = 32
+
+
+def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = False) -> Feature:
+    """Return the feature for an attribute. `varies` says that it differs between a product's variants."""
+    if kind in (None, "numeric") and (formats := date_formats(column)):
+        entry = infer_feature(column, None, "numeric").entry | {"date_format": formats[0]}
+        return Feature(entry, "a date, in seconds since 1970")
+    separator = _list_separator(column)
+    guess = infer_feature(column, None).entry["kind"]
+    if column.numbers is not None:
+        is_measure = not column.is_id and not _MEASURES.isdisjoint(
+            column.words[-1:] + column.words[:1]
+        )
+        guess = "numeric" if is_measure and not _is_worded(column, {"true", "false"}) else guess
+    elif not (column.is_typed_list or column.is_stringified_list):
+        is_text = (
+            guess == "multi_valued"
+            and (
+                column.name_has_any_word(TEXTS)
+                or column.separator == " "
+                or np.mean([len(value.split()) for value in column.values[:1_000]]) > 6
+            )
+            and not column.name_has_any_word(word_set("category categories type"))
+        )
+        separator = separator or (" " if is_text else "|" if varies else None)
+        guess = "multi_valued" if separator else "categorical"
+        if "price" in column.words[-1:] and _is_mostly_numeric(column):
+            guess = "numeric"
+    entry = infer_feature(column, None, kind or guess).entry
+    entry.pop("in_requests", None)
+    entry.pop("pooling", None)
+    if entry["kind"] == "multi_valued":
+        entry |= ({"separator": separator} if separator else {}) | {"truncate": True}
+        if entry.get("separator") == " ":
+            return Feature(entry, f"its first {_DEFAULT_MAX_VALUES} words")
+        lists = [value.split(separator) for value in column.values] if separator else column.lists
+        if (longest := max(map(len, lists), default=0)) > _DEFAULT_MAX_VALUES:
+            entry["max_values"] = min(longest, 1_000)
+    return Feature(entry, "it describes the item")
+
+
+def date_formats(column: ColumnProfile) -> list[str]:
+    """Return the `date_format` that fits a column: none, one, or two if day and month could be swapped."""
+    if column.numbers is not None or not column.values:
+        return []
+    values = column.values[:: len(column.values) // 300 + 1]
+    readings: dict[tuple[int | None, ...], str] = {}
+    probes = [value for value in values[:10] if len(value) < 40 and re.search(r"\d\D+\d", value)]
+    for form in ("iso", "%Y/%m/%d", "%Y/%m/%d %H:%M:%S", *DATE_PATTERNS):
+        if any(date_seconds(value, form) is not None for value in probes):
+            readings.setdefault(tuple(date_seconds(value, form) for value in values), form)
+        if any(None not in reading for reading in readings) and form == "iso":
+            break
+    invalid = min([len(values) // 10, *(reading.count(None) for reading in readings)])
+    return [form for reading, form in readings.items() if reading.count(None) == invalid][:2]
+
+
+def availability_columns(columns: Sequence[ColumnProfile]) -> list[ColumnProfile]:
+    """Return the best stock column, if there is one, followed by the columns that say whether an item is published."""
+    named = {"".join(column.words): column for column in columns}
+    stocks = [column for name, column in named.items() if _STOCK.fullmatch(name) and column.values]
+    # Shopify sells a variant at any quantity if it is not tracked, or if its policy says so.
+    is_unlimited = np.zeros(1, np.bool_)
+    if tracker := named.get("variantinventorytracker"):
+        is_unlimited = ~tracker.present
+    if (policy := named.get("variantinventorypolicy")) and "continue" in policy.values:
+        is_unlimited = is_unlimited | (policy.codes == policy.values.index("continue"))
+    usable = [
+        column
+        for column in sorted(stocks, key=lambda column: not is_flag(column))
+        if (
+            is_flag(column)
+            if column.numbers is None
+            else not (is_unlimited & (column.numbers <= 0)).any()
+        )
+    ]
+    statuses = [c for name, c in named.items() if _STATUS.fullmatch(name) and is_flag(c)]
+    # A column that withdraws every item is not maintained.
+    return [
+        c
+        for c in (*usable[:1], *statuses)
+        if not all(v.lower() in UNAVAILABLE_WORDS for v in c.values)
+    ]
+
+
+def is_flag(column: ColumnProfile) -> bool:
+    """Return whether most values of a column are words such as true or sold out."""
+    return _is_worded(column, _KNOWN_WORDS)
+
+
+def _is_worded(column: ColumnProfile, words: Collection[str]) -> bool:
+    is_known = np.array(
+        [value.rpartition("/")[2].lower() in words for value in column.values], np.bool_
+    )
+    return bool(column.counts[is_known].sum() > 0.8 * column.counts.sum())
+
+
+def _is_mostly_numeric(column: ColumnProfile) -> bool:
+    return bool(np.isfinite(parse_numbers(column.column).values).sum() > 0.5 * column.present.sum())
+
+
+def _list_separator(column: ColumnProfile) -> str | None:
+    """Return the delimiter of lists such as "Drama, Science Fiction", as opposed to the commas of a text."""
+    if column.numbers is not None or column.is_typed_list or column.is_stringified_list:
+        return None
+    is_named = column.name_has_any_word(_LISTS)
+    if column.name_has_any_word(TEXTS) and not is_named:
+        return None
+    values = column.values[:3_000]
+    separator = max("|;,", key=lambda sign: sum(sign in value for value in values))
+    lists = [
+        [part.strip() for part in value.split(separator)] for value in values if separator in value
+    ]
+    parts = [part for own in lists for part in own]
+    if not parts and column.words[-1:] in (("tags",), ("genres",), ("categories",)):
+        return column.separator or ","  # a later item may have several
+    if not parts or (np.mean([len(part.split()) for part in parts]) > 4 and not is_named):
+        return column.separator
+    recur = len({*parts} - {*values}) < 0.7 * len(parts)
+    return separator if is_named or recur else column.separator

@@ -1,0 +1,277 @@
+"""Draft a feed for a list of items, such as a shop's export with a row for each variant."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.tools.init.attributes import TEXTS, availability_columns, date_formats, infer_attribute
+from trilith.tools.init.columns import find_column, word_set
+from trilith.tools.init.drafter import RECOMMENDER
+from trilith.tools.init.errors import InitError
+from trilith.tools.init.features import Feature, uselessness_reason
+from trilith.tools.init.job_text import FEED_COLUMNS
+from trilith.tools.init.label import ACTIONS, LABELS, has_labeled_items, has_outcome_name
+from trilith.tools.init.recommender import (
+    ID_ENDINGS,
+    ROLES,
+    RecommenderDrafter,
+    best_column_by_name,
+    id_feature,
+    may_be_id,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import Bool
+    from trilith.tools.init.columns import ColumnProfile
+    from trilith.tools.init.drafter import Draft
+
+# A list of items may name a few of them twice.
+_DISTINCT = 0.95
+_HANDLES = (("handle",), ("url", "handle"))
+_LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
+_PAGE_WORDS = word_set(
+    "image images img thumbnail seo meta tax taxable download button visible global position allow allowed fulfillment policy tracker"
+)
+_USUAL_WEIGHTS = {"view": 1, "click": 1, "like": 3, "cart": 3, "purchase": 5, "dislike": -1}
+
+
+class CatalogDrafter(RecommenderDrafter):
+    """Drafts a feed that starts from a list of items."""
+
+    def item_column(self, *, is_certain: bool = False) -> ColumnProfile | None:
+        """Return the ID column if the data is a list of items. `is_certain` says that it is no log."""
+        options, free = self._options, [*filter(may_be_id, self._unused_columns([]))]
+        if options.item is not None:
+            item: ColumnProfile | None = find_column(self._columns, options.item, "--item")
+        elif len(self._columns) == 1:
+            [item] = self._columns.values()
+        else:
+            item = min((column for column in free if _id_rank(column)), key=_id_rank, default=None)
+        if item is None or item.is_typed_list or item.is_nested or not item.values:
+            return None
+        if is_certain:
+            return item
+        others = [column for column in free if column is not item]
+        if options.user is not None:
+            with suppress(InitError):
+                find_column(self._columns, options.user, "--user")
+                return None
+        # A log has no new title in each record, so a user beside such titles is their author.
+        elif best_column_by_name(others, ROLES["user"]) and not (
+            item.words in _HANDLES
+            or any(
+                c.words == ("title",) and len(c.values) >= 50 and _is_distinct(c) for c in others
+            )
+        ):
+            return None
+        if _is_distinct(item) or item.words in _HANDLES:
+            return item
+        # Without a user's name, only the absence of event times tells variants from events.
+        is_timed = any(_varies(times.column, item) for times in self._times.values())
+        is_log = is_timed or (len(self._columns) == 2 and len(item.codes) > 5 * len(item.values))
+        return None if is_log or not (_is_grouped(item) or self._has_product_columns()) else item
+
+    def has_label(self, item: ColumnProfile) -> bool:
+        """Return whether a column such as `clicked` makes the rows examples."""
+        most = 2 if self._has_product_columns() and _is_distinct(item) else len(item.codes)
+        return any(
+            has_labeled_items(column)
+            or (has_outcome_name(column, ACTIONS) and column.is_list)
+            or (
+                has_outcome_name(column, LABELS | ACTIONS)
+                and 1 < len(column.values) <= (2 if column.numbers is None else most)
+            )
+            for column in self._columns.values()
+        )
+
+    def build_catalog_draft(self, item: ColumnProfile) -> Draft:
+        """Return the draft. Raises InitError."""
+        self._check_options()
+        options = self._options
+        event = (
+            None
+            if options.event == "none"
+            else options.event or ("event" if options.weights else None)
+        )
+        if options.time not in (None, "none"):
+            raise InitError(
+                "the file is a list of items, so leave out --time; if it is a log of events, give the "
+                "column of the user as --user"
+            )
+        ids = {"user": options.user or "user"} | ({"guest": options.guest} if options.guest else {})
+        features = [
+            Feature({"name": name, "kind": "categorical"}, f"requests name the {role}")
+            for role, name in ids.items()
+        ]
+        features.append(id_feature(item, "item"))
+        model: dict[str, Any] = {
+            "kind": RECOMMENDER,
+            **ids,
+            "item": features[-1].entry["name"],
+            "repeats": bool(options.repeats),
+        }
+        if event is not None:
+            model |= {"event": event, "weights": _USUAL_WEIGHTS | {**options.weights}}
+            self._reasons["model.weights"] = f"by {event}; --weight TYPE=NUMBER adds a type"
+        self._sections |= {
+            "model": model,
+            "stages": {"catalog_rows": (rows := self._parent_keys(item))},
+        }
+        used = [item, *(self._columns[name] for name in rows.values())]
+        features += self._infer_attributes(np.zeros_like(item.present), item, model["item"], used)
+        source = self._sections["source"]
+        if (
+            source["format"] in ("csv", "tsv")
+            and "quote" not in source
+            and len(source.get("delimiter", ",")) == 1
+        ):
+            source["newlines_in_values"] = True  # the next export may have them
+        self._reasons |= {
+            "model": "the file is a list of items",
+            "model.repeats": "whether clicked items may return",
+            "stages.catalog_rows": "the variants of a product become one item",
+        }
+        if "parent" in rows or len(item.values) < item.present.sum():
+            self._notes.append(
+                f"rows with the same {rows.get('parent', item.name)} are merged into one item"
+            )
+        if absent := int((~item.present).sum()):
+            self._notes.append(
+                f"{absent:,} rows have no {item.name}, and will be skipped; --item names another column"
+            )
+        return replace(
+            self._build_draft(None, features, label=None, item=item.name), is_catalog=True
+        )
+
+    def _has_product_columns(self) -> bool:
+        return any(
+            c.name_has_any_word(TEXTS | {"price", "size", "stock"}) for c in self._columns.values()
+        )
+
+    def _parent_keys(self, item: ColumnProfile) -> dict[str, Any]:
+        """Return the keys for variants that name their product, as in WooCommerce."""
+        columns = self._unused_columns([item])
+        for parent in (
+            c for c in columns if c.words in (("parent",), ("parent", "id"), ("parent", "sku"))
+        ):
+            keys = next(({"parent_key": c.name} for c in columns if c.words == ("sku",)), {})
+            known = {
+                *item.values,
+                *(value for name in keys.values() for value in self._columns[name].values),
+            }
+            if any(value.removeprefix("id:") in known for value in parent.values):
+                return {"parent": parent.name} | keys
+        return {}
+
+    def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
+        if self._options.available is not None:
+            return super()._stock_column(used)
+        columns = availability_columns(self._unused_columns(used))
+        if published := [column.name for column in columns[1:]]:
+            self._sections["stages"]["catalog_rows"]["published"] = published
+        if columns:
+            self._notes.append(
+                f"items are withdrawn by {' and '.join(column.name for column in columns)}; to change "
+                "this, give --available with a column or none"
+            )
+        return next(iter(columns), None)
+
+    def _attribute(self, column: ColumnProfile, item: ColumnProfile, kind: str | None) -> Feature:
+        feature = infer_attribute(column, kind, varies=_varies(column, item))
+        if "date_format" in feature.entry and len(formats := date_formats(column)) > 1:
+            if self._options.time_format not in formats:
+                raise InitError(f"{column.name}: {_ambiguity(formats)}")
+            feature.entry["date_format"] = self._options.time_format
+        return feature
+
+    def _exclusion_reason(
+        self, column: ColumnProfile, has_id: Bool, item: ColumnProfile
+    ) -> str | None:
+        del has_id
+        model, values = self._sections["model"], column.values[:200]
+        if column.name in {*FEED_COLUMNS, *map(model.get, ("user", "guest", "event"))}:
+            return "a feed reserves this name; rename the column to use it"
+        if len(formats := date_formats(column)) > 1 and self._options.time_format not in formats:
+            return _ambiguity(formats)
+        kind = infer_attribute(column, None).entry["kind"] if values else None
+        useless = uselessness_reason(column, is_complete=self._sample.is_complete)
+        # Distinct prices and dates are no row IDs, even if the file is sorted by them.
+        is_counter = not column.words or column.words[-1] in ID_ENDINGS | {"index", "row"}
+        if useless and not (
+            useless == "it is a row ID" and kind != "categorical" and not is_counter
+        ):
+            return useless
+        described = len(np.unique(item.codes[column.present]))
+        if len(values) == 1 and described == len(item.values):
+            return "it is constant"
+        if (
+            column.name_has_any_word(_PAGE_WORDS)
+            or sum(bool(_LINK.match(v[:300])) for v in values) > len(values) / 2
+        ):
+            return "it is a link, an image or a setting of the site"
+        if (
+            sum(bool(re.match(r"""\[?\s*\{\s*['"][^'"]*['"]\s*[:=]""", v)) for v in values)
+            > len(values) / 2
+        ):
+            return "it holds objects"
+        is_unique = len(column.values) > 0.9 * max(described, column.present.sum())
+        return "it only names the item" if is_unique and kind == "categorical" else None
+
+
+def _ambiguity(formats: Sequence[str]) -> str:
+    return f"its dates are ambiguous; give --time-format '{formats[0]}' or '{formats[1]}'"
+
+
+def _id_rank(column: ColumnProfile) -> int:
+    """Return how well a column identifies an item, from 1 for the best, or 0 if it does not."""
+    if column.words in _HANDLES:
+        return 1
+    if not column.words:
+        return 0
+    certain, likely = (best_column_by_name([column], [words]) for words in ROLES["item"])
+    last, is_distinct = column.words[-1], _is_distinct(column)
+    is_id = last in ID_ENDINGS | {"slug", "ref", "reference", "tconst"} or last.endswith("id")
+    is_short = max(map(len, column.values[:200])) < 300
+    conditions = [
+        certain
+        and is_id
+        and last not in ("sku", "isbn", "asin")
+        and (is_distinct or _is_grouped(column)),
+        is_distinct and (column.words == ("id",) or (certain and is_id)),
+        is_distinct and is_id,
+        certain and is_id,
+        is_distinct and is_short and certain and last not in ("description", "content"),
+        column.words == ("id",),
+        len(column.values) > 0.8 * len(column.codes) and (likely or last in ("name", "link")),
+    ]
+    if last == "stock" or not any(conditions):
+        return 0
+    # A column with gaps would lose items.
+    return (
+        2
+        + [*map(bool, conditions)].index(True)
+        + len(conditions) * int(column.present.mean() < 0.9)
+    )
+
+
+def _is_distinct(column: ColumnProfile) -> bool:
+    return bool(len(column.values) >= _DISTINCT * column.present.sum())
+
+
+def _is_grouped(column: ColumnProfile) -> bool:
+    """Return whether equal values are mostly adjacent."""
+    return bool(np.count_nonzero(np.diff(column.codes[column.present])) < 1.1 * len(column.values))
+
+
+def _varies(column: ColumnProfile, item: ColumnProfile) -> bool:
+    """Return whether a column differs between the rows of more than a few items."""
+    rows = column.present & item.present
+    pairs = np.unique(item.codes[rows] * len(column.values) + column.codes[rows])
+    return _DISTINCT * len(pairs) > len(np.unique(item.codes[rows]))

@@ -1,0 +1,154 @@
+"""Find a log and its catalog in a folder, and combine their drafts."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.unrelated_files import DataFileFinder
+from trilith.tools.init.catalog import CatalogDrafter
+from trilith.tools.init.columns import find_column, profile_columns
+from trilith.tools.init.drafter import ExcludedColumn, Options
+from trilith.tools.init.errors import InitError, NoIdsError
+from trilith.tools.init.recommender import NOT_OF_ITEM, RecommenderDrafter
+from trilith.tools.init.sample import FormatOptions, infer_settings, sample_data
+
+if TYPE_CHECKING:
+    from trilith.tools.init.drafter import Draft
+
+_MOST_FILES = 100
+
+
+def find_tables(path: str, options: Options) -> list[str]:
+    """Return a path or pattern for each group of files with the same columns in a local folder, largest first."""
+    files = DataFileFinder(path)() if Path(path).is_dir() else []
+    groups: dict[frozenset[str], list[Path]] = {}
+    for file in files if len(files) <= _MOST_FILES else ():
+        if file.format_suffix not in (".md", ".yaml", ".log"):
+            with suppress(InitError, SourceError):
+                groups.setdefault(frozenset(infer_settings(file, options.source)[1]), []).append(
+                    Path(file.path)
+                )
+    tables = []
+    for group in sorted(
+        groups.values(), key=lambda group: -sum(file.stat().st_size for file in group)
+    ):
+        names = [str(Path(path, os.path.relpath(file, path))) for file in group]
+        prefix = os.path.commonprefix(names)  # noqa: RUF071  # it may end within a name
+        pattern = names[0] if len(names) == 1 else f"{prefix}*{group[0].suffix}"
+        with suppress(SourceError):
+            if len(DataFileFinder(pattern)()) == len(names):
+                tables.append(pattern)
+    return tables if len(tables) == len(groups) else []
+
+
+def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -> Draft:
+    """Draft a feed from the first of `logs` that is a log, and the best list of its items. Raises InitError."""
+    samples = {
+        path: sample_data(path, options.source if path in logs else FormatOptions())
+        for path in {*logs, *catalogs}
+    }
+    columns = {path: profile_columns(sample.records) for path, sample in samples.items()}
+    for name in (*options.keep, *options.drop, *options.kinds):
+        find_column(
+            {k: column for own in columns.values() for k, column in own.items()},
+            name,
+            "--keep, --drop or --kind",
+        )
+
+    def options_for(path: str) -> Options:
+        def has(name: str) -> bool:
+            with suppress(InitError):
+                return bool(find_column(columns[path], name, ""))
+            return False
+
+        kinds = {name: kind for name, kind in options.kinds.items() if has(name)}
+        return replace(
+            options,
+            keep=[*filter(has, options.keep)],
+            drop=[*filter(has, options.drop)],
+            kinds=kinds,
+        )
+
+    for path in logs:
+        try:
+            drafter = RecommenderDrafter(
+                samples[path], columns[path], replace(options_for(path), available=None)
+            )
+            log = replace(
+                drafter.build_draft(are_named=samples[path].source.get("header", True)), data=path
+            )
+            break
+        except NoIdsError:
+            if path == logs[-1]:
+                raise
+    ids, model, drafts = columns[path][str(log.item)], log.sections["model"], []
+    for other in (other for other in catalogs if other != path):
+        own = replace(
+            options_for(other), item=None, time=None, user=model["user"], event=model.get("event")
+        )
+        lister = CatalogDrafter(samples[other], columns[other], own)
+        if options.catalog is None and model["user"] in columns[other]:
+            continue  # a list of users, or another log
+        guesses = [columns[other].get(ids.name), lister.item_column(is_certain=True)]
+        if options.catalog is not None:
+            guesses += columns[other].values()
+        for item in filter(None, guesses):
+            if (
+                len({*ids.values} & {*item.values})
+                > 0.2 * min(len(ids.values), len(item.values)) * samples[other].is_complete
+            ):
+                draft = replace(lister.build_catalog_draft(item), data=other)
+                drafts.append(((item.name == ids.name, len(draft.features)), draft))
+                break
+    if not drafts:
+        raise NoIdsError(
+            f"no column of {' or '.join(catalogs)} has the IDs of {ids.name}, such as {ids.values[0]}; give "
+            "--item with the log's column of the catalog's IDs"
+        )
+    return _combine(log, max(drafts, key=lambda pair: pair[0])[1])
+
+
+def _combine(log: Draft, catalog: Draft) -> Draft:
+    item = log.sections["model"]["item"]
+    ids = [feature for feature in log.features if "attribute_of" not in feature.entry]
+    taken = {*(feature.entry["name"] for feature in ids), log.sections["event_time"].get("column")}
+    # A column such as `rating` or `quantity` describes the event in a log, and would overwrite the item's.
+    taken |= {entry.column for entry in log.left_out if entry.reason == NOT_OF_ITEM}
+    attributes = {
+        feature.entry["name"]: replace(feature, entry=feature.entry | {"attribute_of": item})
+        for feature in (*log.features, *catalog.features)
+        if "attribute_of" in feature.entry
+    }
+    left_out = [
+        entry for entry in (*log.left_out, *catalog.left_out) if entry.column not in attributes
+    ]
+    reason = "the log uses this name for something else; rename the column to use it"
+    left_out += [ExcludedColumn(name, reason) for name in attributes if name in taken]
+    stages = catalog.sections["stages"]
+    if catalog.item != log.item:
+        stages["catalog_rows"]["id"] = catalog.item
+    sections = log.sections | {
+        "stages": {"items": {"path": catalog.data} | catalog.sections["source"]} | stages
+    }
+    if (
+        "serve" in catalog.sections
+        and (recommend := catalog.sections["serve"]["recommend"])["available"] not in taken
+    ):
+        sections["serve"] = {"recommend": recommend | {"item": item}}
+    if "missing" in catalog.sections:
+        sections["missing"] = sorted({*sections.get("missing", ()), *catalog.sections["missing"]})
+    return replace(
+        log,
+        sections=sections,
+        reasons=catalog.reasons
+        | log.reasons
+        | {"model": f"{log.data} has the events, and {catalog.data} the items"},
+        features=[*ids, *(feature for name, feature in attributes.items() if name not in taken)],
+        left_out=left_out,
+        notes=[*log.notes, *catalog.notes],
+    )
