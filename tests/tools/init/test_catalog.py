@@ -95,10 +95,18 @@ def test_a_catalog_has_no_label_and_keeps_its_attributes(title, comma):
     assert items_of(job)[0] == {k: str(v) for k, v in zip(*rows[:2], strict=True) if k != "title"}
 
 
+def test_printed_lists_are_united_and_a_poster_is_no_id():
+    job = job_for("handle,sizes\na,['S']\na,['M' 'S']\nb,['L']\n")
+    assert [row["sizes"] for row in items_of(job)] == ["S|M", "L"]
+    job = job_for("Poster_Link,Film_Title,year\nx,Up,2009\ny,Big,1988\n", force=True)
+    assert (job.settings.model.item, job.settings.model.catalog_only) == ("Film_Title", True)
+
+
 def test_a_catalog_is_read_before_and_after_its_log():
     Path("export").mkdir()
     Path("export/log.csv").write_text(LOG)
     Path("export/items.csv").write_text("id,genre\n" + "".join(f"{n},g{n % 2}\n" for n in range(9)))
+    Path("export/pages.csv").write_text("user,page\n" + "ann,home\nbob,help\n" * 50)
     init("export", online=True)
     history = history_of(load_job("job.yaml"))
     before, log, after = (next(history.read(name, 0)).columns for name in history.partitions())

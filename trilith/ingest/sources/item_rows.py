@@ -10,9 +10,10 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.columns.arrow import is_list, null_mask, take_rows, to_simplest_type
+from trilith.model.columns.list_parsing import parse_bracketed_list
 from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.features import Categorical, MultiValued
-from trilith.model.features.availability import Availability
+from trilith.model.features.availability import Availability, unavailable_values
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY, column_fids
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from trilith.model.features import Feature
 
 logger = logging.getLogger(__name__)
+# The values by which WooCommerce and Shopify mark a product that is not listed.
+DRAFT_VALUES = ("-1", "'-1", "private", "pending", "unlisted")
 
 
 @dataclass(frozen=True)
@@ -101,9 +104,9 @@ class ItemRows:
         if self.availability is None or (stock := self.availability.feature.columns[0]) not in rows:
             return np.ones(rows.size, np.bool_)
         is_hidden = np.zeros(rows.size, np.bool_)
+        unpublished = [*unavailable_values("auto"), *DRAFT_VALUES]
         for name in filter(rows.__contains__, self.published):
-            is_hidden |= Availability(Categorical(name, name, 1), "auto").read(rows)[1]
-            is_hidden |= rows.numeric_column(name, name).values < 0  # WooCommerce's drafts
+            is_hidden |= Availability(Categorical(name, name, 1), unpublished).read(rows)[1]
             # Variants often leave the product's columns empty.
             is_stated = self._has_value(columns[name]) & ~is_child
             is_hidden |= ~is_stated & np.isin(fids, fids[is_hidden & is_stated])
@@ -155,7 +158,11 @@ def _unite(first: Column, cells: Column, items: I64, separator: str | None) -> C
     united: list[dict[Any, None]] = [{} for _ in range(len(first))]
     values: list[Any] = (cells if is_typed else as_strings(cells)[0]).to_pylist()
     for item, cell in zip(items.tolist(), values, strict=True):
-        united[item] |= dict.fromkeys(cell if is_typed else map(str.strip, cell.split(separator)))
+        parts = cell
+        if not is_typed:
+            texts = filter(None, parse_bracketed_list(cell, separator) or ())
+            parts = (part.strip() for text in texts for part in text.split(separator))
+        united[item] |= dict.fromkeys(parts)
     joined = [[*parts] if is_typed else (separator or "").join(parts) for parts in united]
     column: Column = pa.array(joined, cells.type if is_typed else pa.string())
     return column

@@ -15,7 +15,7 @@ from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL
 from trilith.model.columns.values import SHOWN_CHARS, as_strings
 from trilith.model.errors import FeatureError
-from trilith.model.features import History, ValueFeature
+from trilith.model.features import History, MultiValued, ValueFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 from trilith.ps.state.names import MOST_NAME_BYTES
@@ -83,6 +83,9 @@ class IdSample:
             feature.column: feature
             for feature in spec.features
             if isinstance(feature, ValueFeature)
+            and not (
+                isinstance(feature, MultiValued) and feature.truncate and feature.separator == " "
+            )
         }
         self._values: dict[str, list[Column]] = {}
 

@@ -78,7 +78,11 @@ class Defaults:
     @property
     def _model_options(self) -> ModelOptions:
         model, stages = self.job.settings.model, self.job.settings.stages
-        if isinstance(model, RecommenderModel) and stages is not None and stages.catalog:
+        if (
+            isinstance(model, RecommenderModel)
+            and stages is not None
+            and (stages.catalog or stages.items)
+        ):
             model = replace(model, has_catalog=True)
         return model.with_job_settings(self.job.code_folder, self.job.settings.train.seed)
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ingest.sources.item_rows import DRAFT_VALUES
 from trilith.model.columns.dates import date_seconds
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.availability import AVAILABLE_WORDS, UNAVAILABLE_WORDS
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
     from trilith.tools.init.columns import ColumnProfile
 
+# The names of columns that group items.
+GROUPS = word_set("brand category genre vendor manufacturer author artist")
 _LISTS = word_set(
     "tags tag genres genre categories category keywords topics labels cast actors authors artists directors "
     "director countries languages colors sizes collections ingredients skills platforms s"
@@ -28,17 +31,19 @@ TEXTS = word_set(
 )
 _MEASURES = word_set(
     "year price cost rating ratings stars score runtime pages votes reviews discount stock grams width date time "
-    "timestamp at qty quantity"
+    "timestamp at qty quantity preis prix precio prezzo prijs cena цена"
 )
 _STOCK = re.compile(
     "(is|has|g|product|variant|total|current|units?|count|qty|quantity)?"
     "((in)?stock|inventory|available|availability|onhand|qty|quantity)"
     "(status|qty|quantity|count|level|stock|available|forsale)?"
+    "|enstock|auflager|vorrätig|eninventario|emestoque|opvoorraad|inmagazzino|вналичии"
 )
 _STATUS = re.compile(
-    "(is|product|post)?(status|published|active|enabled|visible)(onlinestore|ononlinestore)?"
+    "(is|product|post)?(status|published|active|enabled|visible)(ononlinestore)?"
+    "|veröffentlicht|publié|publicado|pubblicato|gepubliceerd|опубликован"
 )
-_KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {"publish", "-1"}
+_KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {"publish", *DRAFT_VALUES}
 _DEFAULT_MAX_VALUES = 32
 
 
@@ -73,6 +78,8 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
     entry.pop("pooling", None)
     if entry["kind"] == "multi_valued":
         entry |= ({"separator": separator} if separator else {}) | {"truncate": True}
+        if column.is_stringified_list:
+            entry["separator"] = "|"  # CSV needs one, and a comma would split quoted values
         if entry.get("separator") == " ":
             return Feature(entry, f"its first {_DEFAULT_MAX_VALUES} words")
         lists = [value.split(separator) for value in column.values] if separator else column.lists
@@ -149,6 +156,8 @@ def _list_separator(column: ColumnProfile) -> str | None:
     if column.name_has_any_word(TEXTS) and not is_named:
         return None
     values = column.values[:3_000]
+    if column.words[-1:] == ("category",) and any(" > " in value for value in values):
+        return None  # one path in a taxonomy, such as "Food, Beverages & Tobacco > Tea"
     separator = max("|;,", key=lambda sign: sum(sign in value for value in values))
     lists = [
         [part.strip() for part in value.split(separator)] for value in values if separator in value

@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.tools.init.attributes import TEXTS, availability_columns, date_formats, infer_attribute
+from trilith.tools.init.attributes import (
+    GROUPS,
+    TEXTS,
+    availability_columns,
+    date_formats,
+    infer_attribute,
+    is_flag,
+)
 from trilith.tools.init.columns import find_column, word_set
 from trilith.tools.init.drafter import RECOMMENDER
 from trilith.tools.init.errors import InitError
@@ -37,7 +44,7 @@ _DISTINCT = 0.95
 _HANDLES = (("handle",), ("url", "handle"))
 _LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
 _PAGE_WORDS = word_set(
-    "image images img thumbnail seo meta tax taxable download button visible global position allow allowed fulfillment policy tracker"
+    "image images img thumbnail seo poster email tax taxable download button visible global position allow allowed fulfillment policy tracker"
 )
 _USUAL_WEIGHTS = {"view": 1, "click": 1, "like": 3, "cart": 3, "purchase": 5, "dislike": -1}
 
@@ -116,6 +123,7 @@ class CatalogDrafter(RecommenderDrafter):
             **ids,
             "item": features[-1].entry["name"],
             "repeats": bool(options.repeats),
+            "catalog_only": True,
         }
         if event is not None:
             model |= {"event": event, "weights": _USUAL_WEIGHTS | {**options.weights}}
@@ -136,6 +144,7 @@ class CatalogDrafter(RecommenderDrafter):
         self._reasons |= {
             "model": "the file is a list of items",
             "model.repeats": "whether clicked items may return",
+            "model.catalog_only": "an event does not add an unlisted item",
             "stages.catalog_rows": "the variants of a product become one item",
         }
         if "parent" in rows or len(item.values) < item.present.sum():
@@ -181,6 +190,10 @@ class CatalogDrafter(RecommenderDrafter):
                 f"items are withdrawn by {' and '.join(column.name for column in columns)}; to change "
                 "this, give --available with a column or none"
             )
+        elif flags := [column.name for column in self._unused_columns(used) if is_flag(column)]:
+            self._notes.append(
+                f"no column withdraws items; if one of {', '.join(flags)} should, give it as --available"
+            )
         return next(iter(columns), None)
 
     def _attribute(self, column: ColumnProfile, item: ColumnProfile, kind: str | None) -> Feature:
@@ -213,16 +226,21 @@ class CatalogDrafter(RecommenderDrafter):
             return "it is constant"
         if (
             column.name_has_any_word(_PAGE_WORDS)
+            or column.name.startswith("Meta: ")
             or sum(bool(_LINK.match(v[:300])) for v in values) > len(values) / 2
         ):
-            return "it is a link, an image or a setting of the site"
+            return "it is a link, an address or a setting of the site"
         if (
             sum(bool(re.match(r"""\[?\s*\{\s*['"][^'"]*['"]\s*[:=]""", v)) for v in values)
             > len(values) / 2
         ):
             return "it holds objects"
         is_unique = len(column.values) > 0.9 * max(described, column.present.sum())
-        return "it only names the item" if is_unique and kind == "categorical" else None
+        return (
+            "it only names the item"
+            if is_unique and kind == "categorical" and not column.has_name_in(GROUPS)
+            else None
+        )
 
 
 def _ambiguity(formats: Sequence[str]) -> str:
@@ -249,7 +267,10 @@ def _id_rank(column: ColumnProfile) -> int:
         certain and is_id,
         is_distinct and is_short and certain and last not in ("description", "content"),
         column.words == ("id",),
-        len(column.values) > 0.8 * len(column.codes) and (likely or last in ("name", "link")),
+        len(column.values) > 0.8 * len(column.codes)
+        and (likely or last == "name")
+        and last != "url",
+        is_distinct and last in ("url", "link") and not column.name_has_any_word(_PAGE_WORDS),
     ]
     if last == "stock" or not any(conditions):
         return 0

@@ -79,6 +79,10 @@ def draft_job(path: str, options: Options) -> Draft:
                     for table in unused
                 ]
                 return replace(draft, notes=[*draft.notes, *notes])
+        with suppress(InitError):
+            if (draft := draft_job(tables[0], options)).label is None:
+                note = f"only {tables[0]} is used, not {', '.join(tables[1:])}; to choose the files, give LOG --catalog FILE"
+                return replace(draft, data=tables[0], notes=[*draft.notes, note])
     sample = sample_data(path, options.source)
     columns, item = profile_columns(sample.records), None
     if may_be_feed:

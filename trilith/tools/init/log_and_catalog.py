@@ -18,21 +18,25 @@ from trilith.tools.init.recommender import NOT_OF_ITEM, RecommenderDrafter
 from trilith.tools.init.sample import FormatOptions, infer_settings, sample_data
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.drafter import Draft
+    from trilith.tools.init.sample import Sample
 
 _MOST_FILES = 100
 
 
 def find_tables(path: str, options: Options) -> list[str]:
-    """Return a path or pattern for each group of files with the same columns in a local folder, largest first."""
+    """Return a path or pattern for each group of files with mostly the same columns in a local folder, largest first."""
     files = DataFileFinder(path)() if Path(path).is_dir() else []
     groups: dict[frozenset[str], list[Path]] = {}
     for file in files if len(files) <= _MOST_FILES else ():
         if file.format_suffix not in (".md", ".yaml", ".log"):
             with suppress(InitError, SourceError):
-                groups.setdefault(frozenset(infer_settings(file, options.source)[1]), []).append(
-                    Path(file.path)
-                )
+                own = frozenset(infer_settings(file, options.source)[1])
+                alike = (known for known in groups if len(known & own) > 0.7 * len(known | own))
+                groups.setdefault(next(alike, own), []).append(Path(file.path))
     tables = []
     for group in sorted(
         groups.values(), key=lambda group: -sum(file.stat().st_size for file in group)
@@ -47,7 +51,7 @@ def find_tables(path: str, options: Options) -> list[str]:
 
 
 def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -> Draft:
-    """Draft a feed from the first of `logs` that is a log, and the best list of its items. Raises InitError."""
+    """Draft a feed from the first of `logs` that is a log with a list of its items. Raises InitError."""
     samples = {
         path: sample_data(path, options.source if path in logs else FormatOptions())
         for path in {*logs, *catalogs}
@@ -74,25 +78,34 @@ def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -
             kinds=kinds,
         )
 
-    for path in logs:
-        try:
-            drafter = RecommenderDrafter(
-                samples[path], columns[path], replace(options_for(path), available=None)
-            )
-            log = replace(
-                drafter.build_draft(are_named=samples[path].source.get("header", True)), data=path
-            )
-            break
-        except NoIdsError:
-            if path == logs[-1]:
-                raise
+    for path in logs[:-1]:
+        with suppress(NoIdsError):
+            return _draft_from_log(path, catalogs, samples, columns, options_for)
+    return _draft_from_log(logs[-1], catalogs, samples, columns, options_for)
+
+
+def _draft_from_log(
+    path: str,
+    catalogs: list[str],
+    samples: Mapping[str, Sample],
+    columns: Mapping[str, Mapping[str, ColumnProfile]],
+    options_for: Callable[[str], Options],
+) -> Draft:
+    options = replace(options_for(path), available=None)
+    drafter = RecommenderDrafter(samples[path], columns[path], options)
+    log = replace(
+        drafter.build_draft(are_named=samples[path].source.get("header", True)), data=path
+    )
     ids, model, drafts = columns[path][str(log.item)], log.sections["model"], []
     for other in (other for other in catalogs if other != path):
         own = replace(
             options_for(other), item=None, time=None, user=model["user"], event=model.get("event")
         )
         lister = CatalogDrafter(samples[other], columns[other], own)
-        if options.catalog is None and model["user"] in columns[other]:
+        if (
+            options.catalog is None
+            and CatalogDrafter(samples[other], columns[other], Options()).item_column() is None
+        ):
             continue  # a list of users, or another log
         guesses = [columns[other].get(ids.name), lister.item_column(is_certain=True)]
         if options.catalog is not None:
@@ -140,6 +153,7 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
         and (recommend := catalog.sections["serve"]["recommend"])["available"] not in taken
     ):
         sections["serve"] = {"recommend": recommend | {"item": item}}
+    sections["model"] |= {"catalog_only": True}
     if "missing" in catalog.sections:
         sections["missing"] = sorted({*sections.get("missing", ()), *catalog.sections["missing"]})
     return replace(

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
-from trilith.tools.init.attributes import date_formats, infer_attribute
+from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute
 from trilith.tools.init.columns import (
     ID_WORDS,
     ITEM_WORDS,
@@ -369,6 +369,8 @@ class RecommenderDrafter(Drafter):
             return "it is a time, but not the event time"
         whole = _as_strings(column) if column.is_typed_list else column
         is_in_catalog = not has_id[whole.present].any()
+        # If items hardly recur, only the name can tell.
+        is_in_catalog |= column.has_name_in(GROUPS) and item.present.sum() - len(item.values) < 10
         if not (
             is_in_catalog or _is_price(column, item) or _per_item_consistency(whole, item) > 0.7
         ):
