@@ -25,6 +25,7 @@ class ObservedColumns:
 
     inputs: Each numeric column's first index among the dense inputs, or None without vector features.
     counted: How many of the last numeric columns are statistics or pair counts.
+    unchecked: The columns that raise no alarm, because their presence depends on which model serves.
     """
 
     ids: tuple[str, ...]
@@ -32,6 +33,7 @@ class ObservedColumns:
     of_numbers: bool = False
     inputs: tuple[int, ...] | None = None
     counted: int = 0
+    unchecked: tuple[str, ...] = ()
 
     @classmethod
     def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
@@ -46,6 +48,7 @@ class ObservedColumns:
             of_numbers,
             inputs,
             layout.counted + layout.paired,
+            () if metrics.loop is None else metrics.loop.unlogged,
         )
 
     @property

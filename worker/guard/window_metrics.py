@@ -72,6 +72,9 @@ class MetricSet:
         counted = columns.numbers[len(columns.numbers) - columns.counted :]
         self.of_counts: Bool = np.array([False] * len(STREAM) + [name in counted for name in named])
         self.shows_damage: Bool = np.isin(kinds, _SHOWS_DAMAGE) & ~self.of_counts
+        self._is_checked: Bool = np.array(
+            [True] * len(STREAM) + [name not in columns.unchecked for name in named]
+        )
         # The positions of the mean metrics.
         self.means = slice(len(kinds) - len(columns.numbers), len(kinds))
         places = {name: place for place, name in enumerate(self.names)}
@@ -115,7 +118,7 @@ class MetricSet:
         """Return a mask of the metrics to check. Some metrics are skipped for nearly constant columns."""
         found = np.ones(len(self.names), np.bool_)
         found[self._varying] = invert_arcsine_transform(usual[self._heaviest]) < _VARIED
-        return found
+        return found & self._is_checked
 
     def to_test_scale(self, values: F64) -> F64:
         """Return monitored metrics on the scale for anomaly tests, where the positive rate is in log odds."""

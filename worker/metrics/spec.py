@@ -18,6 +18,7 @@ class LoopSpec(NamedTuple):
     logs_all: Whether the server logs all candidates of a request that asks for no slate.
     item_ttl_s: How long a recommended item stays in the catalog without an event, or None for ever.
     starts_from_log: Whether the job first trains on past events, whose items are not new.
+    unlogged: The attributes that only the impressions of other models have, because a feed logs none.
     """
 
     label: str
@@ -27,6 +28,7 @@ class LoopSpec(NamedTuple):
     logs_all: bool = False
     item_ttl_s: float | None = None
     starts_from_log: bool = False
+    unlogged: tuple[str, ...] = ()
 
 
 @section

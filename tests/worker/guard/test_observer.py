@@ -5,6 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from tests.e2e.jobs import job_text
+from tests.e2e.test_closed_loop import LOOP
+from tests.e2e.test_ignored_fields import FEED
+from trilith.job import parse_job
+from trilith.job.planner import resolve_plan
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.loss import LOSSES, Loss
@@ -191,3 +196,13 @@ def test_sample_covers_every_position_of_a_slate() -> None:
     counts = own.snapshot().windows[10].values[0].sum(axis=1)
     assert counts.sum() == 1_000
     assert counts.max() <= 90  # two positions may share a bucket
+
+
+def test_attributes_that_a_feed_does_not_log_raise_no_alarm(tmp_path) -> None:
+    job = parse_job(job_text(**LOOP | FEED), file="job.yaml", folder=tmp_path)
+    plan = resolve_plan(job, follow=True)
+    monitored = MetricSet(
+        ObservedColumns.from_layout(plan.examples.features.layout, plan.train.metrics)
+    )
+    mask = monitored.metrics_to_check_mask(np.zeros(len(monitored.names)))
+    assert {name.split()[-1] for name in np.array(monitored.names)[~mask]} == {"price"}

@@ -8,6 +8,7 @@ from trilith.ingest.joiner.spec import SCORE
 from trilith.job.opening.feedback import reads_joined_examples
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import draws_negatives
+from trilith.job.recipe.recommender import is_labeled_recommender
 from trilith.job.schema.columns import position_column, used_columns
 from trilith.model.assembly.served_scores import ServedScores
 from trilith.worker.metrics.spec import LoopSpec
@@ -68,5 +69,12 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
         for feature in settings.features
         if feature.name == recommended
     )
-    from_log = settings.stages is not None and settings.stages.catalog is not True
-    return LoopSpec(name, pending_s, adds_late, names_items, logs_all, next(ttls, None), from_log)
+    from_log = settings.stages is not None and not settings.stages.catalog
+    unlogged: tuple[str, ...] = ()
+    if logged is not None and is_labeled_recommender(job):
+        unlogged = tuple(
+            section.name for section in settings.features if section.to_feature().attribute_of
+        )
+    return LoopSpec(
+        name, pending_s, adds_late, names_items, logs_all, next(ttls, None), from_log, unlogged
+    )
