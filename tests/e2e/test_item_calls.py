@@ -151,9 +151,9 @@ def test_the_client_and_the_commands_change_and_read_items(tmp_path, monkeypatch
 def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, monkeypatch):
     monkeypatch.setattr(served_items, "_PAGE_ITEMS", 6)
 
-    def sync(items, *options, stock=1, code=0):
+    def sync(items, *options, code=0):
         (tmp_path / "new.csv").write_text(
-            "item,brand,stock\n" + "".join(f"{item},,{stock}\n" for item in items)
+            "item,brand,stock\n" + "".join(f"{item},,1\n" for item in items)
         )
         return shop.command("sync", tmp_path / "new.csv", *options, code=code)
 
@@ -162,7 +162,6 @@ def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, mo
         few = {"i1", "i2", "new"}
         until(lambda: sync(few, "--dry-run")["withdrawn"] == 17, "the server lists its items")
         assert "lacks 17 of the job's 19 items" in sync(few, code=2)["message"]
-        assert "plenty" in sync(few, "--yes", stock="plenty", code=1)["message"]
         shop.expect(ITEMS - {"i0"})
         report = sync(few, "--yes")
         assert (report["added"], report["updated"], report["withdrawn"]) == (1, 2, 17)

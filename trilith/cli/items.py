@@ -18,6 +18,8 @@ from trilith.cli.options import JobFile  # typer reads it
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    import pyarrow as pa
+
     from trilith.ingest.events_service.client import EventsClient
     from trilith.serving.client import PredictClient
 
@@ -135,8 +137,8 @@ def sync(
 ) -> None:
     """Update the items in an export, and withdraw all others until an export has them again.
 
-    An empty cell clears its attribute. The whole file is checked before anything changes, and the command is safe to
-    repeat. It does not restore items that `trilith items withdraw` has removed.
+    The file is read like the job's catalog. An empty cell clears its attribute, and so does an invalid value, with a
+    warning. The command is safe to repeat, and restores no item that `trilith items withdraw` has removed.
 
     \b
     Examples:
@@ -145,11 +147,18 @@ def sync(
     """
     import numpy as np
 
+    from trilith.job.opening.catalog import read_catalog
+
     with _connect(job, as_json=as_json) as served:
+        served.status.update(f"reading {file.name}")
+        batches = [*read_catalog(served.job, file)]
         exported = np.concatenate(
             [
                 np.empty(0, np.int64),
-                *(served.items.to_updates(part).items for part in served.read(file, "checking")),
+                *(
+                    served.items.to_updates(part).items
+                    for part in served.records(batches, "checking")
+                ),
             ]
         )
         served.status.update("listing the job's items")
@@ -169,7 +178,7 @@ def sync(
         if not dry_run:
             with served.events(events) as client:
                 client.update_items(
-                    record for part in served.read(file, "sending") for record in part
+                    record for part in served.records(batches, "sending") for record in part
                 )
                 client.withdraw_items(missing, until_updated=True)
     if as_json:
@@ -188,8 +197,8 @@ class _ServedJob:
         from trilith.job import load_job
         from trilith.job.planner import resolve_job_config
 
-        self._job = load_job(file)
-        self._config = resolve_job_config(self._job, follow=True)
+        self.job = load_job(file)
+        self._config = resolve_job_config(self.job, follow=True)
         self.items = ItemRecords(self._config.examples)
         self.status = make_console(stderr=True).status("calling the job", spinner="line")
 
@@ -237,17 +246,15 @@ class _ServedJob:
         token, tls = pick_internal_token(serve.tokens), internal_client_tls(serve.tls)
         return PredictClient(addresses, timeout_s=_TIMEOUT_S, token=token, tls=tls)
 
-    def read(self, file: Path, step: str) -> Iterator[list[dict[str, Any]]]:
+    def records(self, batches: list[pa.RecordBatch], step: str) -> Iterator[list[dict[str, Any]]]:
         """Yield the items of an export in parts, and show the progress."""
         from trilith.api.frames import as_records
-        from trilith.job.opening.catalog import read_catalog
 
         count = 0
-        for batch in read_catalog(self._job, file):
-            if batch.num_rows:
-                yield as_records(batch.to_pylist())
+        for batch in batches:
+            yield as_records(batch.to_pylist())
             count += batch.num_rows
-            self.status.update(f"{step} {file.name}: {count:,} items")
+            self.status.update(f"{step}: {count:,} items")
 
 
 @contextmanager
