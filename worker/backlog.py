@@ -14,6 +14,7 @@ class Backlog:
 
     def __init__(self) -> None:
         self.is_live = False
+        self._idle_s = -math.inf
         self.reset()
 
     def reset(self) -> None:
@@ -22,10 +23,15 @@ class Backlog:
         self._least_lag_s = math.inf
         self._newest_us = 0
 
-    def record_idle(self) -> None:
-        """Record that the stream has no more records. Any thread may call this."""
+    def record_idle(self, now_s: float) -> None:
+        """Record that the reading thread has found no more records. Many batches may still be queued."""
         self.is_live = True
-        self.reset()
+        self._idle_s = now_s
+
+    def record_wait(self, since_s: float) -> None:
+        """Record that training has waited for a batch. It has caught up if the stream was idle meanwhile."""
+        if self._idle_s >= since_s:
+            self.reset()
 
     def record_batch(self, event_ts_us: int, now_s: float) -> None:
         """Record the newest event time of a batch that is trained on at the monotonic time `now_s`."""

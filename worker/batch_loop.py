@@ -151,7 +151,7 @@ class BatchLoop:
 
         def is_over_when_idle() -> bool:
             # A live stream calls this whenever it is idle.
-            backlog.record_idle()
+            backlog.record_idle(self._stages.clock.monotonic_s())
             return is_over()
 
         backlog = self._stages.backlog
@@ -267,7 +267,9 @@ class BatchLoop:
         clock = self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "read"
         ready = ahead.next_with_timeout(wait_s)
-        self._stages.add("read", clock.monotonic_s() - began_s)
+        self._stages.add("read", waited_s := clock.monotonic_s() - began_s)
+        if waited_s >= _QUIET_S:
+            self._stages.backlog.record_wait(began_s)
         if ready is IDLE:
             return None
         # Count-only records are newer than the examples beside them.

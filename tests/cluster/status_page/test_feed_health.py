@@ -59,12 +59,13 @@ def test_backlog_is_a_problem_until_the_stream_is_idle(is_live, speed, is_behind
             "backlog" in found.text for found in find_problems(replace(WELL, workers=workers))
         )
 
-    if is_live:
-        stages.backlog.record_idle()
     for second in range(200):
+        if is_live:  # the reader keeps up, and queues its batches
+            stages.backlog.record_idle(3_600 + second)
         stages.backlog.record_batch(int(speed * second * 1e6), 3_600 + second)
     assert has_backlog() == is_behind
-    stages.backlog.record_idle()
+    stages.backlog.record_idle(3_801)
+    stages.backlog.record_wait(3_800)
     assert not has_backlog()
 
 
