@@ -244,7 +244,7 @@ def test_catalog_job_requires_stages_until_and_serve_recommend():
     run("init", "items.csv", "--online")
     for change, message in (
         ({("stages", "until"): None}, "set stages.until"),
-        ({("model",): {"kind": "fm"}}, "set serve.recommend"),
+        ({("model",): {"kind": "fm"}, ("join", "late_window"): None}, "set serve.recommend"),
     ):
         with pytest.raises(JobFileError, match=message):
             resolve_plan(load_job("job.yaml", changes=change))

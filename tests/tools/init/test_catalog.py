@@ -102,6 +102,13 @@ def test_printed_lists_are_united_and_a_poster_is_no_id():
     assert (job.settings.model.item, job.settings.model.catalog_only) == ("Film_Title", True)
 
 
+def test_a_spreadsheet_has_serial_dates_and_a_total():
+    job = job_for("sku,added,price\na,25570,1.5\nb,25571,2.5\nTotal,,4\n")
+    dates = rows_of([row["added"] for row in items_of(job)])
+    feature = Numeric("x", "x", date_format=job.settings.features[2].date_format)
+    assert feature.numbers(dates).values.tolist() == [86_400, 172_800]
+
+
 def test_a_catalog_is_read_before_and_after_its_log():
     Path("export").mkdir()
     Path("export/log.csv").write_text(LOG)

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 # The values by which WooCommerce and Shopify mark a product that is not listed.
 DRAFT_VALUES = ("-1", "'-1", "private", "pending", "unlisted")
+_TOTALS = ("Total", "TOTAL", "Totals", "Grand Total", "Grand total")
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,9 @@ class ItemRows:
         rows = np.flatnonzero(fids != MISSING_IDENTITY)
         if len(rows) < len(ids):
             self.warn(f"{len(ids) - len(rows):,} rows have no {self.id}, and are skipped")
+        if self.has_variants and len(rows) > 1 and str(ids[int(rows[-1])]).rstrip(":") in _TOTALS:
+            self.warn(f"the last row, {ids[int(rows[-1])]}, is taken for a sum, and is skipped")
+            rows = rows[:-1]
         # Number the items in the order of their last records.
         codes = np.asarray(pa.array(fids[rows][::-1]).dictionary_encode().indices)[::-1]
         items = codes.max(initial=0) - codes.astype(np.int64)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from datetime import datetime
 from email.utils import parsedate_to_datetime
@@ -15,6 +16,8 @@ from trilith.model.columns.values import as_strings
 if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
 
+_EXCEL_DAY_OF_1970 = 25_569
+
 
 def dates_to_seconds(column: Column, pattern: str) -> Column:
     """Return a column as strings, in which each date is replaced with its seconds since 1970."""
@@ -27,6 +30,8 @@ def dates_to_seconds(column: Column, pattern: str) -> Column:
 def date_seconds(text: str, pattern: str) -> int | None:
     """Parse a date in a strptime pattern, ISO 8601 or RFC 2822, or a year. Return None for other text."""
     text = text.strip().removesuffix(" UTC")
+    if pattern == "excel" and re.fullmatch(r"\d{5}(\.\d+)?", text):
+        return round((float(text) - _EXCEL_DAY_OF_1970) * 86_400)
     for form in (pattern, "%Y-%m", "%Y") if len(text) < 8 else (pattern,):
         with suppress(ValueError):
             return timestamp_us(datetime.strptime(text, form)) // 1_000_000  # noqa: DTZ007  # UTC by default

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, Bool
     from trilith.model.columns.arrow import Column
 
-# The Unicode minus sign, and the Arabic decimal and thousands separators.
-_SIGNS = str.maketrans({"\u2212": "-", "\u066b": ".", "\u066c": ","})
+# The Unicode minus sign, the Arabic decimal and thousands separators, and the fullwidth dot.
+_SIGNS = str.maketrans({"\u2212": "-", "\u066b": ".", "\u066c": ",", "\uff0e": "."})
 _CURRENCIES = "$€£¥₹₩₽₺₴₪₫฿"
 _CODES = (
     "USD|EUR|GBP|JPY|CNY|INR|CAD|AUD|NZD|CHF|SEK|NOK|DKK|PLN|CZK|HUF|RON|BGN|TRY|UAH|RUB|BRL|MXN|ARS|CLP|COP|"

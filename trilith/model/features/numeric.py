@@ -94,8 +94,8 @@ class Numeric(DenseFeature):
         default=None,
     )
     date_format: str | None = key(
-        "Reads dates as seconds since 1970: `iso` or a strptime pattern. ISO 8601 dates, years and seconds "
-        "are accepted with either. If null, the column holds numbers.",
+        "Reads dates as seconds since 1970: `iso`, `excel` or a strptime pattern. ISO 8601 dates, years and seconds "
+        "are accepted with each. If null, the column holds numbers.",
         "%d/%m/%Y",
         default=None,
     )
@@ -111,7 +111,7 @@ class Numeric(DenseFeature):
                 f"this feature is an attribute of {self.attribute_of!r} with fixed scaling, so it needs "
                 "a default; set one (such as missing: 0), or remove mean and scale",
             )
-        if self.date_format not in (None, "iso"):
+        if self.date_format not in (None, "iso", "excel"):
             try:
                 compile_time_pattern(self.date_format or "")
             except ValueError as error:

@@ -33,6 +33,7 @@ _MEASURES = word_set(
     "year price cost rating ratings stars score runtime pages votes reviews discount stock grams width date time "
     "timestamp at qty quantity preis prix precio prezzo prijs cena цена"
 )
+_DATES = word_set("date added created updated published released")
 _STOCK = re.compile(
     "(is|has|g|product|variant|total|current|units?|count|qty|quantity)?"
     "((in)?stock|inventory|available|availability|onhand|qty|quantity)"
@@ -90,8 +91,9 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
 
 def date_formats(column: ColumnProfile) -> list[str]:
     """Return the `date_format` that fits a column: none, one, or two if day and month could be swapped."""
-    if column.numbers is not None or not column.values:
-        return []
+    if (numbers := column.numbers) is not None:
+        are_days = np.nanmin(numbers) > 20_000 and np.nanmax(numbers) < 60_000
+        return ["excel"] if are_days and column.name_has_any_word(_DATES) else []
     values = column.values[:: len(column.values) // 300 + 1]
     readings: dict[tuple[int | None, ...], str] = {}
     probes = [value for value in values[:10] if len(value) < 40 and re.search(r"\d\D+\d", value)]
