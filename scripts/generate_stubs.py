@@ -30,6 +30,8 @@ GENERATORS = ("grpcio-tools", "mypy-protobuf")
 GRPC_FLOOR = re.compile(r"^GRPC_GENERATED_VERSION = '([\d.]+)'$", re.MULTILINE)
 # protobuf 5 generates the same code, except for the version in this check (docs/design/rpc.md#transport).
 PROTOBUF_CHECK = re.compile(rb"from .* import runtime_version .*\n|_runtime_version\.Val[^)]*\)\n")
+# Each method has a type variable with two constraints, and mypy would check all their combinations.
+CONSTRAINTS = re.compile(rb"(?<=Type',\n)    grpc\..*?(?=    default=)", re.DOTALL)
 
 
 def compile_stubs(out: Path) -> dict[str, bytes]:
@@ -51,7 +53,7 @@ def compile_stubs(out: Path) -> dict[str, bytes]:
         str(path.relative_to(out)).replace("worker/events", "ingest/events"): re.sub(
             rb"trilith\.worker(?=( import |\.)events_pb2)",
             b"trilith.ingest",
-            PROTOBUF_CHECK.sub(b"", path.read_bytes()),
+            CONSTRAINTS.sub(b"", PROTOBUF_CHECK.sub(b"", path.read_bytes())),
         )
         for path in out.rglob("*_pb2*.py*")
     }

@@ -36,14 +36,6 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 _PredictPredictType = typing_extensions.TypeVar(
     '_PredictPredictType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.PredictRequest,
-        trilith.serving.predict_pb2.PredictResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.PredictRequest,
-        trilith.serving.predict_pb2.PredictResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.PredictRequest,
         trilith.serving.predict_pb2.PredictResponse,
@@ -52,14 +44,6 @@ _PredictPredictType = typing_extensions.TypeVar(
 
 _PredictExplainType = typing_extensions.TypeVar(
     '_PredictExplainType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.PredictRequest,
-        trilith.serving.predict_pb2.ExplainResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.PredictRequest,
-        trilith.serving.predict_pb2.ExplainResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.PredictRequest,
         trilith.serving.predict_pb2.ExplainResponse,
@@ -68,14 +52,6 @@ _PredictExplainType = typing_extensions.TypeVar(
 
 _PredictRecommendType = typing_extensions.TypeVar(
     '_PredictRecommendType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.RecommendRequest,
-        trilith.serving.predict_pb2.RecommendResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.RecommendRequest,
-        trilith.serving.predict_pb2.RecommendResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.RecommendRequest,
         trilith.serving.predict_pb2.RecommendResponse,
@@ -84,14 +60,6 @@ _PredictRecommendType = typing_extensions.TypeVar(
 
 _PredictGetItemsType = typing_extensions.TypeVar(
     '_PredictGetItemsType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.GetItemsRequest,
-        trilith.serving.predict_pb2.GetItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.GetItemsRequest,
-        trilith.serving.predict_pb2.GetItemsResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.GetItemsRequest,
         trilith.serving.predict_pb2.GetItemsResponse,
@@ -100,14 +68,6 @@ _PredictGetItemsType = typing_extensions.TypeVar(
 
 _PredictGetModelType = typing_extensions.TypeVar(
     '_PredictGetModelType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.GetModelRequest,
-        trilith.serving.predict_pb2.GetModelResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.GetModelRequest,
-        trilith.serving.predict_pb2.GetModelResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.GetModelRequest,
         trilith.serving.predict_pb2.GetModelResponse,
@@ -276,14 +236,6 @@ def add_PredictServicer_to_server(servicer: PredictServicer, server: typing.Unio
 
 _ReceiptsReportType = typing_extensions.TypeVar(
     '_ReceiptsReportType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.ReportRequest,
-        trilith.serving.predict_pb2.ReportResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.ReportRequest,
-        trilith.serving.predict_pb2.ReportResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.ReportRequest,
         trilith.serving.predict_pb2.ReportResponse,

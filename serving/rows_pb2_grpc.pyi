@@ -30,14 +30,6 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 _RowsReadType = typing_extensions.TypeVar(
     '_RowsReadType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.serving.rows_pb2.ReadRowsRequest,
-        trilith.serving.rows_pb2.ReadRowsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.rows_pb2.ReadRowsRequest,
-        trilith.serving.rows_pb2.ReadRowsResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.serving.rows_pb2.ReadRowsRequest,
         trilith.serving.rows_pb2.ReadRowsResponse,

@@ -35,14 +35,6 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 _AdminGetStatusType = typing_extensions.TypeVar(
     '_AdminGetStatusType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.GetStatusRequest,
-        trilith.cluster.admin.admin_pb2.JobStatus,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.GetStatusRequest,
-        trilith.cluster.admin.admin_pb2.JobStatus,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.GetStatusRequest,
         trilith.cluster.admin.admin_pb2.JobStatus,
@@ -51,14 +43,6 @@ _AdminGetStatusType = typing_extensions.TypeVar(
 
 _AdminListTablesType = typing_extensions.TypeVar(
     '_AdminListTablesType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ListTablesRequest,
-        trilith.cluster.admin.admin_pb2.ListTablesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ListTablesRequest,
-        trilith.cluster.admin.admin_pb2.ListTablesResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ListTablesRequest,
         trilith.cluster.admin.admin_pb2.ListTablesResponse,
@@ -67,14 +51,6 @@ _AdminListTablesType = typing_extensions.TypeVar(
 
 _AdminInspectFidType = typing_extensions.TypeVar(
     '_AdminInspectFidType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.InspectFidRequest,
-        trilith.cluster.admin.admin_pb2.InspectFidResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.InspectFidRequest,
-        trilith.cluster.admin.admin_pb2.InspectFidResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.InspectFidRequest,
         trilith.cluster.admin.admin_pb2.InspectFidResponse,
@@ -83,14 +59,6 @@ _AdminInspectFidType = typing_extensions.TypeVar(
 
 _AdminInspectSlotType = typing_extensions.TypeVar(
     '_AdminInspectSlotType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.InspectSlotRequest,
-        trilith.cluster.admin.admin_pb2.InspectSlotResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.InspectSlotRequest,
-        trilith.cluster.admin.admin_pb2.InspectSlotResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.InspectSlotRequest,
         trilith.cluster.admin.admin_pb2.InspectSlotResponse,
@@ -99,14 +67,6 @@ _AdminInspectSlotType = typing_extensions.TypeVar(
 
 _AdminListCheckpointsType = typing_extensions.TypeVar(
     '_AdminListCheckpointsType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ListCheckpointsRequest,
-        trilith.cluster.admin.admin_pb2.ListCheckpointsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ListCheckpointsRequest,
-        trilith.cluster.admin.admin_pb2.ListCheckpointsResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ListCheckpointsRequest,
         trilith.cluster.admin.admin_pb2.ListCheckpointsResponse,
@@ -115,14 +75,6 @@ _AdminListCheckpointsType = typing_extensions.TypeVar(
 
 _AdminCreateSnapshotType = typing_extensions.TypeVar(
     '_AdminCreateSnapshotType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.CreateSnapshotRequest,
-        trilith.cluster.admin.admin_pb2.Checkpoint,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.CreateSnapshotRequest,
-        trilith.cluster.admin.admin_pb2.Checkpoint,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.CreateSnapshotRequest,
         trilith.cluster.admin.admin_pb2.Checkpoint,
@@ -131,14 +83,6 @@ _AdminCreateSnapshotType = typing_extensions.TypeVar(
 
 _AdminPruneType = typing_extensions.TypeVar(
     '_AdminPruneType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.PruneRequest,
-        trilith.cluster.admin.admin_pb2.PruneReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.PruneRequest,
-        trilith.cluster.admin.admin_pb2.PruneReport,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.PruneRequest,
         trilith.cluster.admin.admin_pb2.PruneReport,
@@ -147,14 +91,6 @@ _AdminPruneType = typing_extensions.TypeVar(
 
 _AdminRollbackType = typing_extensions.TypeVar(
     '_AdminRollbackType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.RollbackRequest,
-        trilith.cluster.admin.admin_pb2.RollbackReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.RollbackRequest,
-        trilith.cluster.admin.admin_pb2.RollbackReport,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.RollbackRequest,
         trilith.cluster.admin.admin_pb2.RollbackReport,
@@ -163,14 +99,6 @@ _AdminRollbackType = typing_extensions.TypeVar(
 
 _AdminReshardType = typing_extensions.TypeVar(
     '_AdminReshardType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ReshardRequest,
-        trilith.cluster.admin.admin_pb2.ReshardReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ReshardRequest,
-        trilith.cluster.admin.admin_pb2.ReshardReport,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ReshardRequest,
         trilith.cluster.admin.admin_pb2.ReshardReport,
@@ -179,14 +107,6 @@ _AdminReshardType = typing_extensions.TypeVar(
 
 _AdminScaleType = typing_extensions.TypeVar(
     '_AdminScaleType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ScaleRequest,
-        trilith.cluster.admin.admin_pb2.ScaleReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ScaleRequest,
-        trilith.cluster.admin.admin_pb2.ScaleReport,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ScaleRequest,
         trilith.cluster.admin.admin_pb2.ScaleReport,
@@ -195,14 +115,6 @@ _AdminScaleType = typing_extensions.TypeVar(
 
 _AdminFailoverType = typing_extensions.TypeVar(
     '_AdminFailoverType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.FailoverRequest,
-        trilith.cluster.admin.admin_pb2.FailoverReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.FailoverRequest,
-        trilith.cluster.admin.admin_pb2.FailoverReport,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.FailoverRequest,
         trilith.cluster.admin.admin_pb2.FailoverReport,
@@ -211,14 +123,6 @@ _AdminFailoverType = typing_extensions.TypeVar(
 
 _AdminPauseType = typing_extensions.TypeVar(
     '_AdminPauseType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.PauseRequest,
-        trilith.cluster.admin.admin_pb2.PauseResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.PauseRequest,
-        trilith.cluster.admin.admin_pb2.PauseResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.PauseRequest,
         trilith.cluster.admin.admin_pb2.PauseResponse,
@@ -227,14 +131,6 @@ _AdminPauseType = typing_extensions.TypeVar(
 
 _AdminResumeType = typing_extensions.TypeVar(
     '_AdminResumeType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ResumeRequest,
-        trilith.cluster.admin.admin_pb2.ResumeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ResumeRequest,
-        trilith.cluster.admin.admin_pb2.ResumeResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ResumeRequest,
         trilith.cluster.admin.admin_pb2.ResumeResponse,
@@ -243,14 +139,6 @@ _AdminResumeType = typing_extensions.TypeVar(
 
 _AdminExpireType = typing_extensions.TypeVar(
     '_AdminExpireType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ExpireRequest,
-        trilith.cluster.admin.admin_pb2.ExpireResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ExpireRequest,
-        trilith.cluster.admin.admin_pb2.ExpireResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ExpireRequest,
         trilith.cluster.admin.admin_pb2.ExpireResponse,
@@ -259,14 +147,6 @@ _AdminExpireType = typing_extensions.TypeVar(
 
 _AdminWithdrawType = typing_extensions.TypeVar(
     '_AdminWithdrawType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.WithdrawRequest,
-        trilith.cluster.admin.admin_pb2.WithdrawResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.WithdrawRequest,
-        trilith.cluster.admin.admin_pb2.WithdrawResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.WithdrawRequest,
         trilith.cluster.admin.admin_pb2.WithdrawResponse,
@@ -275,14 +155,6 @@ _AdminWithdrawType = typing_extensions.TypeVar(
 
 _AdminForgetType = typing_extensions.TypeVar(
     '_AdminForgetType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ForgetRequest,
-        trilith.cluster.admin.admin_pb2.ForgetReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ForgetRequest,
-        trilith.cluster.admin.admin_pb2.ForgetReport,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ForgetRequest,
         trilith.cluster.admin.admin_pb2.ForgetReport,
@@ -291,14 +163,6 @@ _AdminForgetType = typing_extensions.TypeVar(
 
 _AdminCancelType = typing_extensions.TypeVar(
     '_AdminCancelType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.CancelRequest,
-        trilith.cluster.admin.admin_pb2.CancelResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.CancelRequest,
-        trilith.cluster.admin.admin_pb2.CancelResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.CancelRequest,
         trilith.cluster.admin.admin_pb2.CancelResponse,
@@ -307,14 +171,6 @@ _AdminCancelType = typing_extensions.TypeVar(
 
 _AdminServeModelsType = typing_extensions.TypeVar(
     '_AdminServeModelsType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ServeModelsRequest,
-        trilith.cluster.admin.admin_pb2.Models,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ServeModelsRequest,
-        trilith.cluster.admin.admin_pb2.Models,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ServeModelsRequest,
         trilith.cluster.admin.admin_pb2.Models,

@@ -34,14 +34,6 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 _EventsAppendType = typing_extensions.TypeVar(
     '_EventsAppendType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.AppendRequest,
-        trilith.ingest.events_pb2.AppendResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.AppendRequest,
-        trilith.ingest.events_pb2.AppendResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.AppendRequest,
         trilith.ingest.events_pb2.AppendResponse,
@@ -50,14 +42,6 @@ _EventsAppendType = typing_extensions.TypeVar(
 
 _EventsUpdateItemsType = typing_extensions.TypeVar(
     '_EventsUpdateItemsType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.UpdateItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.UpdateItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.UpdateItemsRequest,
         trilith.ingest.events_pb2.ItemsResponse,
@@ -66,14 +50,6 @@ _EventsUpdateItemsType = typing_extensions.TypeVar(
 
 _EventsWithdrawItemsType = typing_extensions.TypeVar(
     '_EventsWithdrawItemsType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.WithdrawItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.WithdrawItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.WithdrawItemsRequest,
         trilith.ingest.events_pb2.ItemsResponse,
@@ -82,14 +58,6 @@ _EventsWithdrawItemsType = typing_extensions.TypeVar(
 
 _EventsRestoreItemsType = typing_extensions.TypeVar(
     '_EventsRestoreItemsType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.RestoreItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.RestoreItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.RestoreItemsRequest,
         trilith.ingest.events_pb2.ItemsResponse,
@@ -98,14 +66,6 @@ _EventsRestoreItemsType = typing_extensions.TypeVar(
 
 _EventsForgetType = typing_extensions.TypeVar(
     '_EventsForgetType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.ForgetRequest,
-        trilith.ingest.events_pb2.ForgetResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.ForgetRequest,
-        trilith.ingest.events_pb2.ForgetResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.ForgetRequest,
         trilith.ingest.events_pb2.ForgetResponse,
@@ -114,14 +74,6 @@ _EventsForgetType = typing_extensions.TypeVar(
 
 _EventsDescribeType = typing_extensions.TypeVar(
     '_EventsDescribeType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.DescribeRequest,
-        trilith.ingest.events_pb2.DescribeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.DescribeRequest,
-        trilith.ingest.events_pb2.DescribeResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.DescribeRequest,
         trilith.ingest.events_pb2.DescribeResponse,
@@ -130,14 +82,6 @@ _EventsDescribeType = typing_extensions.TypeVar(
 
 _EventsReadType = typing_extensions.TypeVar(
     '_EventsReadType',
-    grpc.UnaryStreamMultiCallable[
-        trilith.ingest.events_pb2.ReadRequest,
-        trilith.ingest.events_pb2.ReadResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        trilith.ingest.events_pb2.ReadRequest,
-        trilith.ingest.events_pb2.ReadResponse,
-    ],
     default=grpc.UnaryStreamMultiCallable[
         trilith.ingest.events_pb2.ReadRequest,
         trilith.ingest.events_pb2.ReadResponse,
@@ -146,14 +90,6 @@ _EventsReadType = typing_extensions.TypeVar(
 
 _EventsKeepType = typing_extensions.TypeVar(
     '_EventsKeepType',
-    grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.KeepRequest,
-        trilith.ingest.events_pb2.KeepResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.KeepRequest,
-        trilith.ingest.events_pb2.KeepResponse,
-    ],
     default=grpc.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.KeepRequest,
         trilith.ingest.events_pb2.KeepResponse,
