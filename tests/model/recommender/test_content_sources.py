@@ -6,8 +6,9 @@ import pytest
 
 import trilith
 from trilith.model.fids import make_fid
+from trilith.model.recommender.attribute_source import SharedAttributes
 from trilith.model.recommender.requests import Requests
-from trilith.model.recommender.tables import USERS
+from trilith.model.recommender.tables import BEST, USERS
 
 pytestmark = pytest.mark.system
 
@@ -125,3 +126,18 @@ def test_job_enables_only_usable_candidate_sources():
     assert {*sources({"name": "price", "kind": "categorical"})} - {*sources()} == {
         "SharedAttributes"
     }
+
+
+def test_a_long_list_starts_the_candidate_lists_of_one_value(monkeypatch):
+    written, state_updates = set(), SharedAttributes.state_updates
+
+    def record(*arguments):
+        updates = state_updates(*arguments)
+        written.update(updates[BEST].fids.tolist())
+        return updates
+
+    monkeypatch.setattr(SharedAttributes, "state_updates", record)
+    items = [{"item": f"i{n}", "tags": [f"{n % 3}-{at}" for at in range(20)]} for n in range(9)]
+    model = model_with("tags").fit(table([*items, {"user": "ada", "item": "i0"}]))
+    assert len(written) == 2 * 3
+    assert {*model.similar("i1", k=2).items} == {"i4", "i7"}
