@@ -235,7 +235,7 @@ class JobTarget:
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Delete IDs without waiting for other operations. The log does not get the IDs."""
         from trilith.cluster.coordinator.deletion_requests import remaining_data, resolve_ids
-        from trilith.cluster.coordinator.operations.forgetting import forget
+        from trilith.cluster.coordinator.forgetting import forget
 
         self._check_running("forget")
         job, model = self._job, describe_model(self._job.layout.specs)

@@ -340,7 +340,7 @@ class Coordinator:
     def forget(self, feature: str, ids: Sequence[str]) -> bool:
         """Delete IDs for good, and return whether the shards and replicas have completed that."""
         from trilith.cluster.coordinator.deletion_requests import resolve_ids
-        from trilith.cluster.coordinator.operations.forgetting import forget
+        from trilith.cluster.coordinator.forgetting import forget
 
         if self.job.lifecycle.stopped.is_set():
             raise JobBusyError(

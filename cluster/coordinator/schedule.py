@@ -131,7 +131,7 @@ class Schedule:
         """Try once to complete the pending deletions, and return any error."""
         job = self._job
         if job.deletions.current.pending and job.leaders.has_all_leaders:
-            from trilith.cluster.coordinator.operations.forgetting import purge
+            from trilith.cluster.coordinator.forgetting import purge
 
             return self._try_task(
                 partial(purge, job, self._checkpoints, may_save=self._is_worth_saving(True))

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.base.errors import ShardUnavailableError
 from trilith.base.metrics import sum_records
+from trilith.cluster.coordinator.leader_calls import call_all_leaders
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ps.block.row_order import row_sort_key
 from trilith.ps.shard.buckets import even_shard_map, fid_buckets
@@ -20,12 +21,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.block.row_order import RowOrder
-    from trilith.ps.server.port import ShardPort
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
-
-R = TypeVar("R")
-
-_CALL_TIMEOUT_S = 60.0
 
 
 def table_statuses(job: CoordinatorContext) -> list[TableStatus]:
@@ -72,25 +68,6 @@ def expire_rows(
         for table, rows in mine.items():
             freed[table] = freed.get(table, 0) + rows
     return freed
-
-
-def call_all_leaders(
-    job: CoordinatorContext,
-    what: str,
-    ask: Callable[[ShardPort], R],
-    requested: WaitReporter = NO_REPORTER,
-) -> list[R]:
-    led = job.leaders.by_shard()
-    if len(led) < job.shard_count:
-        missing = [shard for shard in range(job.shard_count) if shard not in led]
-        raise ShardUnavailableError(
-            f"shard {missing[0]}", "the shard's leader is being replaced; try again shortly"
-        )
-    answers = job.fanout.call_all(
-        what, led, lambda _, leader: ask(leader.instance.port), _CALL_TIMEOUT_S, requested
-    )
-    answers.raise_first_error()
-    return [answers.results[shard] for shard in sorted(led)]
 
 
 def _merge_tables(parts: Sequence[TableStatus]) -> TableStatus:

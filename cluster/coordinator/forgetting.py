@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.leader_calls import call_all_leaders
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
-from trilith.cluster.coordinator.operations.inspection import call_all_leaders
 from trilith.model.deleted_ids import ITEM_TABLES, PAIR_TABLES, deleted_fids, pair_row_keys
 from trilith.ps.deletions import is_among
 
