@@ -2,6 +2,7 @@
 
 from copy import deepcopy
 
+import numpy as np
 import pytest
 
 import trilith
@@ -84,6 +85,7 @@ def test_updates_change_keep_and_clear_attributes(model):
     [
         ({"item": "x", "prize": 1}, "no field 'prize', did you mean 'price'"),
         ({"item": "x", "user": "u1"}, "no field 'user'"),
+        ({"item": "x", "": 0, "prize": 1}, "no field ''"),
         ({"price": 1}, "item is None at index 1"),
         ({"item": "undefined"}, "send an item's ID"),
         ({"item": "x", "price": "cheap"}, "item 'x'.*cheap"),
@@ -139,3 +141,30 @@ def test_a_save_ends_only_the_withdrawals_that_the_model_has_restored(tmp_path):
     model.restore_items("i0")
     model.save(tmp_path)
     assert offered(trilith.load(tmp_path)) == ITEMS - {"i1", "i2"}
+
+
+def test_an_update_accepts_arrays_and_nested_objects():
+    features = [ATTRIBUTES[0] | {"column": "offer.price"}, ATTRIBUTES[2]]
+    model = trilith.Model("recommender", user="user", item="item", features=features)
+    model.update_items({"item": "i0", "offer": {"price": 2}, "tags": np.array(["a", "b"])})
+    assert model.get_items("i0")[0].attributes == {"offer.price": 2, "tags": ["a", "b"]}
+    model.update_items({"item": "i0", "offer": {"price": None}})
+    assert model.get_items("i0")[0].attributes == {"offer.price": None, "tags": ["a", "b"]}
+
+
+def test_a_computed_attribute_changes_only_with_all_its_inputs():
+    computed = {
+        "price": {"function": "numpy:add", "of": {"net": "number", "tax": "number"}},
+        "stock": {"function": "numpy:isfinite", "of": {"count": "number"}},
+    }
+    model = trilith.Model(
+        "recommender", user="user", item="item", features=ATTRIBUTES[:2], computed=computed
+    )
+    item = {"item": "i0", "count": 1}
+    model.update_items([item | {"net": 5, "tax": 1}, item])
+    for record, omitted in (item | {"net": 7}, "tax"), ({"item": "i0"}, "count"):
+        with pytest.raises(trilith.RecordsError, match=f"computed without {omitted}"):
+            model.update_items(record)
+    assert model.get_items("i0")[0].attributes == {"price": 6, "stock": "true"}
+    model.update_items(item | {"net": None, "tax": None})
+    assert model.get_items("i0")[0].attributes == {"price": None, "stock": "true"}

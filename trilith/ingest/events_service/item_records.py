@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import math
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,7 +27,7 @@ from trilith.model.fids import is_anonymous
 from trilith.ps.withdrawals import Cause, WithdrawalChange
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64
     from trilith.model.assembly.assemble import ExampleSpec
@@ -57,6 +58,11 @@ class ItemRecords:
         spec = replace(spec, features=features, enrichers=(), held={})
         self.column, *self.attributes = spec.columns
         self._all_columns = examples.features.columns
+        self._computed_inputs = {
+            column.name: {*column.of} - {self.column}
+            for column in spec.computed
+            if any(column.name in feature.columns for feature in features[1:])
+        }
         # Only training runs text encoders.
         spec = replace(spec, features=tuple(f for f in features if not f.dependencies))
         self._examples = replace(examples, features=spec)
@@ -77,8 +83,11 @@ class ItemRecords:
 
     def to_updates(self, records: Sequence[Mapping[str, Any]]) -> ItemUpdates:
         """Convert records with an item and some attributes to catalog updates. None and "" clear an attribute."""
-        known, names = [self.column, *self.attributes], set[str]().union(*records)
-        if unknown := min(names.difference(known), default=None):
+        known = [self.column, *self.attributes]
+        if parents := {name[:at] for name in known for at, c in enumerate(name) if c == "."}:
+            records = [dict(_flatten(record, parents.difference(known))) for record in records]
+        names = set[str]().union(*records)
+        if (unknown := min(names.difference(known), default=None)) is not None:
             nearest = difflib.get_close_matches(unknown, known, 1)
             hint = f", did you mean {nearest[0]!r}?" if nearest else "."
             raise RecordsError(
@@ -86,16 +95,13 @@ class ItemRecords:
             )
         items = self.identities([record.get(self.column) for record in records])
         values = {name: [record.get(name) for record in records] for name in known if name in names}
-        cleared = [
-            "\t".join(name for name in record if record[name] in (None, "")) for record in records
-        ]
-        if any(cleared):
-            values[CLEARED] = [*cleared]
         batch = pa.RecordBatch.from_pydict(
             {name: values_to_column(name, column) for name, column in values.items()}
         )
         try:
             columns = self._select_columns(batch)
+            computed, _ = self._examples.features.with_computed_columns(columns)
+            cleared = self._cleared_columns(records, computed)
             bad_rows = self._examples.assemble_updates(columns, np.zeros_like(items)).bad_rows
         except FeatureError as error:
             raise RecordsError(str(error)) from error
@@ -104,10 +110,34 @@ class ItemRecords:
             raise RecordsError(
                 f"item {item!r:.50}: {bad_rows[0].reason} (found {bad_rows[0].value})"
             )
-        rows = self._input_rows(self._examples.features.with_computed_columns(columns)[0])
+        rows = self._input_rows(computed)
         if self._examples.availability is not None:
             self._examples.availability.read(rows)
+        if any(cleared):
+            batch = batch.append_column(CLEARED, pa.array(map("\t".join, cleared), pa.string()))
         return ItemUpdates(batch, items, rows.notes)
+
+    def _cleared_columns(
+        self, records: Sequence[Mapping[str, Any]], computed: pa.RecordBatch
+    ) -> list[list[str]]:
+        """Return the raw and computed columns that each record clears.
+
+        The inputs of a computed attribute are not stored, so a record must have all of them to change it.
+        """
+        cleared = [[name for name in record if _is_empty(record[name])] for record in records]
+        for name, inputs in self._computed_inputs.items():
+            results = computed[name].to_pylist()
+            for record, result, names in zip(records, results, cleared, strict=True):
+                omitted = inputs.difference(record)
+                if not omitted and _is_empty(result):
+                    names.append(name)
+                elif omitted and (omitted != inputs or not (_is_empty(result) or result == [])):
+                    raise RecordsError(
+                        f"item {record[self.column]!r:.50}: {name} would be computed without "
+                        f"{', '.join(sorted(omitted))}; send all its inputs, or send none and make "
+                        "its function return None for missing values"
+                    )
+        return cleared
 
     def with_time(self, records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
         """Add the arrival time to updates, also in the column and format of the job's event time."""
@@ -167,3 +197,20 @@ class ItemRecords:
     def _input_rows(self, columns: pa.RecordBatch) -> InputRows:
         times_us = np.zeros(columns.num_rows, np.int64)
         return InputRows(columns, times_us, self._examples.features.missing)
+
+
+def _flatten(
+    record: Mapping[str, Any], parents: Collection[str], prefix: str = ""
+) -> Iterator[tuple[str, Any]]:
+    """Yield a record's fields, with the members of the objects `parents` under their dotted names."""
+    for key, value in record.items():
+        if (name := f"{prefix}{key}") in parents and isinstance(value, dict):
+            yield from _flatten(value, parents, f"{name}.")
+        else:
+            yield name, value
+
+
+def _is_empty(value: object) -> bool:
+    if isinstance(value, float):
+        return math.isnan(value)
+    return value is None or (isinstance(value, str) and not value)
