@@ -6,13 +6,17 @@ import logging
 import threading
 import uuid
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
 from trilith.base.rpc.addresses import join_host_port
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.net.feed_store import StoredBlocks
+from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.rows import ALL_BUCKETS
+from trilith.ps.store.versioned import poll_in_background
+from trilith.ps.store.withdrawals import refresh_withdrawals
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
 from trilith.serving.multiprocess.sole_process import SoleProcessServer
@@ -27,7 +31,6 @@ from trilith.serving.server.served_models import ModelsReport
 from trilith.serving.server.server import PredictServer
 from trilith.serving.sharded.part_exchange import PartExchange
 from trilith.serving.starting import create_server, http_url, start_server, start_with_port_fallback
-from trilith.serving.stored_withdrawals import follow_withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -154,7 +157,7 @@ class ReplicaProcess:
         # None if the server has only one model, as with several serving processes.
         self._models: ModelSet | SoleProcessServer | None = None
         self._desired_models: ServedModels | None = None
-        self._deletions = NO_DELETIONS
+        self._deletions = self._stored_deletions = NO_DELETIONS
         self._is_listening = self._is_withdrawn = False
         self._open_lock = threading.Lock()
         # The reason why the server failed to start, if it did.
@@ -347,12 +350,13 @@ class ReplicaProcess:
         self.replica.when_ready(self.request_heartbeat)
         self._thread.start()
         if self._checkpoints is not None:
-            follow_withdrawals(
-                self._predictor,
-                self._checkpoints,
-                self._ended,
-                lambda: self.is_behind or not self._is_coordinator_up,
-            )
+            poll_in_background(partial(self._read_removals, self._checkpoints), self._ended)
+
+    def _read_removals(self, store: Location) -> None:
+        """Read the withdrawals and deletions while no coordinator sends them. Raises StoreError."""
+        if self.is_behind or not self._is_coordinator_up:
+            refresh_withdrawals(store, self.withdrawals)
+            self._stored_deletions = read_deletions(store, self._deletions)
 
     def _listen_when_ready(self) -> None:
         server = self.server
@@ -369,10 +373,11 @@ class ReplicaProcess:
     def _heartbeat_loop(self) -> None:
         while not self._stopping:
             desired = None if self.is_behind else self._send_heartbeat()
-            if desired is not None:
-                if desired.stop:
-                    break
-                self._apply_deletions(desired.deletions)
+            if desired is None:
+                self._apply_deletions(self._stored_deletions)
+            elif desired.stop:
+                break
+            else:
                 self._apply_desired_state(desired)
             with self._changed:
                 self._changed.wait_for(lambda: self._stopping or self._due, self._beat_s)
@@ -382,6 +387,7 @@ class ReplicaProcess:
     def _apply_desired_state(self, desired: DesiredReplicaState) -> None:
         if self.withdrawals.update(desired.withdrawals):
             self.request_heartbeat()  # the coordinator waits for this confirmation
+        self._apply_deletions(desired.deletions)
         models, wanted = self._models, desired.models or self._desired_models
         held = None if desired.publishing else desired.other_checkpoints
         if models is not None and wanted is not None and (desired.models or wanted.held != held):

@@ -29,7 +29,6 @@ from trilith.ps.messages import WITH_STATE, ExamplePush, PulledWeights, Push, Ro
 from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, train_floor
 from trilith.ps.optimizers.stacking import FIRST_STEP
 from trilith.ps.per_example.joint_shards import can_train_jointly, train_jointly
-from trilith.ps.per_example.working_copy import WorkingCopy
 from trilith.ps.shard.example_push import OutputStages
 from trilith.ps.shard.handle import ExampleShard
 from trilith.worker.learners import BatchOutcome, Ready, SynchronousLearner
@@ -260,6 +259,8 @@ class CopyLearner(ExampleLearner):
     """A per-example learner for several or remote shards, which trains a copy of each batch's rows."""
 
     def __init__(self, specs: Sequence[ShardSpec], *arguments: Any) -> None:
+        from trilith.ps.per_example.working_copy import WorkingCopy
+
         super().__init__(*arguments)
         self._copy, self.needs_lookups = WorkingCopy(specs, self._table), True
 

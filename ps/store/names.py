@@ -8,11 +8,11 @@ bases/shard-0003/e000000000042-g000002.base
 commits/e000000000042-g000002.commit           a checkpoint's manifest, written last
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
 retired/g000000000007.offsets                  the stream offsets of deleted input files
-withdrawals/v00000000008589934592.items        the withdrawn items; the highest version wins
+withdrawals/v00000000008589934592.list         the withdrawn items; the highest version wins
 model.definition                               the job keys that concern the model
 stream.partitions                              where the job began to read a topic
 serving.models                                 the models to serve, and any pause or hold
-deletions/v00000000008589934592.ids            the deleted IDs; the highest version wins
+deletions/v00000000008589934592.list           the deleted IDs; the highest version wins
 replicas.addresses                             the addresses of a cluster job's ready replicas
 guard.state                                    the guard's baseline of normal behavior
 waiting/…                                      what a replay served, until the labels arrive
@@ -48,11 +48,10 @@ LAST_GOOD = "last-good"
 # The prefix of the other snapshots that keep the checkpoints which replicas serve during a pause or hold.
 HELD_BY = "held-by-"
 
-_DELETIONS = re.compile(rf"{DELETIONS}/v(\d{{20}})\.ids")
 _CURSOR = re.compile(r"e(\d{12})-g(\d{6,})\.(block|merged|base|commit)")
 _LEASE = re.compile(r"g(\d{6,})\.claim")
 _RETIRED = re.compile(rf"{RETIRED}/g\d{{12}}\.offsets")
-_WITHDRAWALS = re.compile(rf"{WITHDRAWALS}/v(\d{{20}})\.items")
+_VERSIONED = re.compile(rf"(?:{WITHDRAWALS}|{DELETIONS})/v(\d{{20}})\.list")
 _SHARD = re.compile(rf"(?:{BLOCKS}|{BASES})/shard-(\d{{4,}})/[^/]+")
 _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/(.+)\.snapshot")
 _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -95,12 +94,12 @@ def retired_offset_files(positions: dict[str, int]) -> list[str]:
     return list(filter(_RETIRED.fullmatch, positions))
 
 
-def withdrawals_name(version: int) -> str:
-    return f"{WITHDRAWALS}/v{version:020d}.items"
+def versioned_record_name(folder: str, version: int) -> str:
+    return f"{folder}/v{version:020d}.list"
 
 
-def parse_withdrawals_version(name: str) -> int | None:
-    match = _WITHDRAWALS.fullmatch(name)
+def parse_record_version(name: str) -> int | None:
+    match = _VERSIONED.fullmatch(name)
     return int(match[1]) if match else None
 
 
@@ -117,15 +116,6 @@ def snapshot_file_name(name: str) -> str:
 def serving_snapshot_name(job: str, at: Cursor) -> str:
     """Return the name of the snapshot by which a job keeps a checkpoint for its replicas, in any store."""
     return f"{HELD_BY}{job[:64].replace('.tmp-', '-tmp-')}_{at.epoch}"
-
-
-def deletions_name(version: int) -> str:
-    return f"{DELETIONS}/v{version:020d}.ids"
-
-
-def parse_deletions_version(name: str) -> int | None:
-    match = _DELETIONS.fullmatch(name)
-    return int(match[1]) if match else None
 
 
 def parse_fencing_token(name: str) -> int | None:
@@ -162,7 +152,7 @@ def is_store_file(name: str) -> bool:
         parse_snapshot(name),
     )
     expected = {IDENTITY, DEFINITION, PARTITIONS, LOCK, SERVING, GUARD, ADDRESSES}
-    if _DELETIONS.fullmatch(name):
+    if _VERSIONED.fullmatch(name):
         return True
     if at is not None:
         expected.add(manifest_name(at))
@@ -172,7 +162,7 @@ def is_store_file(name: str) -> bool:
         expected.add(lease_name(fencing_token))
     if snapshot is not None:
         expected.add(snapshot_file_name(snapshot))
-    return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/", f"{WITHDRAWALS}/"))
+    return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/"))
 
 
 def is_snapshot_name(name: str) -> bool:

@@ -22,6 +22,7 @@ from trilith.ps.store.names import (
     PARTITIONS,
     RETIRED,
     SERVING,
+    WITHDRAWALS,
     base_name,
     block_end_version,
     block_name,
@@ -30,12 +31,11 @@ from trilith.ps.store.names import (
     parse_fencing_token,
     parse_shard_number,
     retired_offset_files,
-    withdrawals_name,
 )
 from trilith.ps.store.partition_names import read_partition_names
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.serving_record import check_serving_record
-from trilith.ps.store.withdrawals import read_version, stored_versions
+from trilith.ps.store.withdrawals import read_withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -166,10 +166,7 @@ class _Verification:
             if parse_fencing_token(info.name) is not None:
                 self._run_check(info.name, partial(check_lease_file, self.location, info.name))
                 self.bytes += info.size
-        for version in stored_versions(self.location):
-            self._run_check(
-                withdrawals_name(version), partial(read_version, self.location, version)
-            )
+        self._run_check(WITHDRAWALS, partial(read_withdrawals, self.location))
         self._run_check(IDENTITY, self._check_identity)
         self._run_check(DEFINITION, partial(read_definition, self.location))
         self._run_check(PARTITIONS, partial(read_partition_names, self.location))

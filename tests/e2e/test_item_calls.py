@@ -1,9 +1,9 @@
 """The item calls of a served feed, over HTTP and gRPC and on the command line."""
 
 import json
-import threading
 from contextlib import contextmanager
 
+import numpy as np
 import pytest
 import yaml
 from typer.testing import CliRunner
@@ -21,7 +21,6 @@ from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.opening import open_location
 from trilith.serving.recommend import served_items
-from trilith.serving.stored_withdrawals import follow_withdrawals
 
 pytestmark = pytest.mark.system
 
@@ -86,21 +85,18 @@ def shop_in(folder, **serve):
 
 def test_withdrawals_outlive_a_pause_a_rollback_a_restart_and_an_export(tmp_path):
     with shop_in(tmp_path) as shop:
-        target, stop = shop.run.target, threading.Event()
+        target = shop.run.target
         good = target.create_snapshot("good")
         checkpoint = open_checkpoint(
             shop.run.coordinator.plan, str(tmp_path / "store"), "good", print
         )
-        frozen = checkpoint.predictor(SystemClock())
         target.pause("training")
         shop.post("/v1/items/withdraw", {"items": ["i0", "i1"]})
         shop.post(ACTIONS, [{"item": "i2", "stock": 0}, {"item": "new"}])
         # The model has a later value than this update.
         shop.post(ACTIONS, {"item": "i3", "stock": 0, "event_ts_us": good.event_ts_us - 1})
         shop.expect(expected := ITEMS - {"i0", "i1", "i2"})
-        follow_withdrawals(frozen, checkpoint.location, stop)
-        until(lambda: len(frozen.withdrawals.current.items) == 2, "a frozen server has them")
-        stop.set()
+        assert len(checkpoint.predictor(SystemClock()).withdrawals.current.items) == 2
         target.resume("training")
         shop.expect(expected := expected | {"new"})
         ends = target.create_snapshot("later").positions
@@ -162,6 +158,7 @@ def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, mo
         few = {"i1", "i2", "new"}
         until(lambda: sync(few, "--dry-run")["withdrawn"] == 17, "the server lists its items")
         assert "lacks 17 of the job's 19 items" in sync(few, code=2)["message"]
+        assert "cannot be read" in sync([*ITEMS, "a,b,c"], "--yes", code=1)["message"]
         shop.expect(ITEMS - {"i0"})
         report = sync(few, "--yes")
         assert (report["added"], report["updated"], report["withdrawn"]) == (1, 2, 17)
@@ -172,7 +169,7 @@ def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, mo
 
 
 def test_a_job_without_an_events_service_can_withdraw_items(tmp_path):
-    (tmp_path / "log.csv").write_text("user,item\n" + "".join(f"u,{item}\n" for item in ITEMS))
+    (tmp_path / "log.csv").write_text("user,item\n" + "".join(f"7,{item}\n" for item in ITEMS))
     settings = {key: JOB[key] for key in ("job", "model", "store", "status_page")} | {
         "source": {"format": "csv", "path": "log.csv"},
         "features": JOB["features"][:2],
@@ -185,3 +182,9 @@ def test_a_job_without_an_events_service_can_withdraw_items(tmp_path):
         shop.command("withdraw", "i0", "i1")
         shop.command("restore", "i1")
         shop.expect(ITEMS - {"i0"})
+        # A replica that no coordinator instructs, as during a deployment, reads the store.
+        [replica] = run.fleet.replica_processes
+        replica.stop_following_job()
+        shop.command("withdraw", "i2")
+        run.coordinator.job.deletions.change(lambda old: old.with_ids({"user": np.uint64([7])}))
+        until(lambda: set(shop.eligible_items(7)) == ITEMS - {"i0", "i2"}, "the user is new")

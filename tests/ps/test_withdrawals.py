@@ -4,9 +4,8 @@ import numpy as np
 import pytest
 
 from trilith.base.errors import CorruptFileError
-from trilith.ps.store.names import withdrawals_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.withdrawals import read_withdrawals, stored_versions, write_withdrawals
+from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.withdrawals import Cause, ServedWithdrawals, WithdrawalChange, Withdrawals
 
 
@@ -39,7 +38,7 @@ def test_a_late_write_of_a_replaced_coordinator_has_no_effect(tmp_path):
     location, served = open_location(str(tmp_path)), ServedWithdrawals()
     first = write_withdrawals(location, withdrawn(1), term=1)
     second = write_withdrawals(location, withdrawn(1, 2), term=2)
-    assert stored_versions(location) == [second.version]
+    assert len(location.list("withdrawals")) == 1
     late = write_withdrawals(location, first.apply([WithdrawalChange.restore(first.items)]), term=1)
     assert read_withdrawals(location).items.tolist() == [1, 2]
     assert [served.update(second), served.update(late)] == [True, False]
@@ -47,7 +46,8 @@ def test_a_late_write_of_a_replaced_coordinator_has_no_effect(tmp_path):
 
 def test_a_corrupt_file_is_an_error_rather_than_an_empty_list(tmp_path):
     location = open_location(str(tmp_path))
-    path = tmp_path / withdrawals_name(write_withdrawals(location, withdrawn(1), term=1).version)
+    write_withdrawals(location, withdrawn(1), term=1)
+    [path] = (tmp_path / "withdrawals").iterdir()
     path.write_bytes(path.read_bytes()[:-1])
-    with pytest.raises(CorruptFileError, match="withdraw the items again"):
+    with pytest.raises(CorruptFileError, match="repeat the withdrawals"):
         read_withdrawals(location)

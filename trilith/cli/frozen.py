@@ -90,11 +90,11 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     from trilith.cluster.fleet.job_processes import with_events_endpoint
     from trilith.job.opening.checkpoint import open_checkpoint
     from trilith.ps.store.deletions import follow_deletions
-    from trilith.ps.store.withdrawals import read_withdrawals
+    from trilith.ps.store.versioned import poll_in_background
+    from trilith.ps.store.withdrawals import refresh_withdrawals
     from trilith.serving.errors import ConfigError
     from trilith.serving.sharded.part import NO_BUCKETS, Part
     from trilith.serving.starting import http_url
-    from trilith.serving.stored_withdrawals import follow_withdrawals
 
     clock = SystemClock()
     config = with_events_endpoint(plan.serve, plan)
@@ -136,8 +136,9 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
                     _connect_embedding_shards(replica, addresses, config) if addresses else None
                 )
                 predictor = checkpoint.spec.predictor(replica, clock, others)
-                predictor.withdrawals.update(read_withdrawals(checkpoint.location))
-                follow_withdrawals(predictor, checkpoint.location, signals.stop)
+                refresh = partial(refresh_withdrawals, checkpoint.location, predictor.withdrawals)
+                refresh()
+                poll_in_background(refresh, signals.stop)
                 if others is not None:
                     # Threads that wait for embeddings leave the CPU free for other predictions.
                     config = replace(config, parallel_predictions=config.threads)

@@ -151,7 +151,7 @@ def sync(
 
     with _connect(job, as_json=as_json) as served:
         served.status.update(f"reading {file.name}")
-        batches = [*read_catalog(served.job, file)]
+        batches = [*read_catalog(served.job, file, may_skip=keep_missing)]
         exported = np.concatenate(
             [
                 np.empty(0, np.int64),

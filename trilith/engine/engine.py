@@ -27,7 +27,6 @@ from trilith.ps.stream import min_positions, parse_stage_partition
 from trilith.ps.withdrawals import ServedWithdrawals
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
-from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.heartbeat import Assignment
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.stages import StageTimer
@@ -93,7 +92,12 @@ class Engine:
             spec.make_model(), features.layout, self._open, settings, StageTimer(clock)
         )
         self.learners = self._loop.learners
-        frozen_s, share = settings.metrics.frozen_s, settings.metrics.frozen_share
+        frozen = None
+        if (frozen_s := settings.metrics.frozen_s) is not None:
+            from trilith.worker.frozen_model import FrozenModel
+
+            share = settings.metrics.frozen_share
+            frozen = FrozenModel(frozen_s, spec.make_model(), features.layout, share)
         self._stream = AssignedStream(
             Assignment(0, (), {}, state, continues=True),
             settings.metrics,
@@ -102,9 +106,7 @@ class Engine:
             lateness_us=settings.lateness_us,
             max_unusable=settings.max_unusable,
             on_batch=lambda records, *_: self.ids.add(records.columns),
-            frozen=None
-            if frozen_s is None
-            else FrozenModel(frozen_s, spec.make_model(), features.layout, share),
+            frozen=frozen,
         )
         self._reading: _TrainingInput | None = None
 

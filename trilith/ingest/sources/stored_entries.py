@@ -9,7 +9,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.ingest.sources.json_columns import json_column
 from trilith.ingest.sources.json_values import (
     ENTRY_MEMBERS,
     TYPED_VALUE,
@@ -47,6 +46,8 @@ def is_string_type(kind: Any) -> bool:
 
 def extract_json_member(column: ArrowArray, name: str) -> ArrowArray:
     """Look up a member in the JSON object of each string."""
+    from trilith.ingest.sources.json_columns import json_column
+
     return json_column([get_member(value, name) for value in column.to_pylist()])
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import TypeAdapter
 
 from trilith.ingest.arrow import concat_batches
+from trilith.ingest.errors import RecordsError
 from trilith.ingest.sources.item_rows import ItemRows
 from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
@@ -53,16 +54,19 @@ def open_catalog(
     return open_source(listed, [rows.id], errors, also=also, events_at=events_at), rows
 
 
-def read_catalog(job: LoadedJob, path: Path) -> Iterator[pa.RecordBatch]:
+def read_catalog(job: LoadedJob, path: Path, *, may_skip: bool = True) -> Iterator[pa.RecordBatch]:
     """Yield the raw item and attribute columns of an export, with one row for each item.
 
-    Attributes that the file lacks are omitted. Invalid values become null and malformed rows are skipped,
-    both with a logged warning. Raises JobFileError if the item's column is missing, or SourceError.
+    Attributes that the file lacks are omitted. Invalid values become null, and with `may_skip`, malformed rows are
+    skipped, both with a logged warning. Raises JobFileError if the item's column is missing, RecordsError or SourceError.
     """
     source, rows = open_catalog(job, _export_section(job, path), ErrorLocations(job.document))
     chunks = [chunk for name in source.partitions() for chunk in source.read(name, 0)]
     if rejected := [record for chunk in chunks for record in chunk.rejected]:
-        rows.warn(f"{len(rejected):,} rows of {path} are skipped: {rejected[0].reason}")
+        problem = f"{len(rejected):,} rows of {path} cannot be read: {rejected[0].reason}"
+        if not may_skip:
+            raise RecordsError(f"{problem}; correct them, or give --keep-missing to skip them")
+        rows.warn(problem)
     if chunks:
         items = rows.merge(concat_batches([chunk.columns for chunk in chunks]))[0]
         attributes = attribute_columns(job).intersection(items.schema.names) - {rows.item}

@@ -22,7 +22,6 @@ from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.ps.store.opening import LazyStore, open_location
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -148,6 +147,7 @@ def open_join(
     """
     from trilith.ingest.joiner.process import JoinPlan, joiner_consumer_name
     from trilith.ingest.joiner.store import read_saved_state
+    from trilith.ps.store.opening import LazyStore, open_location
 
     settings = job.settings
     errors, section = ErrorLocations(job.document), settings.join

@@ -15,7 +15,6 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.drawn_negatives import with_negatives
 from trilith.ingest.sources.item_list import ItemListSource
 from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
-from trilith.job.opening.catalog import open_catalog
 from trilith.job.opening.source import open_source
 from trilith.job.recipe.examples import (
     build_feature_spec,
@@ -25,8 +24,8 @@ from trilith.job.recipe.examples import (
 )
 from trilith.job.recipe.feature_slots import assign_slots
 from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.job.schema.event_source import FilesSource
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
-from trilith.job.schema.sources import FilesSource
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.explode import LABEL
 
@@ -96,6 +95,8 @@ def open_staged_source(
         if listed is None or until_us is None:
             return open_events()
         of_items = of_past if section.catalog else _ItemsErrors(job.document)
+        from trilith.job.opening.catalog import open_catalog  # it loads all file readers
+
         items, rows = open_catalog(job, listed, of_items, events_at)
         path = redact_url(url_or_path(getattr(listed, "path", "FILE"), job.document.folder))
         if_changed = (

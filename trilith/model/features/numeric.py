@@ -9,7 +9,6 @@ import numpy as np
 
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
-from trilith.model.columns.dates import dates_to_seconds
 from trilith.model.columns.formatted_numbers import ambiguous_number_mask
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.time_patterns import compile_time_pattern
@@ -178,7 +177,11 @@ class Numeric(DenseFeature):
     def raw_values(self, rows: InputRows) -> Column:
         """Return the feature's column, with any dates as seconds."""
         column = rows.scalar_column(self.name, self.column)
-        return column if self.date_format is None else dates_to_seconds(column, self.date_format)
+        if self.date_format is None:
+            return column
+        from trilith.model.columns.dates import dates_to_seconds
+
+        return dates_to_seconds(column, self.date_format)
 
     def numbers(self, rows: InputRows) -> NumericColumn:
         """Return the values before their transform."""
