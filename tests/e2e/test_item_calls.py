@@ -188,3 +188,11 @@ def test_a_job_without_an_events_service_can_withdraw_items(tmp_path):
         shop.command("withdraw", "i2")
         run.coordinator.job.deletions.change(lambda old: old.with_ids({"user": np.uint64([7])}))
         until(lambda: set(shop.eligible_items(7)) == ITEMS - {"i0", "i2"}, "the user is new")
+
+
+def test_a_command_reports_a_stopped_job_without_long_retries(tmp_path, monkeypatch):
+    monkeypatch.setattr("trilith.cli.items._CONNECT_S", 0.05)
+    (job := tmp_path / "job.yaml").write_text(yaml.safe_dump(JOB))
+    result = CliRunner().invoke(app, ["items", "withdraw", str(job), "i0", "--json"])
+    assert result.exit_code != 0
+    assert "start the job with trilith serve" in json.loads(result.stdout)["message"]

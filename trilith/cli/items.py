@@ -34,6 +34,7 @@ Examples:
 """
 # A server that is still loading a large catalog lists it only afterward.
 _TIMEOUT_S = 60.0
+_CONNECT_S = 10.0
 _IDS_SHOWN = 5
 
 Items = Annotated[list[str], typer.Argument(metavar="ITEM...", help="The IDs of the items.")]
@@ -203,6 +204,7 @@ class _ServedJob:
         self.status = make_console(stderr=True).status("calling the job", spinner="line")
 
     def events(self, address: str | None) -> EventsClient:
+        from trilith.ingest.errors import SinkError
         from trilith.ingest.events_service.client import EventsClient
         from trilith.ingest.events_service.relay import published_address
         from trilith.job.opening.events import events_address
@@ -210,7 +212,14 @@ class _ServedJob:
         if (section := self._config.events) is None:
             raise SpecError("the job has no events service; write catalog updates to its source")
         address = address or published_address(section.folder) or section.listen
-        return EventsClient(events_address(section, address))
+        client = EventsClient(events_address(section, address))
+        if not client.answers(_CONNECT_S):
+            client.close()
+            raise SinkError(
+                f"nothing was changed: cannot connect to the events service at {address}; start the "
+                "job with trilith serve, or check --events and events.tls"
+            )
+        return client
 
     def withdraw(self, items: list[str], events: str | None, *, restore: bool) -> None:
         """Withdraw or restore items through the events service, or the admin service if there is none."""
