@@ -53,3 +53,10 @@ def test_item_is_recommended_only_once_it_is_listed(keys):
     assert {*model.recommend("new").items} == {"a", "b" * 100}
     model.partial_fit({"user": [None], "item": ["typo"]})
     assert "typo" in model.recommend("new").items
+
+
+@pytest.mark.system
+def test_repeats_without_times_are_no_reloads():
+    options = {"kind": "recommender", "user": "user", "item": "item", "repeats": True}
+    events = {"user": [*range(45), *[*range(30)] * 10], "item": ["salt"] * 45 + ["milk"] * 300}
+    assert trilith.Model(options).fit(events).recommend("new", 2).items == ("milk", "salt")

@@ -10,8 +10,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, ModelRecipe
-from trilith.job.recipe.examples import model_heads
+from trilith.job.recipe.examples import model_heads, resolve_event_time
 from trilith.job.recipe.negatives import resolve_negative_sampling
+from trilith.job.schema.document import ErrorLocations
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.features.statistic import VIEW
 from trilith.model.labeling.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
@@ -84,6 +86,10 @@ class Defaults:
             and (stages.catalog or stages.items)
         ):
             model = replace(model, has_catalog=True)
+        if isinstance(model, RecommenderModel) and model.repeats:
+            time = resolve_event_time(self.job, ErrorLocations(self.job.document))
+            if isinstance(time, OffsetClock):  # only real times tell a reload from a later visit
+                model = replace(model, count_reloads=True)
         return model.with_job_settings(self.job.code_folder, self.job.settings.train.seed)
 
     @property
