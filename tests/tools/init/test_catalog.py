@@ -15,6 +15,9 @@ from trilith.job.opening.catalog import read_catalog
 from trilith.job.planner import resolve_plan
 from trilith.model.features import MultiValued, Numeric
 from trilith.model.features.rows import InputRows
+from trilith.tools.init.draft import draft_job
+from trilith.tools.init.drafter import Options
+from trilith.tools.init.errors import InitError
 
 pytestmark = pytest.mark.system
 
@@ -160,3 +163,27 @@ def test_dates_are_seconds_and_long_lists_are_truncated():
     words = MultiValued("x", "x", 1, " ", attribute_of="item", max_values=2, truncate=True)
     texts = rows_of(["a b c", "['cut", "a"])
     assert (words.extract(texts, {}).lengths.tolist(), texts.rejections) == ([2, 0, 1], {})
+
+
+@pytest.mark.parametrize("header", ["transaction_id,price,is_fraud", "id,age,survived"])
+def test_examples_with_distinct_ids_are_no_catalog(header):
+    job = job_for(header + "".join(f"\n{n},{n % 7},{n % 2}" for n in range(200)) + "\n")
+    assert job.settings.model.kind != "recommender"
+
+
+def test_a_negated_flag_is_no_stock():
+    Path("data.csv").write_text("sku,sold_out\na,true\nb,false\n")
+    with pytest.raises(InitError, match="for which it is false"):
+        draft_job("data.csv", Options(online=True, available="sold_out"))
+
+
+def test_private_posts_are_withdrawn():
+    job = job_for("id,post_status\n1,publish\n2,private\n3,trash\n")
+    assert [row["post_status"] for row in items_of(job)] == ["publish", "0", "0"]
+
+
+def test_a_past_event_without_a_user_lists_no_item():
+    Path("items.csv").write_text("id,genre\n" + "".join(f"{n},g{n % 2}\n" for n in range(9)))
+    history = history_of(job_for(LOG + ",77,30/01/2024\n", catalog="items.csv"))
+    [chunk] = history.read(history.partitions()[1], 0)
+    assert (chunk.offsets.tolist(), chunk.skipped) == ([*range(18)], 1)

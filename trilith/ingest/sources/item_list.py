@@ -13,13 +13,14 @@ import numpy as np
 import pyarrow as pa
 import xxhash
 
-from trilith.ingest.arrow import concat_batches
+from trilith.ingest.arrow import concat_batches, filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.fingerprint import read_blocks
 from trilith.ingest.sources.parts import resume_source
 from trilith.ingest.stream.event_times import parsable_event_times
 from trilith.ingest.stream.events import EventChunk, count_records, match_partitions, preview
+from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.item_rows import ItemRows
     from trilith.ingest.stream.events import Source
     from trilith.model.assembly.event_time import EventTimeSpec
+    from trilith.model.recommender.events import EventWeights
 
 # The prefixes of the list's partitions, which are read before and after the events.
 _BEFORE, _AFTER = "items-before-", "items-after-"
@@ -39,6 +41,7 @@ class ItemListSource:
     columns: The columns of each chunk, which are null if the list lacks them.
     at_us: The time of the updates. With `events`, they also occur at the time of the first event.
     if_changed: The warning for a job that resumes with another list.
+    weights: The reader of the events, if only the list may add items.
     """
 
     items: Source
@@ -48,6 +51,7 @@ class ItemListSource:
     at_us: int
     if_changed: str
     events: Source | None = None
+    weights: EventWeights | None = None
 
     def partitions(self) -> Sequence[str]:
         if not self.rows.has_variants:
@@ -65,7 +69,7 @@ class ItemListSource:
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         source, name = self._locate(partition)
         if source is not self.items:
-            yield from source.read(name, begin)
+            yield from map(self._without_updates, source.read(name, begin))
             return
         if not (chunks := [*source.read(name, 0)]):
             return
@@ -99,6 +103,21 @@ class ItemListSource:
     def count_records(self, partition: str) -> int:
         source, name = self._locate(partition)
         return count_records(partial(source.read, name))
+
+    def _without_updates(self, chunk: EventChunk) -> EventChunk:
+        """Skip the events without a user, which would list their items as catalog updates do."""
+        if self.weights is None or not len(chunk.offsets):
+            return chunk
+        rows = InputRows(chunk.columns, np.zeros_like(chunk.offsets), self.rows.missing)
+        if self.weights.user not in rows or (self.weights.guest or self.weights.user) not in rows:
+            return chunk  # the caller reads only other columns
+        kept = self.weights.has_user(rows) | ~np.isnan(self.weights.clicks(rows))
+        return replace(
+            chunk,
+            offsets=chunk.offsets[kept],
+            columns=filter_rows(chunk.columns, kept),
+            skipped=chunk.skipped + int(np.count_nonzero(~kept)),
+        )
 
     def _locate(self, partition: str) -> tuple[Source, str]:
         if partition.startswith((_BEFORE, _AFTER)) and "/" in partition:

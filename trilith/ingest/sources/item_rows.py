@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 # The values by which WooCommerce and Shopify mark a product that is not listed.
-DRAFT_VALUES = ("-1", "'-1", "private", "pending", "unlisted")
+DRAFT_VALUES = ("-1", "'-1", "private", "pending", "unlisted", "trash", "future")
 _TOTALS = ("Total", "TOTAL", "Totals", "Grand Total", "Grand total")
 
 

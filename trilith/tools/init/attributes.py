@@ -45,6 +45,7 @@ _STATUS = re.compile(
     "|veröffentlicht|publié|publicado|pubblicato|gepubliceerd|опубликован"
 )
 _KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {"publish", *DRAFT_VALUES}
+_BOOLEANS = word_set("true false t f yes no y n 1 0")
 _DEFAULT_MAX_VALUES = 32
 
 
@@ -137,6 +138,12 @@ def availability_columns(columns: Sequence[ColumnProfile]) -> list[ColumnProfile
 def is_flag(column: ColumnProfile) -> bool:
     """Return whether most values of a column are words such as true or sold out."""
     return _is_worded(column, _KNOWN_WORDS)
+
+
+def is_negated_flag(column: ColumnProfile) -> bool:
+    """Return whether true means unavailable, as in the column `sold_out`."""
+    name = "".join(column.words).removeprefix("is")
+    return name in UNAVAILABLE_WORDS and _is_worded(column, _BOOLEANS)
 
 
 def _is_worded(column: ColumnProfile, words: Collection[str]) -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.ingest.sources.item_rows import DRAFT_VALUES
 from trilith.tools.init.attributes import (
     GROUPS,
     TEXTS,
@@ -16,13 +17,20 @@ from trilith.tools.init.attributes import (
     date_formats,
     infer_attribute,
     is_flag,
+    is_negated_flag,
 )
 from trilith.tools.init.columns import find_column, word_set
 from trilith.tools.init.drafter import RECOMMENDER
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.features import Feature, uselessness_reason
 from trilith.tools.init.job_text import FEED_COLUMNS
-from trilith.tools.init.label import ACTIONS, LABELS, has_labeled_items, has_outcome_name
+from trilith.tools.init.label import (
+    ACTIONS,
+    LABELS,
+    find_label_column,
+    has_labeled_items,
+    has_outcome_name,
+)
 from trilith.tools.init.recommender import (
     ID_ENDINGS,
     ROLES,
@@ -46,6 +54,8 @@ _LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
 _PAGE_WORDS = word_set(
     "image images img thumbnail seo poster email tax taxable download button visible global position allow allowed fulfillment policy tracker"
 )
+_EXAMPLE_WORDS = word_set("request impression transaction order")
+_TARGETS = word_set("target outcome reward")
 _USUAL_WEIGHTS = {"view": 1, "click": 1, "like": 3, "cart": 3, "purchase": 5, "dislike": -1}
 
 
@@ -87,10 +97,14 @@ class CatalogDrafter(RecommenderDrafter):
 
     def has_label(self, item: ColumnProfile) -> bool:
         """Return whether a column such as `clicked` makes the rows examples."""
+        if not self._describes_items(item):
+            with suppress(InitError):
+                return bool(find_label_column(self._columns, None, are_named=True))
         most = 2 if self._has_product_columns() and _is_distinct(item) else len(item.codes)
         return any(
             has_labeled_items(column)
             or (has_outcome_name(column, ACTIONS) and column.is_list)
+            or (has_outcome_name(column, _TARGETS) and column.numbers is not None)
             or (
                 has_outcome_name(column, LABELS | ACTIONS)
                 and 1 < len(column.values) <= (2 if column.numbers is None else most)
@@ -159,6 +173,17 @@ class CatalogDrafter(RecommenderDrafter):
             self._build_draft(None, features, label=None, item=item.name), is_catalog=True
         )
 
+    def _describes_items(self, item: ColumnProfile) -> bool:
+        """Return whether more than the distinct IDs suggests a catalog, since examples may have them too."""
+        columns = [*self._columns.values()]
+        return not item.name_has_any_word(_EXAMPLE_WORDS) and bool(
+            item.words in _HANDLES
+            or best_column_by_name([item], ROLES["item"])
+            or self._has_product_columns()
+            or availability_columns(columns)
+            or any(column.has_name_in(GROUPS) for column in columns)
+        )
+
     def _has_product_columns(self) -> bool:
         return any(
             c.name_has_any_word(TEXTS | {"price", "size", "stock"}) for c in self._columns.values()
@@ -183,17 +208,30 @@ class CatalogDrafter(RecommenderDrafter):
         if self._options.available is not None:
             return super()._stock_column(used)
         columns = availability_columns(self._unused_columns(used))
-        if published := [column.name for column in columns[1:]]:
+        # Only `published` knows words such as private, so it also lists a status that serves as the stock.
+        published = [
+            c.name
+            for at, c in enumerate(columns)
+            if at or (c.numbers is None and {"publish", *DRAFT_VALUES}.intersection(c.values))
+        ]
+        if published:
             self._sections["stages"]["catalog_rows"]["published"] = published
         if columns:
             self._notes.append(
                 f"items are withdrawn by {' and '.join(column.name for column in columns)}; to change "
                 "this, give --available with a column or none"
             )
-        elif flags := [column.name for column in self._unused_columns(used) if is_flag(column)]:
+        elif flags := [
+            c.name for c in self._unused_columns(used) if is_flag(c) and not is_negated_flag(c)
+        ]:
             self._notes.append(
-                f"no column withdraws items; if one of {', '.join(flags)} should, give it as --available"
+                f"no column withdraws items; if one of {', '.join(flags)} should, give it as --available. "
+                "To predict it instead, give it as --label"
             )
+        self._notes += [
+            f"{column.name} withdraws no items; filter by it in requests"
+            for column in filter(is_negated_flag, self._unused_columns(used))
+        ]
         return next(iter(columns), None)
 
     def _attribute(self, column: ColumnProfile, item: ColumnProfile, kind: str | None) -> Feature:

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
-from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute
+from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute, is_negated_flag
 from trilith.tools.init.columns import (
     ID_WORDS,
     ITEM_WORDS,
@@ -351,6 +351,11 @@ class RecommenderDrafter(Drafter):
         if column is not None and column not in self._unused_columns(used):
             raise InitError(
                 f"--available: {name} is dropped or has another role; name another column"
+            )
+        if column is not None and is_negated_flag(column):
+            raise InitError(
+                f"--available: {name} would withdraw the items for which it is false; name a column "
+                f"that is true for available items, or filter by {name} in requests"
             )
         return column
 
