@@ -13,16 +13,16 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64, Bool
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True)
 class Deletions:
     """An immutable list of deleted IDs, by the column that holds them, so that it applies to any model.
 
-    ids: Sorted identities, the low 48 bits of feature IDs. version: Rises with each saved change.
+    ids: Sorted identities, the low 48 bits of feature IDs. version: Identifies a saved list, and only rises.
     purged_at: For each ID, the epoch from which checkpoints lack all its rows, or 0 if there is none yet.
     """
 
-    ids: dict[str, U64] = field(default_factory=dict)
-    purged_at: dict[str, U64] = field(default_factory=dict)
+    ids: dict[str, U64] = field(default_factory=dict, compare=False)
+    purged_at: dict[str, U64] = field(default_factory=dict, compare=False)
     version: int = 0
 
     @property

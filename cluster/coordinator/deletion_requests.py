@@ -11,6 +11,7 @@ from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
 from trilith.cluster.coordinator.reports import RemainingData
 from trilith.model.deleted_ids import ITEM_TABLES
+from trilith.model.features.statistics import Statistics
 from trilith.model.fids import column_fids, is_anonymous
 from trilith.ps.state.label_counts import PAIRS
 
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.description import ModelDescription
 
 MOST_IDS = 10_000
-_STATISTICS = "@statistics"
 
 
 def resolve_ids(model: ModelDescription, feature: str, ids: Sequence[str]) -> dict[str, U64]:
@@ -80,7 +80,10 @@ def remaining_data(
         for entry in model.features or ()
         if entry.kind == "cross" and feature in entry.members
     ]
-    crosses += [("statistics of pairs of IDs", _STATISTICS, None), ("pair counts", PAIRS, None)]
+    crosses += [
+        ("statistics of pairs of IDs", Statistics.table, None),
+        ("pair counts", PAIRS, None),
+    ]
     for what, table, slot in crosses:
         if table in model.tables:
             policies = tables[table].slots if tables else ()

@@ -257,7 +257,9 @@ def test_every_display_shows_the_loops_reward_first():
     progress = RunProgress(loop=loop, loop_problem=problem)
     job = job_at(900.0, np.random.default_rng(1))
     job = replace(
-        job, status=replace(job.status, metrics=summarize_metrics(metrics)), loop_problem=problem
+        job,
+        status=replace(job.status, metrics={**summarize_metrics(metrics), "auc": 0.7}),
+        loop_problem=problem,
     )
     for shown in (
         progress_line(progress),

@@ -207,7 +207,7 @@ def test_a_run_is_not_saved_while_its_first_metrics_are_late():
 
 def heartbeats_of(job):
     supervisor, checkpoints = Mock(), SimpleNamespace(state_request=3, is_cutting=False)
-    return HeartbeatHandler(job, supervisor, checkpoints, Mock()), supervisor
+    return HeartbeatHandler(job, supervisor, checkpoints, Mock(), Mock()), supervisor
 
 
 def test_assignment_state_is_resent_until_the_worker_acknowledges_it():

@@ -16,6 +16,7 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.job.opening import stream
 from trilith.ps.stream import Span
+from trilith.worker.stream.reader import StreamRequest
 from trilith.worker.stream.replay import ReplaySpec, replay_block_span, with_replays
 
 if TYPE_CHECKING:
@@ -128,4 +129,6 @@ class Emptied:
 def test_silently_deleted_records_raise_a_source_error_on_replay() -> None:
     plan = plan_of(Job(source=Emptied()))
     with pytest.raises(SourceError, match="no longer holds these records"):
-        stream._reread_examples(plan, ManualClock(), {}, Span("p", 20, 30))
+        stream._reread_examples(
+            plan, ManualClock(), StreamRequest(["p"], [], {}), Span("p", 20, 30)
+        )
