@@ -13,7 +13,7 @@ from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.shard.alignment import Membership
 from trilith.ps.shard.handle import AligningShard
-from trilith.ps.stream import parse_stage_partition
+from trilith.ps.stream import current_stream_stage, parse_stage_partition
 from trilith.worker.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stream.reader import StreamRequest
@@ -156,7 +156,9 @@ class BatchLoop:
 
         backlog = self._stages.backlog
         backlog.reset()
-        backlog.is_live |= self._settings.metrics.loop is not None
+        is_history = current_stream_stage(dict.fromkeys(own.partitions, 0)) == "history"
+        is_loop = self._settings.metrics.loop is not None
+        backlog.is_live = (backlog.is_live or is_loop) and not is_history
         alignment = None if only_uneven else self._build_alignment(own, client, is_over)
         request = StreamRequest(
             own.partitions,

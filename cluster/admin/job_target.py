@@ -239,7 +239,7 @@ class JobTarget:
 
         self._check_running("forget")
         job, model = self._job, describe_model(self._job.layout.specs)
-        resolved = resolve_ids(model, feature, ids)
+        resolved = resolve_ids(model, feature, ids, job.plan.definition)
         count = sum(map(len, resolved.values()))
         checkpoints = [] if job.plan.store is None else self.checkpoints()
         is_complete = not dry_run and self._journal.record(

@@ -347,7 +347,7 @@ class Coordinator:
                 "the job has stopped; try again, or run ps-admin forget on its store"
             )
         model = describe_model(self.job.layout.specs)
-        return forget(self.job, resolve_ids(model, feature, ids), _FORGET_S)
+        return forget(self.job, resolve_ids(model, feature, ids, self.plan.definition), _FORGET_S)
 
     def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
         self.withdrawals.change(changes, wait=wait)

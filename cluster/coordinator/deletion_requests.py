@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -21,19 +22,24 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.cluster.coordinator.reports import Checkpoint
     from trilith.job.plan import JobConfig
+    from trilith.ps.store.definition import Definition
     from trilith.ps.store.description import ModelDescription
 
 MOST_IDS = 10_000
 
 
-def resolve_ids(model: ModelDescription, feature: str, ids: Sequence[str]) -> dict[str, U64]:
+def resolve_ids(
+    model: ModelDescription, feature: str, ids: Sequence[str], definition: Definition | None
+) -> dict[str, U64]:
     """Return the distinct identities of a feature's IDs, under its column. Raises SpecError."""
     known = {entry.name: entry for entry in model.features or () if entry.kind == "categorical"}
     if feature not in known:
         names = ", ".join(known) or "none"
         raise SpecError(f"{feature!r} is not a categorical feature; give one of: {names}")
-    if any(known[feature].slot in model.tables[t].slots for t in model.tables.keys() & ITEM_TABLES):
-        raise SpecError(f"{feature!r} identifies the recommended items; withdraw an item instead")
+    if feature in _item_features(definition) or any(
+        known[feature].slot in model.tables[t].slots for t in model.tables.keys() & ITEM_TABLES
+    ):
+        raise SpecError(f"{feature!r} belongs to the recommended items; withdraw an item instead")
     if not 0 < len(ids) <= MOST_IDS:
         raise SpecError(f"cannot delete {len(ids):,} IDs at once; give 1 to {MOST_IDS:,}")
     identities = column_fids(np.uint64(0), pa.array(ids, pa.string()))
@@ -42,6 +48,16 @@ def resolve_ids(model: ModelDescription, feature: str, ids: Sequence[str]) -> di
             f"{ids[int(is_shared.argmax())]!r} stands for a missing ID; give a user's own ID"
         )
     return {dict(known[feature].settings)["column"]: np.unique(identities)}
+
+
+def _item_features(definition: Definition | None) -> list[str]:
+    """Return the names of the recommended item and its attributes, which a checkpoint does not mark."""
+    keys = {} if definition is None else json.loads(definition.text)
+    section = keys.get("bandit") or (keys.get("serve") or {}).get("recommend") or {}
+    if not (item := section.get("item") or (keys.get("model") or {}).get("item")):
+        return []
+    attributes = [entry["name"] for entry in keys["features"] if entry.get("attribute_of") == item]
+    return [item, *attributes, *(section.get("attributes") or ())]
 
 
 def remaining_data(
@@ -72,7 +88,10 @@ def remaining_data(
         yield RemainingData("streams", "the event log", "events.keep deletes the records", age_s)
     if plan is None or plan.open_join is not None:
         what = "the joiner's saved input, which yields no more examples"
-        yield RemainingData("streams", what, "its label windows and join.remember have passed")
+        until = "its label windows, join.late_window and join.remember have passed"
+        yield RemainingData("streams", what, until)
+    what = "any examples in the store's folder waiting"
+    yield RemainingData("streams", what, "no checkpoint needs them")
     yield RemainingData("streams", "input files, topics and quarantine files", "you delete them")
     tables = {} if plan is None else {table.name: table for table in plan.shards[0].tables}
     crosses = [
@@ -93,6 +112,8 @@ def remaining_data(
                 "they expire in event time" if ttl_s else "a TTL, eviction or reset removes them"
             )
             yield RemainingData("crosses", what, until, ttl_s)
+    what = "other IDs' histories and attributes that have the ID as a value"
+    yield RemainingData("crosses", what, "newer values replace it, or those IDs expire")
     what = "shared weights, item counts, neighbors and metrics"
     yield RemainingData("aggregates", what, "you train a new model")
     for name in other_models:

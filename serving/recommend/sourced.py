@@ -26,7 +26,7 @@ from trilith.model.recommender.tables import (
     merge_histories,
 )
 from trilith.model.recommender.vector_source import NearVectors
-from trilith.ps.state.names import decode_names
+from trilith.ps.state.names import decode_names, filter_name_tables
 from trilith.serving.exploration.policies import Optimistic
 from trilith.serving.prediction import Prediction
 from trilith.serving.recommend.factors import filterable_features
@@ -77,6 +77,7 @@ class SourcedRetriever(Retriever):
         """Create the retriever, which uses `model` exclusively."""
         self._predictor, self._clock = predictor, clock
         self._retrieval = model.retrieval
+        self._is_catalog_only = model.options.catalog_only
         features = {feature.name: feature for feature in predictor.spec.fid_features}
         self._user, self._item = features[model.options.user], features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
@@ -137,9 +138,21 @@ class SourcedRetriever(Retriever):
             *(self._predictor, retrieval, self._filtered, weights, context, self._schema),
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             is_similar=bool(len(similar_to)),
+            item_count=self._count_items(),
         )
         for found, passing in self._iter_candidates(requests, users, search, excluded):
             yield _SourcedShortlist(served, found, passing)
+
+    def _count_items(self) -> int:
+        """Return the number of items. With catalog_only, an unlisted item has counts, but no name."""
+        if self._is_catalog_only and self.needs_catalog:
+            return len(self.keeper.catalog)
+        replica = self._predictor.replica
+        count = sum(map(len, replica.row_readers(ITEMS))) - 1  # one row holds totals
+        if self._is_catalog_only:
+            names = min(filter_name_tables(replica.store_factories))
+            count = min(count, sum(map(len, replica.row_readers(names))))
+        return count
 
     def _iter_candidates(
         self, requests: Requests, users: U64, search: Search, excluded: I64
@@ -228,6 +241,7 @@ class _RequestContext:
     schema: pa.Schema
     staleness_s: float
     is_similar: bool
+    item_count: int
 
 
 class _SourcedShortlist(Shortlist):
@@ -304,7 +318,7 @@ class _SourcedShortlist(Shortlist):
         shown = pa.RecordBatch.from_arrays(
             [pa.array(self._chosen, pa.string())], schema=served.schema
         )
-        among = max(sum(map(len, served.predictor.replica.row_readers(ITEMS))) - 1, 0)
+        among = max(served.item_count, len(best))
         query = replace(served.context, candidates=shown, is_ordered=True)
         return TopItems(self._chosen, query, prediction, among, self._reasons, logged=logged)
 

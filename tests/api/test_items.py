@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 
 import trilith
+from trilith.base.errors import SpecError
+from trilith.cluster.admin.offline import OfflineStore
 
 pytestmark = pytest.mark.system
 
@@ -168,3 +170,32 @@ def test_a_computed_attribute_changes_only_with_all_its_inputs():
     assert model.get_items("i0")[0].attributes == {"price": 6, "stock": "true"}
     model.update_items(item | {"net": None, "tax": None})
     assert model.get_items("i0")[0].attributes == {"price": None, "stock": "true"}
+
+
+def lowercase(texts):
+    return [text.lower() for text in texts]
+
+
+@pytest.mark.parametrize("kind", ["fm", {"kind": "recommender", "user": "user", "item": "item"}])
+def test_an_update_needs_no_input_of_a_computed_user_feature(kind):
+    log = [{"user": n, "item": "a", "town": f"T{n}", "price": 1, "click": n} for n in (0, 1)]
+    city = {"name": "city", "kind": "categorical", "attribute_of": None}
+    model = trilith.Model(
+        kind,
+        label="click",
+        event_time={"records_per_s": 1},
+        features=["user", "item", city, ATTRIBUTES[0]],
+        computed={"city": {"function": f"{__name__}:lowercase", "of": {"town": "text"}}},
+        serve={"recommend": {"item": "item"}},
+    ).fit(log)
+    model.update_items({"item": "b", "price": 2})
+    assert model.get_items("b") == [trilith.Item("b", "available", {"price": 2})]
+    with pytest.raises(trilith.RecordsError, match="cheap"):
+        model.learn_one({"item": "b", "price": "cheap"})
+
+
+def test_forget_rejects_the_item_and_its_attributes(model, tmp_path):
+    model.save(tmp_path)
+    for feature in "item", "stock":
+        with pytest.raises(SpecError, match="withdraw an item instead"):
+            OfflineStore.open(str(tmp_path / "store")).forget(feature, ["x"])

@@ -2,6 +2,7 @@
 
 import json
 import threading
+from copy import deepcopy
 
 import numpy as np
 import pyarrow as pa
@@ -9,6 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 import yaml
 
+import trilith
 from tests.cli.admin.commands import run as ps_admin
 from tests.conditions import until
 from tests.e2e.test_feed_operations import shop_of
@@ -155,3 +157,24 @@ def test_a_feed_forgets_during_a_pause_and_through_a_rollback(tmp_path):
         shop.show()
         shop.published()
         assert known_users() == [1]
+
+
+@pytest.mark.parametrize("kind", JOBS)
+def test_copies_of_a_model_never_train_on_the_user(tmp_path, kind):
+    job, store = write_job(tmp_path, kind, [ADA, "bob"]), str(tmp_path / "store")
+    train(job)
+    assert ps_admin("forget", "user", ADA, "--yes", "-t", store).exit_code == 0
+    deepcopy(trilith.load(store)).save(copy := tmp_path / "copy")
+    model = trilith.load(copy)
+    records = pq.read_table(tmp_path / "data" / "1.parquet").to_pylist()[-4:]
+    model.partial_fit(records)
+    model.partial_fit(records[:1])
+    for record in records:
+        model.learn_one(record)
+    model.save(copy)
+    successor = write_job(tmp_path / "next", kind, [ADA, "bob"])
+    successor.write_text(successor.read_text() + yaml.safe_dump({"init_from": {"store": store}}))
+    started, purged = train(successor), train(job)
+    saved = open_checkpoint(purged.spec, str(copy / "store"), None, print)
+    assert user_keys(saved) == user_keys(started) == user_keys(purged)
+    assert restore_engine(saved, SystemClock()).ledger.counters.passed_over == 5

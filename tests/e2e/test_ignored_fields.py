@@ -43,6 +43,9 @@ EVENT = {"user": "ada", "sku": "a"}
         (FEED, [{"sku": "a"}, {"sku": "b", "price": 1}], ""),
         (FEED, [CLICK, EVENT | {"price": None, "referrer": "x"}, {"action": "share", "to": 1}], ""),
         (PLAIN, [EVENT | {"type": "purchased"}], "'purchased' (did you mean 'purchase'?)"),
+        (PLAIN, [{"sku": "a", "type": "view"}], "with 'type' but no 'user'"),
+        (TYPED, [{"sku": "a", "type": "view"}], "with 'type' but no 'user'"),
+        (TYPED, [CLICK, EVENT | {"type": "view"}, {"sku": "b"}], ""),
         (PLAIN, [EVENT | {"type": "view"}, {"sku": "b"}], ""),
     ],
 )

@@ -102,7 +102,11 @@ def test_withdrawals_outlive_a_pause_a_rollback_a_restart_and_an_export(tmp_path
         ends = target.create_snapshot("later").positions
         skips = {name: ((good.positions[name], end),) for name, end in ends.items()}
         target.rollback(good.epoch, skips, dry_run=False)
+    shop.command("withdraw", "i4", "i5")  # the job has stopped
+    shop.command("restore", "i5")
     with shop_in(tmp_path, processes=2) as shop:
+        shop.expect(expected - {"i4"})
+        shop.command("restore", "i4")
         shop.expect(expected)
         shop.post("/v1/items/restore", {"items": ["i0"]})
         shop.post("/v1/items", {"item": "i2", "stock": None})
@@ -135,6 +139,9 @@ def test_the_client_and_the_commands_change_and_read_items(tmp_path, monkeypatch
             trilith.Item("i0", "withdrawn", {"brand": None, "stock": 3})
         ]
         assert shop.command("get", "7")["items"][0]["attributes"] == {"brand": "zeta", "stock": 2}
+
+        warning = shop.post(ACTIONS, [{"item": 7}, {"item": 8, "stock": "soon"}])["warning"]
+        assert all(part in warning for part in ("quarantine 1 record", "stock", "soon"))
 
         def fail(*_, **__):
             raise JobBusyError("it is restarting")
@@ -196,3 +203,28 @@ def test_a_command_reports_a_stopped_job_without_long_retries(tmp_path, monkeypa
     result = CliRunner().invoke(app, ["items", "withdraw", str(job), "i0", "--json"])
     assert result.exit_code != 0
     assert "start the job with trilith serve" in json.loads(result.stdout)["message"]
+
+
+@pytest.mark.parametrize("features", [2, 3])
+def test_a_loaded_catalog_is_no_backlog_and_counts_only_its_items(tmp_path, monkeypatch, features):
+    are_live = []
+    monkeypatch.setattr(
+        "trilith.worker.backlog.Backlog.record_batch",
+        lambda self, *_: are_live.append(self.is_live),
+    )
+    (tmp_path / "items.csv").write_text("item,brand\n" + "".join(f"{i},acme\n" for i in ITEMS))
+    history = {"format": "csv", "path": "items.csv"}
+    settings = JOB | {
+        "features": JOB["features"][:features],
+        "model": JOB["model"] | {"catalog_only": True},
+        "serve": JOB["serve"] | {"recommend": {"item": "item"}},
+        "event_time": {"column": "event_ts_us", "unit": "us"},
+        "stages": {"history": history, "catalog": True, "until": "2024-01-01"},
+    }
+    (job := tmp_path / "job.yaml").write_text(yaml.safe_dump(settings))
+    with serving(resolve_plan(load_job(job), follow=True)) as run:
+        shop = Shop(run, job)
+        shop.post(ACTIONS, [{"user": 1, "item": "typo"}, {"item": "new"}])
+        shop.expect(ITEMS | {"new"})
+        until(lambda: shop.post("/v1/recommend", {"k": 1})["among"] == 21, "21 items are listed")
+    assert (are_live[0], are_live[-1]) == (False, True)

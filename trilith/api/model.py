@@ -502,6 +502,7 @@ class Model:
             "model": model,
             "services": self._services,
             "withdrawals": None if fitted is None else astuple(fitted.engine.withdrawals.current),
+            "deletions": {} if fitted is None else fitted.engine.deletions.ids,
         }
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
@@ -515,6 +516,7 @@ class Model:
             engine = saving.engine_from_copy(build_spec(job), copy, SystemClock())
             engine.withdrawals.current = Withdrawals(*state.get("withdrawals", ()))
             engine.stored_withdrawals = engine.withdrawals.current
+            engine.deletions = engine.deletions.with_ids(state.get("deletions", {}))
             self._fitted = Fitted(keys, job, engine, self._given)
 
     @property

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.base.errors import SpecError
+from trilith.base.errors import SpecError, TrilithError
 from trilith.cli.admin import confirmation
 from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.options import JobFile  # typer reads it
@@ -35,6 +35,7 @@ Examples:
 # A server that is still loading a large catalog lists it only afterward.
 _TIMEOUT_S = 60.0
 _CONNECT_S = 10.0
+_PROBE_S = 1.0
 _IDS_SHOWN = 5
 
 Items = Annotated[list[str], typer.Argument(metavar="ITEM...", help="The IDs of the items.")]
@@ -203,7 +204,7 @@ class _ServedJob:
         self.items = ItemRecords(self._config.examples)
         self.status = make_console(stderr=True).status("calling the job", spinner="line")
 
-    def events(self, address: str | None) -> EventsClient:
+    def events(self, address: str | None, wait_s: float | None = None) -> EventsClient:
         from trilith.ingest.errors import SinkError
         from trilith.ingest.events_service.client import EventsClient
         from trilith.ingest.events_service.relay import published_address
@@ -213,7 +214,7 @@ class _ServedJob:
             raise SpecError("the job has no events service; write catalog updates to its source")
         address = address or published_address(section.folder) or section.listen
         client = EventsClient(events_address(section, address))
-        if not client.answers(_CONNECT_S):
+        if not client.answers(wait_s or _CONNECT_S):
             client.close()
             raise SinkError(
                 f"nothing was changed: cannot connect to the events service at {address}; start the "
@@ -222,13 +223,19 @@ class _ServedJob:
         return client
 
     def withdraw(self, items: list[str], events: str | None, *, restore: bool) -> None:
-        """Withdraw or restore items through the events service, or the admin service if there is none."""
+        """Withdraw or restore items through the events service, the admin service or a stopped job's store."""
         from trilith.base.rpc.certificates import internal_client_tls
         from trilith.base.rpc.tokens import pick_internal_token
         from trilith.cluster.admin.client import AdminClient
         from trilith.cluster.admin.offline import OfflineStore
+        from trilith.ps.withdrawals import WithdrawalChange
 
         admin, store = self._config.admin, self._config.store_url
+        if events is None and store is not None and self._is_stopped(store):
+            change = WithdrawalChange.restore if restore else WithdrawalChange.withdraw
+            OfflineStore.open(store).change_withdrawals(change(self.items.identities(items)))
+            typer.echo("the job is not running, so the change was saved to its store", err=True)
+            return
         if self._config.events is not None or admin is None:
             with self.events(events) as client:
                 (client.restore_items if restore else client.withdraw_items)(items)
@@ -239,6 +246,16 @@ class _ServedJob:
         token, tls = pick_internal_token(admin.tokens), internal_client_tls(admin.tls)
         with AdminClient(address, token=token, tls=tls) as coordinator:
             coordinator.withdraw(items, restore=restore)
+
+    def _is_stopped(self, store: str) -> bool:
+        from trilith.cluster.admin.offline import OfflineStore
+
+        # The job may run with another store, or with one that this machine cannot read.
+        with suppress(TrilithError), self.events(None, _PROBE_S):
+            return False
+        with suppress(TrilithError):
+            return OfflineStore.open(store).is_stopped()
+        return False
 
     def servers(self, address: str | None) -> PredictClient:
         from trilith.base.rpc.addresses import join_host_port

@@ -21,6 +21,7 @@ from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.ps.client import RoutingClient
+from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
 from trilith.ps.stream import min_positions, parse_stage_partition
@@ -87,6 +88,8 @@ class Engine:
         self.withdrawals = ServedWithdrawals()
         # The withdrawals as they were last loaded or saved.
         self.stored_withdrawals = self.withdrawals.current
+        # The deleted IDs of the store that the model came from. Training skips their records.
+        self.deletions = NO_DELETIONS
         features, settings = spec.examples.features, worker_settings(spec)
         self._loop = BatchLoop(
             spec.make_model(), features.layout, self._open, settings, StageTimer(clock)
@@ -165,6 +168,7 @@ class Engine:
         train = replace(self.spec.train, passes=passes)
         plan = Plan(**vars(replace(self.spec, train=train)), source=source)
         self._reading = _TrainingInput(plan, between_batches, checks_first)
+        self._loop.deletions = self.deletions
         self.ledger.reset_unusable_counts()
 
         def after_batch() -> None:

@@ -30,12 +30,9 @@ from trilith.ps.withdrawals import WithdrawalChange
 from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from trilith.base.clock import Clock
     from trilith.job.model_spec import ModelSpec
     from trilith.job.opening.checkpoint import Checkpoint
-    from trilith.ps.shard.shard import Shard
     from trilith.ps.store.definition import Definition
     from trilith.ps.store.location import Location
 
@@ -54,8 +51,8 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     for shard in shards:  # the model may be saved to another store
         positions = load_retired_offsets(location, shard.positions())
         shard.finish_restore(replace(shard.current_header(), positions=positions))
-    _remove_deleted_ids(shards, spec, location, manifest)
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
+    _adopt_deletions(engine, location, manifest)
     engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
     engine.withdrawals.current = engine.stored_withdrawals = read_withdrawals(location)
     return engine
@@ -72,8 +69,9 @@ def warm_start_engine(
         location, memory_bytes = open_location(folder), CompactSection().memory_bytes
         manifest = write_warm_start(start, location, Cursor(1, 1), lambda _: None, memory_bytes)
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
-    _remove_deleted_ids(shards, spec, open_location(start.url), start.manifest)
-    return Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
+    engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
+    _adopt_deletions(engine, open_location(start.url), start.manifest)
+    return engine
 
 
 @contextmanager
@@ -113,7 +111,7 @@ def save_engine_to_store(
             [ShardChain(shard_spec.shard, None, ()) for shard_spec in spec.shards],
             None,
         )
-        if (deletions := store.read_deletions()).ids:
+        if (deletions := store.read_deletions().with_ids(engine.deletions.ids)).ids:
             store.save_deletions(deletions.as_of(0))  # this model may have their rows
         headers, n_bytes = {}, 0
         rows = dict.fromkeys((table.name for table in spec.shards[0].tables), 0)
@@ -155,15 +153,14 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     engine.stored_withdrawals = current
 
 
-def _remove_deleted_ids(
-    shards: Sequence[Shard], spec: ModelSpec, location: Location, manifest: Manifest
-) -> None:
-    """Remove the rows of a store's deleted IDs from the shards of one of its checkpoints."""
+def _adopt_deletions(engine: Engine, location: Location, manifest: Manifest) -> None:
+    """Give a store's deleted IDs to the engine of one of its checkpoints, and remove their rows."""
     if not (deletions := read_deletions(location).as_of(manifest.at.epoch)).ids:
         return
     from trilith.model import deleted_ids
 
-    features = spec.examples.features
+    engine.deletions = deletions
+    shards, features = engine.shards, engine.spec.examples.features
     items = [shard.list_fids(deleted_ids.ITEM_TABLES) for shard in shards]
     users = deleted_ids.deleted_fids(features, deletions.pending)
     for shard in shards:

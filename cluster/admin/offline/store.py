@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
 from trilith.base.clock import SystemClock
-from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError
+from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError, SpecError
 from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
 from trilith.cluster.coordinator.reports import ForgetReport, summarize_checkpoint
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.diff import CheckpointDiff
     from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.withdrawals import WithdrawalChange
 
     # Called with the current progress text.
     OnProgress = Callable[[str], None]
@@ -61,6 +62,11 @@ class OfflineStore:
         """Return the admin address of the job that has locked the store, or None if no job is reachable."""
         lease = active_lease(self.location, self.clock.now_us())
         return None if lease is None or _is_unreachable(lease.holder) else lease.holder.admin
+
+    def is_stopped(self) -> bool:
+        """Return whether a job has used the store, and none is running or restarting on it."""
+        is_used = active_lease(self.location, self.clock.now_us()) or self.restart_message()
+        return not is_used and bool(read_leases(self.location))
 
     def restart_message(self) -> str | None:
         """Return a status message if the job's coordinator is being restarted, else None."""
@@ -224,11 +230,16 @@ class OfflineStore:
         """Add IDs to the store's deletions, which readers of its model and the job's next run obey."""
         from trilith.cluster.admin.offline.changes import hold_lease
         from trilith.cluster.coordinator.deletion_requests import remaining_data, resolve_ids
+        from trilith.ps.store.definition import read_definition
         from trilith.ps.store.deletions import read_deletions, write_deletions
         from trilith.ps.store.serving_record import read_serving_record
 
         location, newest = self.location, self.manifest(None)
-        resolved = resolve_ids(newest.description, feature, ids)
+        try:
+            definition = read_definition(location)
+        except FileMissingError:  # an exported snapshot, or the store of an older release
+            definition = None
+        resolved = resolve_ids(newest.description, feature, ids, definition)
         others = [source.name for source in read_serving_record(location).sources]
         remaining = tuple(
             remaining_data(newest.description, feature, self.checkpoints(), others, None)
@@ -240,6 +251,17 @@ class OfflineStore:
                 lease.check()
         count = sum(map(len, resolved.values()))
         return ForgetReport(dry_run, feature, count, is_complete=False, remaining=remaining)
+
+    def change_withdrawals(self, change: WithdrawalChange) -> None:
+        """Change the store's withdrawals, which frozen servers and the job's next run obey."""
+        from trilith.cluster.admin.offline.changes import hold_lease
+        from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
+
+        above = CheckpointCatalog(self.location).newest_cursor().generation
+        with hold_lease(self.location, "withdraw", above=above) as lease:
+            withdrawals = read_withdrawals(self.location).apply([change])
+            write_withdrawals(self.location, withdrawals, lease.fencing_token)
+            lease.check()
 
     def reshard(self, shards: int, *, dry_run: bool, on_progress: OnProgress) -> ReshardReport:
         """Write a copy of the newest checkpoint with a different number of shards."""

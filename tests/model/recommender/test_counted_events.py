@@ -51,7 +51,9 @@ def test_item_is_recommended_only_once_it_is_listed(keys):
     with pytest.warns(DataWarning, match="item 'typo' has an event"):
         model.partial_fit({"user": [1, 2], "item": ["typo", "b" * 100]})
     assert {*model.recommend("new").items} == {"a", "b" * 100}
+    assert model.recommend("new").among == 2
     model.partial_fit({"user": [None], "item": ["typo"]})
+    assert model.recommend("new").among == 3
     assert "typo" in model.recommend("new").items
 
 

@@ -179,7 +179,21 @@ def test_a_negated_flag_is_no_stock():
 
 def test_private_posts_are_withdrawn():
     job = job_for("id,post_status\n1,publish\n2,private\n3,trash\n")
-    assert [row["post_status"] for row in items_of(job)] == ["publish", "0", "0"]
+    rows = InputRows(pa.RecordBatch.from_pylist(items_of(job)), np.zeros(3, np.int64))
+    _, is_withdrawn = resolve_plan(job, follow=True).examples.availability.read(rows)
+    assert (is_withdrawn.tolist(), [*rows.notes]) == ([False, True, True], [])
+
+
+def test_a_row_with_a_placeholder_id_is_skipped(caplog):
+    job = job_for("id,genre\na,x\nundefined,y\nb,y\n")
+    assert [row["id"] for row in items_of(job)] == ["a", "b"]
+    assert "1 rows have no id" in caplog.text
+
+
+@pytest.mark.parametrize(("name", "is_date"), [("firmware", False), ("added", True)])
+def test_a_version_is_no_date(name, is_date):
+    job_for(f"id,genre,{name}\n" + "".join(f"{n},g{n % 2},{n % 3 + 12}.3.12\n" for n in range(9)))
+    assert ("date_format" in Path("job.yaml").read_text()) == is_date
 
 
 def test_a_past_event_without_a_user_lists_no_item():

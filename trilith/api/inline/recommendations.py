@@ -52,6 +52,8 @@ class InlineRecommender:
         self._rules = build_query_rules(self._spec, serve.max_candidates, serve.max_ids)
         self._model = engine.spec.make_model()
         self._loaded_at: int | None = None
+        self._counted_at: object = None
+        self._listed_count = 0
 
     def user_column(self) -> str:
         """Return the column that identifies the user. Raises SpecError if that is ambiguous."""
@@ -90,7 +92,9 @@ class InlineRecommender:
             self._served.add(best.prediction.request_id, best.items, inputs)
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
         among = best.among
-        if recommender.is_sourced:
+        if isinstance(self._model, RecommenderCore) and self._model.options.catalog_only:
+            among = self._count_listed_items()
+        elif recommender.is_sourced:
             # Count the items on the shards, as there is no replica. One row holds totals and is not an item.
             among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
         return build_recommendation(prediction, best.items, among, best.reasons, best.next_page)
@@ -98,6 +102,11 @@ class InlineRecommender:
     def get_items(self, items: FeatureValue) -> list[Item]:
         names = values_to_strings("items", items)
         return decode_items(self._recommender.items.describe(names) if names else ())
+
+    def _count_listed_items(self) -> int:
+        if (trained := self._engine.shards[0].trained.records) != self._counted_at:
+            self._counted_at, self._listed_count = trained, len(self._fids_with_original_id())
+        return self._listed_count
 
     def _refresh_catalog(self) -> None:
         """Bring the catalog up to date if the model has read records since the last time."""

@@ -88,6 +88,9 @@ class SingleRecords:
 
     def train_one(self, record: Record) -> None:
         """Train on a record, which the caller must not change. Raises RecordsError, and then changes nothing."""
+        if self._engine.deletions.ids and self._has_deleted_id(record):
+            self._engine.ledger.counters.passed_over += 1
+            return
         event_ts_us = self._event_time(record)
         try:
             prediction = None if self._plain is None else self._plain.train_one(record, event_ts_us)
@@ -123,6 +126,13 @@ class SingleRecords:
                 unshrunk, final = np.array(predictions, np.float32)
                 self._engine.ledger.record_outcome(prepared, BatchResult(final, unshrunk=unshrunk))
                 self._engine.clear_removal_log()
+
+    def _has_deleted_id(self, record: Record) -> bool:
+        from trilith.worker.stream.deleted_records import drop_deleted_records
+
+        engine, batch = self._engine, self._micro_batch([record], [0])
+        [kept] = drop_deleted_records([batch], engine.spec.examples, engine.deletions.ids)
+        return kept.skipped > 0
 
     def _train_batch(self, records: MicroBatch) -> None:
         prepared = self._prepare_batch(records)

@@ -89,20 +89,22 @@ class JobCatalog:
         This never raises, because an append does not depend on the coordinator.
         """
         if (
-            self._examples.availability is None
+            self._examples.features.recommended is None
             or self._update_rule is None
             or stream != self._stream
         ):
             return ""
+        warning = self._items.invalid_value_warning(records, self._update_rule)
         if not self._items.states_availability(records):
-            return ""
+            return warning
         updates = filter_rows(records, self._update_rule.matches(records))
         try:
             if updates.num_rows and (changes := self._items.availability_changes(updates)):
                 self._change(changes, wait=False)
         except SinkError as error:
-            return f"the records are stored, but change availability only once they are trained on: {error}"
-        return ""
+            delayed = f"the records are stored, but change availability only once they are trained on: {error}"
+            return "; ".join(filter(None, [warning, delayed]))
+        return warning
 
     def _change(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
         try:

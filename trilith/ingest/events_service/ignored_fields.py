@@ -39,6 +39,7 @@ def ignored_field_warning(
     checked = ~action_mask(records, () if rules.join is None else rules.join.other_actions)
     warnings = [*_unknown_fields(records, fields, checked)]
     warnings += _empty_attributes(records, fields, json_lines)
+    warnings += _events_without_user(records, fields, checked)
     if fields.events is not None and fields.events.click is None:  # a feed rejects these records
         unknown = screen_event_types(records, fields.events, checked)
         warnings += (problem.reason for problem in unknown if problem.rows.any())
@@ -65,6 +66,19 @@ def _unknown_fields(records: pa.RecordBatch, rules: FieldRules, checked: Bool) -
     if events and events.event is None and not missing_mask(records, events.user).all():
         text += ". Every event counts as positive, unless you set model.event and model.weights"
     yield text
+
+
+def _events_without_user(
+    records: pa.RecordBatch, rules: FieldRules, checked: Bool
+) -> Iterator[str]:
+    if (events := rules.events) is None or events.event is None or rules.updates is None:
+        return
+    has_type = checked & ~missing_mask(records, events.event)
+    if has_type.any() and (has_type & rules.updates.matches(records)).any():
+        yield (
+            f"a record with {events.event!r} but no {events.user!r} is a catalog update, which lists "
+            "its item; send each event with the ID of its user or guest"
+        )
 
 
 def _empty_attributes(

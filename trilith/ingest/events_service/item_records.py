@@ -12,6 +12,8 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.errors import TrilithError
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.python_records import values_to_column
 from trilith.ingest.joiner.records import with_timestamps
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
     from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.model.assembly.catalog_updates import UpdateRule
 
 
 class ItemUpdates(NamedTuple):
@@ -55,7 +58,7 @@ class ItemRecords:
             )
         [self._item] = (f for f in spec.fid_features if f.name == spec.recommended)
         features = (self._item, *(f for f in spec.features if f.attribute_of == spec.recommended))
-        spec = replace(spec, features=features, enrichers=(), held={})
+        spec = spec.restricted_to(features)
         self.column, *self.attributes = spec.columns
         self._all_columns = examples.features.columns
         self._computed_inputs = {
@@ -150,6 +153,23 @@ class ItemRecords:
         for name, value in values.items():
             records = records.append_column(name, pa.repeat(value, records.num_rows))
         return records
+
+    def invalid_value_warning(self, records: pa.RecordBatch, rule: UpdateRule) -> str:
+        """Return a warning about the appended catalog updates that training will quarantine, if any."""
+        fields = {part for name in self.attributes for part in (name, name.partition(".")[0])}
+        if fields.isdisjoint(records.schema.names) or not (mask := rule.matches(records)).any():
+            return ""
+        try:
+            columns = self._select_columns(filter_rows(records, mask))
+            bad = self._examples.assemble_updates(columns, np.zeros(mask.sum(), np.int64)).bad_rows
+        except TrilithError as error:
+            return f"the job cannot apply these catalog updates: {error}"
+        if not bad:
+            return ""
+        return (
+            f"the job will quarantine {len(bad):,} record(s): {bad[0].reason} "
+            f"(found {bad[0].value}); send them again with valid values"
+        )
 
     def states_availability(self, records: pa.RecordBatch) -> bool:
         """Return whether appended records may hold the attribute that serve.recommend.available names."""

@@ -16,7 +16,7 @@ from trilith.model.features import Categorical, MultiValued
 from trilith.model.features.availability import Availability, unavailable_values
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.features.rows import InputRows
-from trilith.model.fids import MISSING_IDENTITY, column_fids
+from trilith.model.fids import MISSING_IDENTITY, column_fids, is_anonymous
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 # The values by which WooCommerce and Shopify mark a product that is not listed.
-DRAFT_VALUES = ("-1", "'-1", "private", "pending", "unlisted", "trash", "future")
+DRAFT_VALUES = ("-1", "'-1", "unlisted")
 _TOTALS = ("Total", "TOTAL", "Totals", "Grand Total", "Grand total")
 
 
@@ -58,7 +58,7 @@ class ItemRows:
         fids = column_fids(np.uint64(0), to_identifiers(ids)[0], self.missing)
         is_child = parents != np.arange(len(ids))
         is_offered = self._apply_published(columns, fids, is_child)
-        rows = np.flatnonzero(fids != MISSING_IDENTITY)
+        rows = np.flatnonzero(~is_anonymous(fids))
         if len(rows) < len(ids):
             self.warn(f"{len(ids) - len(rows):,} rows have no {self.id}, and are skipped")
         if self.has_variants and len(rows) > 1 and str(ids[int(rows[-1])]).rstrip(":") in _TOTALS:

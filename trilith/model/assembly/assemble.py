@@ -159,7 +159,8 @@ class ExampleSpec:
             examples.
         Raises FeatureError if a column is missing or has the wrong type.
         """
-        columns, _ = self.features.with_computed_columns(columns)
+        raw = columns
+        columns, _ = self.features.with_computed_columns(raw)
         rows = InputRows(columns, event_ts_us, self.features.missing)
         rows.encodings = self.encodings
         labels = self.label.extract(rows)
@@ -176,7 +177,15 @@ class ExampleSpec:
             clicks = self.label.clicks(rows)
             ids = self._mark_cleared_lists(ids, rows, (labels == 0) & np.isnan(clicks))
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
-        rejections = {**extracted.rejections, **rows.rejections}
+        rejections, spec = {**extracted.rejections}, self.features
+        is_recommender = isinstance(self.label, EventWeights)
+        if rejections and spec.computed and is_recommender and (rule := self.unskipped_rule):
+            # A catalog update lacks the inputs of other features, whose functions may raise.
+            own = (f for f in spec.features if spec.recommended in (f.name, f.attribute_of))
+            is_update = rule.matches(raw)
+            rejections = {at: found for at, found in rejections.items() if not is_update[at]}
+            rejections |= spec.restricted_to(own).extract(columns, event_ts_us).rejections
+        rejections |= rows.rejections
         if self.availability is not None:
             self.availability.read(rows)  # for its warning
         batch = Batch(
@@ -230,7 +239,7 @@ class ExampleSpec:
         owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
         own = [f for f in spec.features if f.attribute_of or (f.name in owners and f.columns)]
         own = [feature for feature in own if feature.attribute_of in {None, *(f.name for f in own)}]
-        described = replace(spec, features=tuple(own), enrichers=(), held={})
+        described = spec.restricted_to(own)
         for name in self.checks.keys() & described.columns:
             checked = rows.isolated_view()
             self.checks[name].apply(name, checked)

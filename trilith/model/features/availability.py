@@ -39,10 +39,12 @@ UNAVAILABLE_WORDS = _with_separators(
     *("false", "f", "no", "n", "0", "off", "out of stock", "not in stock", "no stock", "sold out"),
     *("unavailable", "not available", "discontinued", "draft", "archived", "inactive", "disabled"),
     *("deleted", "removed", "hidden", "unpublished", "expired", "withdrawn", "sold"),
+    *("private", "pending", "trash", "future"),
 )
 AVAILABLE_WORDS = _with_separators(
     *("true", "t", "yes", "y", "1", "on", "in stock", "low stock", "limited stock", "available"),
     *("pre order", "back order", "on back order", "active", "enabled", "visible", "published"),
+    "publish",
 )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -288,6 +288,15 @@ class FeatureSpec:
         described += [dict(self.held)] if self.held else []
         text = json.dumps([_RULES_VERSION, described], sort_keys=True, separators=(",", ":"))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    def restricted_to(self, features: Iterable[Feature]) -> FeatureSpec:
+        """Return a stateless spec with only these features and the computed columns that they need."""
+        features = tuple(features)
+        needed = {name for feature in features for name in feature.columns}
+        for column in reversed(self.computed):
+            needed.update(column.of if column.name in needed else ())
+        computed = tuple(column for column in self.computed if column.name in needed)
+        return replace(self, features=features, computed=computed, enrichers=(), held={})
 
     def with_computed_columns(
         self, columns: pa.RecordBatch, shared: pa.RecordBatch | None = None

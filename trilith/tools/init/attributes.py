@@ -44,7 +44,7 @@ _STATUS = re.compile(
     "(is|product|post)?(status|published|active|enabled|visible)(ononlinestore)?"
     "|veröffentlicht|publié|publicado|pubblicato|gepubliceerd|опубликован"
 )
-_KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {"publish", *DRAFT_VALUES}
+_KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {*DRAFT_VALUES}
 _BOOLEANS = word_set("true false t f yes no y n 1 0")
 _DEFAULT_MAX_VALUES = 32
 
@@ -96,6 +96,9 @@ def date_formats(column: ColumnProfile) -> list[str]:
         are_days = np.nanmin(numbers) > 20_000 and np.nanmax(numbers) < 60_000
         return ["excel"] if are_days and column.name_has_any_word(_DATES) else []
     values = column.values[:: len(column.values) // 300 + 1]
+    has_versions = any(re.fullmatch(r"(\d\.\d\d?|\d\d\.\d)\.\d\d?", value) for value in values)
+    if has_versions and not column.name_has_any_word(_DATES):
+        return []
     readings: dict[tuple[int | None, ...], str] = {}
     probes = [value for value in values[:10] if len(value) < 40 and re.search(r"\d\D+\d", value)]
     for form in ("iso", "%Y/%m/%d", "%Y/%m/%d %H:%M:%S", *DATE_PATTERNS):

@@ -162,8 +162,9 @@ class CatalogDrafter(RecommenderDrafter):
             "stages.catalog_rows": "the variants of a product become one item",
         }
         if "parent" in rows or len(item.values) < item.present.sum():
+            fix = "delete stages.catalog_rows.parent" if "parent" in rows else "give another --item"
             self._notes.append(
-                f"rows with the same {rows.get('parent', item.name)} are merged into one item"
+                f"rows with the same {rows.get('parent', item.name)} are merged into one item; to keep them apart, {fix}"
             )
         if absent := int((~item.present).sum()):
             self._notes.append(
@@ -208,11 +209,11 @@ class CatalogDrafter(RecommenderDrafter):
         if self._options.available is not None:
             return super()._stock_column(used)
         columns = availability_columns(self._unused_columns(used))
-        # Only `published` knows words such as private, so it also lists a status that serves as the stock.
+        # Only `published` knows words such as unlisted, so it also lists a status that serves as the stock.
         published = [
             c.name
             for at, c in enumerate(columns)
-            if at or (c.numbers is None and {"publish", *DRAFT_VALUES}.intersection(c.values))
+            if at or (c.numbers is None and {*DRAFT_VALUES}.intersection(c.values))
         ]
         if published:
             self._sections["stages"]["catalog_rows"]["published"] = published
