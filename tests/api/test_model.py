@@ -22,7 +22,7 @@ pytestmark = pytest.mark.system
 
 
 def test_the_example_in_the_docstring_runs():
-    assert doctest.testmod(model_module) == (0, 13)
+    assert doctest.testmod(model_module) == (0, 19)
 
 
 def test_held_out_predictions_beat_the_base_rate():

@@ -142,7 +142,7 @@ def _drop_unwanted(
 ) -> Iterator[MicroBatch]:
     """Drop the skipped ranges of pass `number`, and the records of deleted IDs."""
     skips = skipped_ranges_in_pass(request.skips, number)
-    stream = drop_skipped_records(stream, skips, plan.examples.unskipped_rule)
+    stream = drop_skipped_records(stream, skips, plan.examples.unskipped_rule if skips else None)
     if not request.deletions.ids:
         return stream
     from trilith.worker.stream.deleted_records import drop_deleted_records
