@@ -166,12 +166,13 @@ class _Verification:
             if parse_fencing_token(info.name) is not None:
                 self._run_check(info.name, partial(check_lease_file, self.location, info.name))
                 self.bytes += info.size
-        self._run_check(WITHDRAWALS, partial(read_withdrawals, self.location))
         self._run_check(IDENTITY, self._check_identity)
         self._run_check(DEFINITION, partial(read_definition, self.location))
         self._run_check(PARTITIONS, partial(read_partition_names, self.location))
         self._run_check(SERVING, partial(check_serving_record, self.location))
-        self._run_check(DELETIONS, partial(read_deletions, self.location))
+        for folder, read in ((WITHDRAWALS, read_withdrawals), (DELETIONS, read_deletions)):
+            if files := self.location.list(folder):
+                self._run_check(files[-1].name, partial(read, self.location))
 
     def verify_files(self, files: dict[str, int]) -> None:
         """Read and verify base snapshots and incremental change files. `files` maps names to sizes."""

@@ -5,6 +5,7 @@ import pytest
 
 from trilith.base.errors import CorruptFileError
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.verify import verify_store
 from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.withdrawals import Cause, ServedWithdrawals, WithdrawalChange, Withdrawals
 
@@ -51,3 +52,4 @@ def test_a_corrupt_file_is_an_error_rather_than_an_empty_list(tmp_path):
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(CorruptFileError, match="repeat the withdrawals"):
         read_withdrawals(location)
+    assert [tmp_path / problem.name for problem in verify_store(location).problems] == [path]
