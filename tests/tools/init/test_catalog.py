@@ -201,3 +201,17 @@ def test_a_past_event_without_a_user_lists_no_item():
     history = history_of(job_for(LOG + ",77,30/01/2024\n", catalog="items.csv"))
     [chunk] = history.read(history.partitions()[1], 0)
     assert (chunk.offsets.tolist(), chunk.skipped) == ([*range(18)], 1)
+
+
+def test_a_database_dump_without_a_log_gives_its_products():
+    Path("dump").mkdir()
+    tables = {
+        "shipments": ("carrier,city", [f"c{n % 3},t{n % 7}" for n in range(300)]),
+        "customers": ("id,city", [f"{n},t{n % 7}" for n in range(30)]),
+        "suppliers": ("id,city", [f"{n},t{n % 5}" for n in range(30)]),
+        "products": ("product_id,category", [f"p{n},c{n % 4}" for n in range(20)]),
+    }
+    for name, (header, rows) in tables.items():
+        Path(f"dump/{name}.csv").write_text("\n".join([header, *rows, ""]))
+    draft = draft_job("dump", Options(online=True))
+    assert (draft.data, draft.item) == ("dump/products.csv", "product_id")

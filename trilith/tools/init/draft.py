@@ -39,7 +39,7 @@ from trilith.tools.init.label import (
 from trilith.tools.init.leaks import detect_leak, single_column_auc
 from trilith.tools.init.log_and_catalog import draft_with_catalog, find_tables
 from trilith.tools.init.pairs import select_feature_crosses
-from trilith.tools.init.recommender import RecommenderDrafter
+from trilith.tools.init.recommender import ROLES, RecommenderDrafter, best_column_by_name
 from trilith.tools.init.sample import sample_data
 from trilith.tools.init.weight import counts_examples, has_count_name, has_count_values
 
@@ -54,6 +54,23 @@ _SLATES = word_set("impression request query search srch slate pageview display"
 # Hidden layers need about this many examples to beat a simpler model.
 _ENOUGH_FOR_LAYERS = 5_000
 _ENOUGH_OF_A_CLASS = 100
+
+
+def _draft_one_table(tables: Sequence[str], options: Options) -> Draft:
+    """Draft a job from the largest table, or else from the fullest list of items. Raises InitError."""
+    try:
+        return replace(draft_job(tables[0], options), data=tables[0])
+    except InitError:
+        catalogs = []
+        for table in tables[1:]:
+            with suppress(InitError):
+                draft = replace(draft_job(table, options), data=table)
+                item = profile_columns(draft.sample.records).get(str(draft.item))
+                if draft.label is None and item and best_column_by_name([item], ROLES["item"]):
+                    catalogs.append(draft)
+        if not catalogs:
+            raise
+        return max(catalogs, key=lambda draft: len(draft.features))
 
 
 def draft_job(path: str, options: Options) -> Draft:
@@ -80,9 +97,10 @@ def draft_job(path: str, options: Options) -> Draft:
                 ]
                 return replace(draft, notes=[*draft.notes, *notes])
         with suppress(InitError):
-            if (draft := draft_job(tables[0], options)).label is None:
-                note = f"only {tables[0]} is used, not {', '.join(tables[1:])}; to choose the files, give LOG --catalog FILE"
-                return replace(draft, data=tables[0], notes=[*draft.notes, note])
+            if (draft := _draft_one_table(tables, options)).label is None:
+                unused = [table for table in tables if table != draft.data]
+                note = f"only {draft.data} is used, not {', '.join(unused)}; to choose the files, give LOG --catalog FILE"
+                return replace(draft, notes=[*draft.notes, note])
     sample = sample_data(path, options.source)
     columns, item = profile_columns(sample.records), None
     if may_be_feed:

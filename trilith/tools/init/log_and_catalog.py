@@ -47,7 +47,11 @@ def find_tables(path: str, options: Options) -> list[str]:
         with suppress(SourceError):
             if len(DataFileFinder(pattern)()) == len(names):
                 tables.append(pattern)
-    return tables if len(tables) == len(groups) else []
+                continue
+        if not tables:
+            return []  # the largest table must stay whole
+        tables += names  # such as customers.csv and suppliers.csv
+    return tables
 
 
 def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -> Draft:
