@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import random
 import threading
+from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -13,9 +15,11 @@ from tests.conditions import until
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import FETCH, MockCluster, mock_cluster
 from tests.seeds import seed_of
+from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.kafka import consumer
 from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.identity import TopicIdentity
 from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
@@ -246,3 +250,16 @@ def test_unreadable_topic_is_not_reported_as_idle(cluster: MockCluster) -> None:
     for broker in cluster.brokers:
         cluster.start(broker)
     until(lambda: look() is None)
+
+
+def test_a_response_that_is_read_late_does_not_hide_a_later_outage(monkeypatch) -> None:
+    clock, response = ManualClock(), Future()
+    identity = TopicIdentity(KafkaTopic("127.0.0.1:1", "clicks"), clock)
+    monkeypatch.setattr(identity, "_request_topic_description", lambda: response)
+    clock.advance_s(5.0)
+    identity.check_topic_id()
+    response.set_result(SimpleNamespace(topic_id="a"))
+    responded_s = clock.monotonic_s()
+    clock.advance_s(0.5)
+    identity.check_topic_id()
+    assert identity.responded_s == responded_s

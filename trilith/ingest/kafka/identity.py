@@ -18,7 +18,8 @@ _EVERY_S, _CALL_TIMEOUT_S = 1.0, 10.0
 class TopicIdentity:
     """A non-blocking, thread-safe monitor that detects a recreated Kafka topic by its ID (Kafka 2.8+).
 
-    `is_another` is True if the ID has changed. `responded_s` is the time of the broker's last response.
+    `is_another` is True if the ID has changed. `responded_s` is when the last answered request was sent,
+    because a response may be read only after the broker has gone down.
     """
 
     def __init__(self, topic: KafkaTopic, clock: Clock) -> None:
@@ -30,7 +31,7 @@ class TopicIdentity:
         self._next_check_s = clock.monotonic_s()
         self._id: str | None = None
         self.is_another = False
-        self.responded_s = clock.monotonic_s()
+        self.responded_s = self._requested_s = clock.monotonic_s()
 
     @property
     def is_known(self) -> bool:
@@ -43,13 +44,14 @@ class TopicIdentity:
             if self._pending_request is not None and self._pending_request.done():
                 # Ignore errors here, because the consumer reports problems with the topic.
                 if self._pending_request.exception() is None:
-                    self.responded_s = self._clock.monotonic_s()
+                    self.responded_s = self._requested_s
                     if found := self._pending_request.result().topic_id:
                         self._id = self._id or str(found)
                         self.is_another |= str(found) != self._id
                 self._pending_request = None
             now_s = self._clock.monotonic_s()
             if self._pending_request is None and now_s >= self._next_check_s:
+                self._requested_s = now_s
                 self._next_check_s = now_s + _EVERY_S
                 self._pending_request = self._request_topic_description()
 
