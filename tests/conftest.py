@@ -15,6 +15,7 @@ from tests.home import use_temporary_home
 from tests.ports import refusing_address
 from tests.ray_cluster import cluster, end_jobs, shared_folder
 from tests.run import SEPARATE
+from tests.skips import fail_if_skipped
 from tests.unit_tier import guarded, is_unit_test
 from tests.unsynced import disable_fsync
 
@@ -75,12 +76,17 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Iterator[None]:
+    return fail_if_skipped((yield))
+
+
 _HAS_FAILED = pytest.StashKey[bool]()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
-    report = yield
+    report = fail_if_skipped((yield))
     item.stash[_HAS_FAILED] = item.stash.get(_HAS_FAILED, False) or report.failed
     return report
 

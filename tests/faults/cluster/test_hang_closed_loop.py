@@ -5,7 +5,6 @@ In make test-system it hangs once, in tests/cluster/fleet/ray/test_closed_loop.p
 
 from __future__ import annotations
 
-import os
 import random
 import threading
 import time
@@ -77,7 +76,7 @@ class Visitors:
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
-@pytest.mark.skipif("TRILITH_FAULTS" not in os.environ, reason="TRILITH_FAULTS=1 runs it")
+@pytest.mark.more
 def test_hangs_do_not_change_closed_loop_training(
     cluster: Cluster, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:

@@ -37,7 +37,7 @@ def _has_responded(world: World, more_than: int) -> bool:
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
-@pytest.mark.skipif("TRILITH_FAULTS" not in os.environ, reason="TRILITH_FAULTS=1 runs it")
+@pytest.mark.more
 def test_cluster_keeps_running_during_store_faults(
     cluster: Cluster, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
