@@ -86,11 +86,11 @@ def shop_in(folder, **serve):
 def test_withdrawals_outlive_a_pause_a_rollback_a_restart_and_an_export(tmp_path):
     with shop_in(tmp_path) as shop:
         target = shop.run.target
-        good = target.create_snapshot("good")
+        target.pause("training")
+        good = target.create_snapshot("good")  # unlike pause(), this waits until the workers stop
         checkpoint = open_checkpoint(
             shop.run.coordinator.plan, str(tmp_path / "store"), "good", print
         )
-        target.pause("training")
         shop.post("/v1/items/withdraw", {"items": ["i0", "i1"]})
         shop.post(ACTIONS, [{"item": "i2", "stock": 0}, {"item": "new"}])
         # The model has a later value than this update.

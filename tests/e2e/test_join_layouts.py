@@ -73,12 +73,24 @@ class Machines:
         produce(self.broker.servers, "impressions", [json.dumps(row).encode() for row in rows])
         self.shown += count
 
+    def read_all(self, process: JoinerProcess) -> None:
+        """Have a joiner join all impressions without a commit, however many chunks they arrive in."""
+
+        def has_joined_all() -> bool:
+            process.process_next_chunk()
+            is_read = process._inputs.positions["impressions"] == {"impressions/0": self.shown}
+            return is_read and not (process._pending or process.waiting_count)
+
+        process._committed_s = float("inf")
+        until(has_joined_all, "the joiner has joined all impressions")
+
     def join(self, process: JoinerProcess, count: int = 10) -> None:
-        """Send impressions, and have a joiner write its share of them."""
+        """Send impressions, and have a joiner write its share of them in one append."""
         before = process.counts.examples
         self.show(count)
-        until(lambda: process.process_next_chunk() and process.counts.examples > before)
+        self.read_all(process)
         process.commit()
+        assert process.counts.examples > before
 
     def examples(self) -> Counter[str]:
         view = KafkaSettings(columns=("request_id",), follow=False)
@@ -183,8 +195,8 @@ def test_paused_joiner_that_was_replaced_neither_writes_nor_resumes(
         with machines.joiner("b") as copy:
             machines.join(copy)
         machines.show(5)
-        monkeypatch.setattr(paused, "_committed_s", float("inf"))
-        until(lambda: paused.process_next_chunk() and paused.counts.examples == 15)
+        machines.read_all(paused)
+        assert paused.counts.examples == 15
         with pytest.raises(JoinStoreError, match="belongs to another joiner"):
             paused.commit()
     assert_rejected(machines, "a")
@@ -224,10 +236,11 @@ def outage(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
             if stops:
                 machines.broker.stop(stops.pop())
                 patch.setattr(sink, "_CALL_TIMEOUT_S", 0.1)
+                # The first start keeps the usual timeout, because a failure there is not retried.
+                monkeypatch.setattr(source, "_CALL_TIMEOUT_S", 1.0)
             append(own, *arguments)
 
     monkeypatch.setattr(KafkaSink, "append", append_to_stopped_broker)
-    monkeypatch.setattr(source, "_CALL_TIMEOUT_S", 1.0)
     monkeypatch.setattr(claim, "_EXPIRY_S", 3.0)
     monkeypatch.setattr(join_command, "_RETRY_S", 0.0)
     monkeypatch.setattr(closed_loop, "_PAUSE_S", 0.0)
@@ -268,6 +281,7 @@ def test_joiner_of_the_server_outlasts_an_outage(machines: Machines) -> None:
         until(lambda: any("no broker responds" in message for message in messages))
         machines.broker.start(machines.broker.brokers[0])
         until(lambda: server.join_status and not server.join_status.fault)
+        until(lambda: server.join_status.counts.examples == machines.shown)
     finally:
         server.close()
     assert machines.examples() == machines.expected()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -53,7 +54,9 @@ def test_job_resumes_unless_an_unread_message_was_deleted(
     skipping.resume({"clicks/0": 2_000}, None)
     assert resume(skipping, 2_000) == [*range(max(oldest, 2_000), 2_100)]
     warning = "clicks/0: skipping 1 messages that were deleted unread"
-    assert caplog.messages == ([warning] if oldest > 2_000 else [])
+    # Threads of earlier tests may still log that their brokers are gone.
+    logged = [record.message for record in caplog.records if record.thread == threading.get_ident()]
+    assert logged == ([warning] if oldest > 2_000 else [])
     source = open_source(broker)
     if oldest > 2_000:
         with pytest.raises(SourceError, match="at record 2000: the next 1 messages were deleted"):

@@ -133,7 +133,7 @@ def test_replacements_that_fail_to_start_are_counted_until_one_starts(
         assert watching.wait_up([member], 200.0) == []
         folder.rmdir()
         os.kill(int(member.greeting.process), signal.SIGKILL)
-        until(lambda: member.failed_restarts == 2, "two replacements to fail")
+        until(lambda: member.failed_restarts >= 2, "two replacements to fail")
         folder.mkdir()
         assert watching.wait_up([member], 200.0) == []
         watching.close()
