@@ -255,7 +255,7 @@ class ServingConfig:
         default=None,
     )
     impressions: ImpressionSettings | None = key(
-        "Logs the items shown to a stream. Requires the `events` section. If null, none are logged.",
+        "Logs the items shown to a stream. Requires `events` or `join.kafka`. If null, none are logged.",
         {"item": "item_id"},
         default=None,
     )

@@ -9,7 +9,7 @@ An example request (features are named after the job file's columns):
     "context":    {"user_id": {"int": 42}, "country": {"string": "SE"}},
     "candidates": [{"features": {"item_id": {"int": 7}, "tags": {"strings": {"values": ["a", "b"]}}}},
                    {"features": {"item_id": {"int": 8}}}]
-  }' 127.0.0.1:50051 trilith.serving.v1.Predict/Predict
+  }' 127.0.0.1:8500 trilith.serving.v1.Predict/Predict
 """
 
 import builtins

@@ -90,8 +90,8 @@ class PredictServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Recommend(self, request, context):
-        """Returns the top-k items among all that the model was trained on. Requires serve.recommend in the job file. The
-        status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
+        """Returns the top-k items among all that the model was trained on. The job must be a recommender or set
+        serve.recommend. The status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -9,7 +9,7 @@ An example request (features are named after the job file's columns):
     "context":    {"user_id": {"int": 42}, "country": {"string": "SE"}},
     "candidates": [{"features": {"item_id": {"int": 7}, "tags": {"strings": {"values": ["a", "b"]}}}},
                    {"features": {"item_id": {"int": 8}}}]
-  }' 127.0.0.1:50051 trilith.serving.v1.Predict/Predict
+  }' 127.0.0.1:8500 trilith.serving.v1.Predict/Predict
 """
 
 import abc
@@ -143,8 +143,8 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
     """
 
     Recommend: _PredictRecommendType
-    """Returns the top-k items among all that the model was trained on. Requires serve.recommend in the job file. The
-    status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
+    """Returns the top-k items among all that the model was trained on. The job must be a recommender or set
+    serve.recommend. The status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
     """
 
     GetItems: _PredictGetItemsType
@@ -212,8 +212,8 @@ class PredictServicer(metaclass=abc.ABCMeta):
         request: trilith.serving.predict_pb2.RecommendRequest,
         context: _ServicerContext,
     ) -> typing.Union[trilith.serving.predict_pb2.RecommendResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.RecommendResponse]]:
-        """Returns the top-k items among all that the model was trained on. Requires serve.recommend in the job file. The
-        status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
+        """Returns the top-k items among all that the model was trained on. The job must be a recommender or set
+        serve.recommend. The status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
         """
 
     @abc.abstractmethod

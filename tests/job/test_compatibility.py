@@ -82,6 +82,7 @@ statistics.of: [item]
 statistics.mean: [z]
 tables.*.initializer: {kind: zeros}
 tables.*.optimizer: {kind: kalman}
+train.floor: true
 train.grain: batch
 train.keep_adapting: true
 train.max_unusable: 0.5

@@ -315,6 +315,9 @@ IGNORED = {
     "regression, fake negatives, only non-logistic labels, bandit": {
         "statistics.stacking": "stacking needs the logistic loss, and no bandit",
     },
+    "regression, fake negatives, only non-logistic labels, bandit, recommender": {
+        "train.floor": "the floor needs the logistic loss, and no bandit, recommender or feed",
+    },
     "no downsampling": {"negatives.correction": "all negatives are kept"},
     "no stored attribute": {"features.*.max_values|truncate": "it needs attribute_of"},
     "no features.*.admission.after": {

@@ -128,7 +128,8 @@ class JoinSection(PydanticSection):
         "How to handle delayed labels. wait writes each example when its longest window ends. drop "
         "writes it after first_window and loses later labels. two_windows writes it after "
         "first_window, and again at the end if a label changed. fake_negatives writes a negative at "
-        "once and another example for each label that arrives; it needs a fake_negative loss.",
+        "once and another example for each label that arrives; it needs a fake_negative loss or the "
+        "joiner's weight column.",
         "two_windows",
         default="wait",
     )

@@ -90,7 +90,7 @@ class JobSettings(PydanticSection):
         default=None,
     )
     labels: tuple[HeadSection, ...] | None = key(
-        "Several labels that one deepfm model predicts together (multi-task learning). An example may "
+        "Several labels that one deepfm or torch model predicts together (multi-task learning). An example may "
         "lack some labels. The first label gives the headline metrics. If null, `label` is used.",
         [{"column": "click"}, {"column": "dwell_s", "loss": "weighted_logistic"}],
         min_length=2,

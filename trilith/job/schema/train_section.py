@@ -71,7 +71,8 @@ class TrainSection:
         default=None,
     )
     floor: bool | None = key(
-        "Shrink predictions toward the base rate while the model loses to it. null: on with default optimizers.",
+        "Shrink predictions toward the base rate while the model loses to it. Recommenders, feeds, bandits "
+        "and labels without the logistic loss have no floor. null: on with default optimizers.",
         False,
         default=None,
     )
@@ -171,8 +172,8 @@ class TrainSection:
     )
     max_drift_s: Duration | None = key(
         "How far a worker may run ahead of the slowest worker, in event time, without having to wait. "
-        "Raise it to read files of different days in parallel. Jobs with statistics, histories or a "
-        "label delay cannot set it. null: one minute.",
+        "Raise it to read files of different days in parallel. Recommenders and jobs with statistics, "
+        "histories, attributes, pair counts or a label delay cannot set it. null: one minute.",
         "1d",
         name="max_drift",
         default=None,
