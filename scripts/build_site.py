@@ -59,9 +59,11 @@ def is_tested_command(command: str) -> bool:
 def first_example_end(path: Path, page: str) -> int:
     """Return the offset at which the first example of the README, a tutorial or a guide ends, or 0 for any other page.
 
-    The first example consists of all code blocks before the first `##` heading that follows a code block.
+    The first example consists of all code blocks before the first `##` heading that follows a code block. The whole README is one example.
     """
-    has_example = path.parent.name in ("tutorials", "guides") or ROOT / path == ROOT / "README.md"
+    if ROOT / path == ROOT / "README.md":
+        return len(page)
+    has_example = path.parent.name in ("tutorials", "guides")
     if not has_example or not (first := _FENCE.search(page)):
         return 0
     prose = _FENCE.sub(lambda block: " " * len(block[0]), page)

@@ -1,6 +1,6 @@
 """Run the examples in the documentation.
 
-The test of a page runs the first example of the README, a tutorial or a guide, and then every other `$ trilith` command that uses a file of
+The test of a page runs the whole README or the first example of a tutorial or a guide, and then every other `$ trilith` command that uses a file of
 examples/. It works in a temporary folder with a copy of examples/, and replaces the page's ports with free ones.
 
 - A block whose first line is a comment with a file name is written to that file. Other Python blocks are executed, and must print
@@ -25,6 +25,7 @@ from io import StringIO
 from pathlib import Path
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from scripts.build_site import first_example_end, is_tested_command
@@ -167,6 +168,30 @@ def test_the_readme_starts_with_python_and_its_output() -> None:
     kind, _, shown = steps(Path("README.md"))[0]
     assert kind == "python"
     assert shown.startswith("Better than the base-rate baseline")
+
+
+def test_the_readme_test_includes_the_client_and_ps_admin() -> None:
+    tested = "\n".join(subject for _, subject, _ in steps(Path("README.md")))
+    for use in ("client.predict(", "ps-admin snapshot create", "ps-admin failover"):
+        assert use in tested
+
+
+def test_the_readme_has_the_ray_commands_of_the_cluster_config(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """These commands need AWS, so only the job runs here. tests/e2e/test_ray_up.py runs them on a local machine."""
+    config = text_of(Path("cluster/config.yaml"))
+    lines = re.findall(r"^ray .*", text_of(Path("README.md")), re.MULTILINE)
+    assert [line.split()[1] for line in lines] == ["get-auth-token", "up", "exec", "down"]
+    assert [line for line in lines if line not in config] == []
+
+    jobs = ROOT / yaml.safe_load(config)["file_mounts"]["~/trilith/jobs"]
+    shutil.copytree(jobs, tmp_path / "jobs")
+    monkeypatch.chdir(tmp_path)
+    on_head = shlex.split(lines[2])[-1]
+    local = re.sub("~/trilith/|s3://| --cluster auto", "", on_head)
+    run(f"{local} --max-examples 1000", ExitStack(), monkeypatch)
+    assert list(Path("BUCKET/synthetic/commits").iterdir())
 
 
 def test_first_job_serves_the_predict_requests_in_the_docs() -> None:
