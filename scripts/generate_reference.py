@@ -34,7 +34,7 @@ one key with an example, and [examples/](../../examples/) has complete job files
 file, and `trilith job schema` prints the JSON schema for your editor.
 
 - An unknown key is an error, and the message suggests the closest valid key.
-- A key whose default is `null` also accepts `null`, besides the type that is shown.
+- A key that is not marked as required and shows no default is optional. It defaults to `null`.
 - Write a **duration** as `250ms`, `30s`, `1h30m`, `7d`, `2w` or a number of seconds. Write a **size** as
   `500MB`, `20GiB` or a number of bytes.
 - `null` turns a setting off, unless the key's description says otherwise.
@@ -123,8 +123,15 @@ def job_file_page(sections: Sequence[ReferenceSection]) -> str:
         return _rank("", re.split(r"[.\[]", section.place)[0]) if section.place else -1
 
     lines = [_INTRODUCTION]
+    first_places: dict[str, str] = {}
     for section in sorted(sections, key=rank):
-        lines += _section(section)
+        for line in _section(section):
+            is_key = line.startswith("- **")
+            first = first_places.setdefault(line, section.place) if is_key else section.place
+            if first == section.place:
+                lines.append(line)
+            else:  # an earlier section has the same key, type, default and description
+                lines.append(f"- {line.split()[1]}: As in [{first}](#{_anchor(first)}).")
     return "\n".join(lines)
 
 
@@ -168,8 +175,9 @@ def _entry(key: ReferenceKey) -> str:
     example = f" Example: `{key.example}`" if needs_example and not has_default else ""
     if key.keys_at is not None:
         kind = f"[{kind}](#{_anchor(key.keys_at)})"
-    default = "required" if key.default is None else f"default `{key.default}`"
-    return f"- **`{key.name}`** ({kind}; {default}): {key.description}{example}"
+    if key.default != "null":
+        kind += "; required" if key.default is None else f"; default `{key.default}`"
+    return f"- **`{key.name}`** ({kind}): {key.description}{example}"
 
 
 def _anchor(place: str) -> str:
