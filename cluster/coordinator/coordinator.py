@@ -35,8 +35,9 @@ from trilith.cluster.coordinator.operation_tracker import OperationTracker
 from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.recovery import Recovery, adapt_plan_to_checkpoint, plan_recovery
-from trilith.cluster.coordinator.schedule import Schedule
+from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, Schedule
 from trilith.cluster.coordinator.standbys import Standbys
+from trilith.cluster.coordinator.status import shard_statuses
 from trilith.cluster.coordinator.store import NoStore
 from trilith.cluster.coordinator.stream_state import (
     describe_metric_resets,
@@ -51,6 +52,7 @@ from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.retired import load_retired_offsets
+from trilith.ps.stream import current_stream_stage
 from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
@@ -264,6 +266,8 @@ class Coordinator:
         if self.plan.store is None or job.fleet.replicas or has_standbys:
             # Otherwise only checkpoints need epochs, and they seal their own.
             threads["seal"] = self.schedule.run_seal_loop
+        if job.fleet.replicas and self.plan.serve.sync_interval_s > LONG_SYNC_INTERVAL_S:
+            threads["milestones"] = partial(self.schedule.milestone_loop, self._milestone)
         if self.history_switch is not None:
             threads["history"] = self.history_switch.run
         for name, run in threads.items():
@@ -271,6 +275,16 @@ class Coordinator:
             thread.start()
             self._threads.append(thread)
         job.lifecycle.woken.set()
+
+    def _milestone(self) -> object:
+        """Return a value that changes when the served weights become obsolete.
+
+        That happens when a shard gets a new leader or its first live batch, and when the history or the stream ends.
+        """
+        job = self.job
+        stages = [current_stream_stage(shard.positions) for shard in shard_statuses(self)]
+        routing = job.leaders.routing_table
+        return routing.version, stages.count("live"), job.ownership.is_in_history, self.is_finished
 
     def wait_for_leaders(self, timeout_s: float) -> None:
         """Wait until every shard has a leader. At job start, a damaged checkpoint is replaced by an older

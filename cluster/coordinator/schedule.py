@@ -29,6 +29,9 @@ _LEAST_PAUSE_S = 0.005
 _IDLE_SEAL_S = 1.2
 # Each purge pauses the workers and commits a checkpoint, so deletions are gathered for this long.
 _PURGE_S = 0.5
+# With a longer sync interval, milestones do not wait for the next model version.
+LONG_SYNC_INTERVAL_S = 5.0
+_MILESTONE_POLL_S = 0.5
 
 
 class IntervalTimer:
@@ -103,6 +106,15 @@ class Schedule:
             # itself.
             took_s = job.clock.monotonic_s() - began_s
             pause_s, seen = max(every_s - took_s, every_s / 2), checkpoints.seals
+
+    def milestone_loop(self, milestone: Callable[[], object]) -> None:
+        """Create an extra model version whenever the value of `milestone` changes."""
+        job, published = self._job, None
+        while not job.lifecycle.stopped.wait(_MILESTONE_POLL_S):
+            reached = milestone()
+            is_due = reached != published and job.leaders.has_all_leaders
+            if is_due and self._try_task(self._checkpoints.seal) is None:
+                published = reached
 
     def checkpoint_loop(self) -> None:
         """Commit checkpoints at the store's configured interval."""

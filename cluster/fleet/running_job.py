@@ -13,7 +13,7 @@ from trilith.base.errors import PsError
 from trilith.base.metrics import sum_records
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
-from trilith.cluster.coordinator.pace import shard_poll_interval_s
+from trilith.cluster.coordinator.pace import seal_interval_s, shard_poll_interval_s
 from trilith.cluster.coordinator.status import (
     live_worker_heartbeats,
     replica_heartbeats,
@@ -215,6 +215,7 @@ class RunningJob:
             underperformance=self._compare_with_baseline(status.shards),
             loop_problem=self._diagnose_closed_loop(),
             logged_share=1.0 if plan.serve.impressions is None else plan.serve.impressions.sample,
+            sync_interval_s=seal_interval_s(job.shard_count, plan.serve.sync_interval_s),
             evicts=plan.shards[0].evicts,
         )
 

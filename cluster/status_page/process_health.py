@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
-# Weights are usually under a second old, so this age means a stall rather than load.
+# An update usually arrives within a second, so this delay beyond the sync interval means a stall rather than load.
 _STALE_S = 10.0
 _LAGGING_EPOCHS = 20
 # During resharding and rollback, shards briefly have no leader.
@@ -140,7 +140,7 @@ def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
         if replica.status.last_error:
             text = f"Replica {replica.replica}: {replica.status.last_error}"
             yield Problem("warning", text, kind="following")
-    stale_s = _max_staleness_s(job.status, ready)
+    stale_s = _max_staleness_s(job, ready)
     if stale_s is not None:
         yield Problem(
             "bad",
@@ -170,12 +170,14 @@ def describe_pinned_versions(status: JobStatus, replicas: Sequence[ReplicaHeartb
     return f"{text}; they have not all reverted, so they may serve updates from bad data"
 
 
-def _max_staleness_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | None:
+def _max_staleness_s(job: JobSnapshot, ready: Sequence[ReplicaHeartbeat]) -> float | None:
     """Return the age in seconds of the stalest replica's weights, or None if no replica is stale."""
+    status = job.status
     # If another model is promoted, the job's own weights are not served.
     if status.phase not in _PUBLISHING or not is_own_model_live(status):
         return None
-    stale = [replica for replica in ready if (replica.status.age_s or 0.0) > _STALE_S]
+    limit_s = job.sync_interval_s + _STALE_S
+    stale = [replica for replica in ready if (replica.status.age_s or 0.0) > limit_s]
     if status.phase == "finished":
         # After training ends, old weights are fine if they are the final ones.
         stale = [replica for replica in stale if _is_behind_shards(replica, status)]

@@ -57,6 +57,7 @@ class JobSnapshot:
     lately: RequestCounts = field(default_factory=RequestCounts)
     underperformance: Underperformance | None = None
     loop_problem: LoopProblem | None = None
+    sync_interval_s: float = 0.0
     evicts: bool = False  # if so, full shards are intended
     logged_share: float = 1.0  # of the requests; actions on the others match no impression
     is_resumed: bool = False  # if so, the counts include earlier runs

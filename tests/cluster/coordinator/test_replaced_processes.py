@@ -57,7 +57,7 @@ def test_a_replica_drops_the_unpublished_updates_of_a_lost_leader(
     make_world: Callable[..., World],
 ) -> None:
     """The leader's snapshot had them, and its successor starts from the same version without them."""
-    world = make_world(shards=1, replicas=1, checkpoint_every_s=NEVER_S, sync_interval_s=20.0)
+    world = make_world(shards=1, replicas=1, checkpoint_every_s=NEVER_S, sync_interval_s=5.0)
     lengths = world.stream.lengths
     world.stream.limit = 10
     world.start()
@@ -66,6 +66,7 @@ def test_a_replica_drops_the_unpublished_updates_of_a_lost_leader(
     world.restart(instance)
     world.scheduler.sleep(2.0)
     assert served_counts(instance.program.replica, lengths)
+    assert world.coordinator.checkpoints.seals == 0
     world.stream.limit = 0
     world.restart(world.leader(0))
     world.until(lambda: served_counts(instance.program.replica, lengths) == {}, "it has reloaded")
