@@ -12,6 +12,7 @@ INSTALLED_TEST := $(VENV)/.installed-test
 INSTALLED_DEV := $(VENV)/.installed-dev
 PANDAS := $(VENV)/pandas
 CLOUDS := $(VENV)/clouds
+NODE := $(VENV)/node
 MUTATION := $(VENV)/mutation
 INSTALLED_TORCH := $(VENV)/.installed-torch
 # Benchmarks and experiments have separate environments because they need pandas (see below).
@@ -41,7 +42,7 @@ help:
 	@echo "make constraints  Pin the newest versions of all development packages in constraints.txt"
 	@echo "make format       Format the code and apply ruff's automatic fixes"
 	@echo "make stubs        Regenerate the committed gRPC stubs from proto/"
-	@echo "make reference    Regenerate the job file, compatibility and command references, and the Grafana dashboard"
+	@echo "make reference    Regenerate the job file, compatibility, command and gRPC references, and the Grafana dashboard"
 	@echo "make wheel        Build dist/*.whl with compiled kernels, for other machines and images"
 	@echo "make recipes      Test cluster/deploy/ as root: build and run the image, and apply the Kubernetes manifests"
 	@echo "make smoke        Test the wheel with its oldest dependencies, and with its newest on a second Python"
@@ -74,6 +75,13 @@ $(CLOUDS): $(INSTALLED_DEV)
 		$(BIN)/python -m pip install --quiet --constraint constraints.txt --target $@ gcsfs adlfs
 	touch $@
 
+# The packages of the Node.js client. Without npm, its test is skipped.
+$(NODE): examples/node/package.json examples/node/package-lock.json | $(INSTALLED)
+	rm -rf $@
+	if command -v npm >/dev/null; then \
+		mkdir $@ && cp $^ $@ && npm ci --prefix $@ --ignore-scripts --no-audit --no-fund || { rm -rf $@; exit 1; }; \
+	fi
+
 # Only make mutation needs these. Cosmic Ray's other dependencies serve its own runner, which is not used.
 $(MUTATION): $(INSTALLED_DEV)
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ \
@@ -102,7 +110,7 @@ demo: $(INSTALLED)
 test: $(INSTALLED_TEST)
 	$(BIN)/python -m tests.run quick
 
-test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) $(CLOUDS) kernels
+test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) $(CLOUDS) $(NODE) kernels
 	$(BIN)/python -m tests.run system
 
 # Precompile the kernels that make test-system uses most.
