@@ -183,7 +183,11 @@ def source_files() -> Iterator[Path]:
         for file in (ROOT / folder).rglob("*"):
             path = file.relative_to(ROOT)
             is_text = file.suffix in suffixes or file.name == "Containerfile"
-            if is_text and not path.is_relative_to("tests/released"):
+            if (
+                is_text
+                and "node_modules" not in path.parts
+                and not path.is_relative_to("tests/released")
+            ):
                 yield path
 
 

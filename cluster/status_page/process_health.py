@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.reports import Problem
 from trilith.cluster.status_page.trainers import is_own_model_live
+from trilith.ps.stream import current_stream_stage
 from trilith.worker.metrics.progress import CATCHING_UP
 
 if TYPE_CHECKING:
@@ -181,11 +182,16 @@ def _max_staleness_s(job: JobSnapshot, ready: Sequence[ReplicaHeartbeat]) -> flo
     if status.phase == "finished":
         # After training ends, old weights are fine if they are the final ones.
         stale = [replica for replica in stale if _is_behind_shards(replica, status)]
+    elif any(current_stream_stage(shard.positions) == "history" for shard in status.shards):
+        # Until the first live record, the age is that of the history, and says nothing about a replica.
+        stale = [
+            replica for replica in stale if _is_behind_shards(replica, status, _LAGGING_EPOCHS)
+        ]
     return max((replica.status.age_s or 0.0 for replica in stale), default=None)
 
 
-def _is_behind_shards(replica: ReplicaHeartbeat, status: JobStatus) -> bool:
-    sealed = {shard.shard: shard.epoch for shard in status.shards}
+def _is_behind_shards(replica: ReplicaHeartbeat, status: JobStatus, tolerance: int = 0) -> bool:
+    sealed = {shard.shard: shard.epoch - tolerance for shard in status.shards}
     return any(epoch < sealed.get(shard, 0) for shard, epoch in enumerate(replica.status.epochs))
 
 

@@ -14,6 +14,7 @@ from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.status import JoinStatus
 from trilith.ps.block.block import Cursor
+from trilith.ps.stream import stage_partition_name
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
 from trilith.worker.metrics.progress import HistoryProgress
@@ -180,6 +181,21 @@ def test_stale_weights_are_not_a_problem_without_new_training() -> None:
     sealed = [replace(shard, epoch=shard.epoch + 1) for shard in WELL.status.shards]
     [problem] = find_problems(replace(finished, status=replace(finished.status, shards=sealed)))
     assert "42 s old" in problem.text
+
+
+@pytest.mark.parametrize(
+    ("stage", "lag", "kinds"),
+    [("history", 2, []), ("history", 30, ["weights"]), ("live", 2, ["weights"])],
+)
+def test_an_old_history_is_no_fault_before_the_first_live_record(stage, lag, kinds) -> None:
+    epoch = max(WELL.replicas[0].status.epochs) + lag
+    positions = {stage_partition_name(stage, 1, "p"): 10}
+    shards = [
+        replace(shard, positions=positions, epoch=epoch, standby_epoch=epoch)
+        for shard in WELL.status.shards
+    ]
+    job = with_stale_replicas(replace(WELL, status=replace(WELL.status, shards=shards)))
+    assert [problem.kind for problem in find_problems(job)] == kinds
 
 
 def test_backfilling_job_still_reports_leaderless_shards() -> None:
