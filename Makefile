@@ -26,10 +26,11 @@ TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 # Tests start hundreds of processes. Without cached bytecode, each spends 1.5 s compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-system kernels faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
+.PHONY: help demo demo-cluster test test-system kernels faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
 
 help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
+	@echo "make demo-cluster Run the demo on a private Ray cluster, and kill a shard's process"
 	@echo "make test         Test the main job, from a stream to a served prediction, in about three minutes"
 	@echo "make test-system  Run all other tests, in about an hour: unit tests, Ray, browser, Kafka, S3, kills, other languages"
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
@@ -106,6 +107,9 @@ $(BENCH)/.installed $(EXPERIMENTS)/.installed: $(INSTALLED)
 
 demo: $(INSTALLED)
 	$(BIN)/trilith demo --out runs/demo
+
+demo-cluster: $(INSTALLED)
+	$(BIN)/trilith demo --cluster local --seconds 30 --out runs/demo-cluster
 
 test: $(INSTALLED_TEST)
 	$(BIN)/python -m tests.run quick

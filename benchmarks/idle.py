@@ -3,7 +3,7 @@
     python -m benchmarks.idle [--quick] [--threads] [--json FILE]      (Linux; needs the bench extra)
 
 The job is a closed loop with DeepFM, statistics, two shards, two workers and two replicas. It runs on one Ray node that is
-started as in docs/guides/cluster.md, with cluster/ray.env. The job's cores include the attached command, and Ray's threads
+started by `ray start`, with cluster/ray.env. The job's cores include the attached command, and Ray's threads
 inside the job's processes.
 """
 

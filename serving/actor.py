@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.serving.heartbeat import ReplicaHeartbeat
+    from trilith.serving.replica.replica import SyncState
     from trilith.serving.replica_process import ReplicaProcess
 
 
@@ -35,3 +36,6 @@ class ReplicaActor:
 
     def hello(self) -> ReplicaHeartbeat:
         return self._process.hello()
+
+    def sync_state(self) -> SyncState:
+        return self._process.replica.sync_state()

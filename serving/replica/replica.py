@@ -70,6 +70,15 @@ class SyncTotals:
 
 
 @dataclass(frozen=True, slots=True)
+class SyncState:
+    """A replica's model version, its updates so far, and the staleness of each shard's latest update."""
+
+    version: ModelVersion
+    totals: SyncTotals
+    staleness_s: dict[int, float]
+
+
+@dataclass(frozen=True, slots=True)
 class _PublishedState:
     """The weights and version that readers see. The object is replaced atomically after each update."""
 
@@ -203,6 +212,9 @@ class Replica:
     def staleness_by_shard(self) -> dict[int, float]:
         """Return each shard's latest delay in seconds from reading an example to serving its update."""
         return self._window.staleness_by_shard()
+
+    def sync_state(self) -> SyncState:
+        return SyncState(self.version(), self.synced, self.staleness_by_shard())
 
     def stats(self) -> ReplicaStats:
         published = self._published

@@ -1,9 +1,9 @@
-"""The `trilith demo` command: catch up on a synthetic history, then serve and train live, in one process."""
+"""The `trilith demo` command: catch up on a synthetic history, then serve and train live."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -13,10 +13,10 @@ from trilith.cli.output_files import is_foreign_file, write_output
 from trilith.cli.report_file import REPORT_SIGNATURE
 
 if TYPE_CHECKING:
-    import threading
     from collections.abc import Mapping
 
     from trilith.cli.reporter import Reporter
+    from trilith.cli.signals import StopOnSignal
     from trilith.demo.run import DemoResult
     from trilith.demo.summary import Number
     from trilith.worker.metrics.progress import RunProgress
@@ -44,6 +44,10 @@ def demo(
     out: Annotated[Path, typer.Option(help="Folder for the summary and report.")] = Path(
         "runs/demo"
     ),
+    cluster: Annotated[
+        Literal["local"] | None,
+        typer.Option(help="Run two shards, two workers and two replicas on a private Ray cluster."),
+    ] = None,
     plain: Plain = False,
     quiet: Quiet = False,
 ) -> None:
@@ -58,14 +62,17 @@ def demo(
     Examples:
       trilith demo
       trilith demo --seconds 5 --out runs/short
+      trilith demo --cluster local --seconds 600
     """
     events = history or round(_HISTORY_EVENTS * min(1.0, seconds / _SECONDS))
     with exit_on_error("demo"):
-        code = _run_demo(seconds, events, out, plain=plain, quiet=quiet)
+        code = _run_demo(seconds, events, out, cluster, plain=plain, quiet=quiet)
     raise typer.Exit(code)
 
 
-def _run_demo(seconds: float, events: int, out: Path, *, plain: bool, quiet: bool) -> int:
+def _run_demo(
+    seconds: float, events: int, out: Path, cluster: str | None, *, plain: bool, quiet: bool
+) -> int:
     from tempfile import TemporaryDirectory
 
     from trilith.cli.reporter import open_reporter
@@ -78,7 +85,9 @@ def _run_demo(seconds: float, events: int, out: Path, *, plain: bool, quiet: boo
     quarantine.unlink(missing_ok=True)  # do not append to an earlier run's file
     with StopOnSignal() as signals, TemporaryDirectory(prefix="trilith-demo-") as folder:
         with open_reporter("demo", plain=plain, quiet=quiet) as reporter:
-            seen = _run_phases(seconds, events, Path(folder), quarantine, reporter, signals.stop)
+            seen = _run_phases(
+                seconds, events, Path(folder), quarantine, reporter, signals, cluster
+            )
             reporter.show_step("writing the report")
             summary = summarize(seen)
             report = _write_results(out, seen, summary)
@@ -94,7 +103,8 @@ def _run_phases(
     folder: Path,
     quarantine: Path,
     reporter: Reporter,
-    stop: threading.Event,
+    signals: StopOnSignal,
+    cluster: str | None,
 ) -> DemoResult:
     from dataclasses import replace
     from itertools import count
@@ -105,7 +115,7 @@ def _run_phases(
     from trilith.base.units import RoutineMessage
     from trilith.cli.run_setup import compile_kernels
     from trilith.demo.history import History, write_history
-    from trilith.demo.job import demo_plan
+    from trilith.demo.job import demo_cluster_job, demo_plan
     from trilith.demo.run import Demo
     from trilith.demo.site import ClickModel
 
@@ -126,15 +136,26 @@ def _run_phases(
         plan = demo_plan(folder, history)
         plan = replace(plan, train=replace(plan.train, quarantine=quarantine))
         compile_kernels(plan, reporter)
-    return Demo(
+    phases = Demo(
         history,
         taste,
         clock=SystemClock(),
-        stop=stop,
+        stop=signals.stop,
         on_phase=show_phase,
         on_progress=show_progress,
         notify=reporter.notify,
-    ).run(plan, folder, seconds)
+    )
+    if cluster is None or signals.stop.is_set():
+        return phases.run(plan, folder, seconds)
+    from trilith.cluster.fleet.ray.launch import launch_job
+    from trilith.ps.store.resume import ResumeSpec
+
+    show_phase("Start Ray, with two shards, two workers and two replicas")
+    job = demo_cluster_job(folder, history)
+    with launch_job(
+        job, cluster, wanted=ResumeSpec(), notify=reporter.notify, step=reporter.show_step
+    ) as run:
+        return phases.run(plan, folder, seconds, run)
 
 
 def _prepare_output_folder(out: Path) -> None:

@@ -30,7 +30,8 @@ Address = Annotated[
     typer.Option(
         "--cluster",
         metavar="ADDRESS",
-        help="Run on this Ray cluster: auto (the local one), HOST:PORT or ray://HOST:PORT.",
+        help="Run on this Ray cluster: local (a private one for this command), auto (the running one), "
+        "HOST:PORT or ray://HOST:PORT.",
         rich_help_panel=_PANEL,
     ),
 ]
@@ -77,7 +78,7 @@ def reject_cluster_options(**numbers: object) -> None:
     given = [f"--{name.replace('_', '-')}" for name, value in numbers.items() if value]
     if given:
         raise typer.BadParameter(
-            f"{', '.join(given)} can only be used on a cluster; add --cluster auto, or set it in the "
+            f"{', '.join(given)} can only be used on a cluster; add --cluster auto or local, or set it in the "
             "job file"
         )
 
@@ -103,7 +104,7 @@ def train_on_cluster(
             report.record(progress)
 
         poll = run.monitor(signals.stop, report_progress)
-        if _detach_on_hangup(run, signals, plan):
+        if _detach_on_hangup(run, signals, plan, options.address):
             return signals.exit_code
         if not run.has_begun:
             reporter.notify(
@@ -131,6 +132,10 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
     """Train and serve on a cluster until a signal arrives or another command replaces the job."""
     from trilith.cluster.errors import ReplacedError
 
+    if replace and options.address == "local":
+        raise typer.BadParameter(
+            "--cluster local starts a new cluster, which has no job to replace; leave out --replace"
+        )
     plan = job.config()
     with (
         _ignoring_sighup(),
@@ -139,7 +144,7 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
         _warn_if_loopback(plan, reporter)
         try:
             poll = run.monitor(signals.stop, reporter.show_progress, hold=True)
-            if _detach_on_hangup(run, signals, plan):
+            if _detach_on_hangup(run, signals, plan, options.address):
                 return
             if not run.has_begun:
                 reporter.notify(
@@ -158,9 +163,11 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
     _raise_if_failed(None if poll is None else poll.failure, outcome)
 
 
-def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: JobConfig) -> bool:
+def _detach_on_hangup(
+    run: ClusterRun, signals: StopOnSignal, plan: JobConfig, address: str
+) -> bool:
     """If SIGHUP arrived, leave a serving job running on the cluster and return True."""
-    if signals.signal != signal.SIGHUP or not plan.cluster.replicas:
+    if signals.signal != signal.SIGHUP or not plan.cluster.replicas or address == "local":
         return False
     run.detach()
     return True

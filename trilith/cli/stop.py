@@ -18,7 +18,7 @@ def stop(
         typer.Option(
             "--cluster",
             metavar="ADDRESS",
-            help="The job's Ray cluster: auto (the local one), HOST:PORT or ray://HOST:PORT.",
+            help="The job's Ray cluster: auto (the running one), HOST:PORT or ray://HOST:PORT.",
         ),
     ] = "auto",
 ) -> None:

@@ -93,6 +93,7 @@ def train(
       trilith train my-job.yaml --predictions runs/predictions.parquet
       trilith train my-job.yaml --store runs/my-job/store --from 120
       trilith train my-job.yaml --store runs/tuesday/store --init-from runs/monday/store
+      trilith train my-job.yaml --cluster local --workers 2
       trilith train my-job.yaml --cluster auto --shards 4 --standbys 1 --workers 8
     """
     numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}

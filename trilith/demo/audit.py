@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.demo.history import FILE
-from trilith.demo.loop import stage_records
+from trilith.demo.loop import stage_offsets, stage_records
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import COUNTER, NOT, SHOWN, counting_mode_mask
 from trilith.model.columns.numbers import parse_numbers
@@ -61,10 +61,10 @@ def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
     manifest = CheckpointCatalog(location).newest_intact()
     if manifest is None or manifest.skips:
         return None
-    [shard] = restore_shards(location, manifest, plan.shards)
+    [shard] = restore_shards(location, manifest, plan.shards, shards=1)
     named = {feature.name: feature for feature in features.fid_features}
     past_users, past_items = _read_history(folder, stage_records(manifest.positions, "history"))
-    live = _read_live(folder, stage_records(manifest.positions, "live"))
+    live = _read_live(folder, stage_offsets(manifest.positions, "live"))
     users = np.concatenate([past_users, live[NOT][:, 0]])
     items, views = np.unique(np.concatenate([past_items, live[SHOWN][:, 1]]), return_counts=True)
     slot, rows = named["item"].slot, shard.table(features.statistics.table).export()
@@ -96,12 +96,12 @@ def _read_history(folder: Path, end: int) -> tuple[I64, I64]:
     return table["user"].to_numpy()[:end], table["item"].to_numpy()[:end]
 
 
-def _read_live(folder: Path, end: int) -> dict[str, I64]:
-    """Return the user, item and click, int64[n, 3], of the examples (NOT) and views (SHOWN) before `end`."""
+def _read_live(folder: Path, ends: dict[str, int]) -> dict[str, I64]:
+    """Return the user, item and click, int64[n, 3], of the examples (NOT) and views (SHOWN) before `ends`."""
     names = ("user", "item", "click")
     found = {kind: [np.empty((0, len(names)), np.int64)] for kind in (NOT, SHOWN)}
     source = LogSource(folder / "events" / "examples", [*names, COUNTER], follow=False)
-    for partition in source.partitions() if end else ():  # one worker has one partition
+    for partition, end in ends.items():
         for chunk in source.read(partition, 0):
             for kind, parts in found.items():
                 if (rows := (chunk.offsets < end) & counting_mode_mask(chunk.columns, kind)).any():

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import socket
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+from trilith.cluster.errors import RunError
+from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
 
@@ -67,14 +72,39 @@ join:                                            # impressions + clicks -> examp
 store: {url: store, checkpoint_every: 2s}        # a killed shard is restored from here
 """
 
+CLUSTER_JOB_TEXT = (
+    JOB_TEXT.replace("train:\n", "train:\n  active_workers: all\n").replace(
+        '"127.0.0.1:0"', '"127.0.0.1:${EVENTS_PORT}"'
+    )
+    + "\ncluster: {shards: 2, standbys: 0, workers: 2}\n"
+)
+_FILE_NAME = "the demo's job file"
+
 
 def demo_plan(folder: Path, history: History) -> Plan:
     """Return the plan of a job in `folder`, which must already hold the history."""
-    variables = {
-        "HISTORY_END": datetime.fromtimestamp(history.end_us / 1e6, UTC).isoformat(),
-        "BATCH_SIZE": str(min(_LARGEST_BATCH, history.events // _LEAST_BATCHES)),
-    }
-    job = parse_job(JOB_TEXT, file="the demo's job file", folder=folder, environment=variables)
+    job = parse_job(JOB_TEXT, file=_FILE_NAME, folder=folder, environment=_variables(history))
     plan = resolve_plan(job, follow=True)
     # Served scores assume the first position. Like the oracle, the metrics must use the actual position.
     return replace(plan, examples=replace(plan.examples, served=None))
+
+
+def demo_cluster_job(folder: Path, history: History) -> JobText:
+    """Return the same job with two shards and two workers."""
+    variables = (*_variables(history).items(), ("EVENTS_PORT", str(_free_port())))
+    return JobText("demo", CLUSTER_JOB_TEXT, _FILE_NAME, str(folder), variables, serve=True)
+
+
+def _free_port() -> int:
+    """Return a free port below the range from which the system gives Ray its ports."""
+    for port in range(20_000 + os.getpid() % 10_000, 32_000):
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    raise RunError("no port on 127.0.0.1 is free for the demo's events service")
+
+
+def _variables(history: History) -> dict[str, str]:
+    return {
+        "HISTORY_END": datetime.fromtimestamp(history.end_us / 1e6, UTC).isoformat(),
+        "BATCH_SIZE": str(min(_LARGEST_BATCH, history.events // _LEAST_BATCHES)),
+    }

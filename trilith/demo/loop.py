@@ -10,21 +10,20 @@ from trilith.ps.stream import parse_stage_partition
 
 if TYPE_CHECKING:
     from trilith.ps.stream import Positions, Stage
-    from trilith.serving.replica.freshness import ShardVersion
-    from trilith.serving.replica.replica import Replica
+    from trilith.serving.replica.replica import SyncState
 
 
 class DemoLoop(Loop):
     """A Loop that exposes the progress of its only shard and its replicas, and can kill the shard."""
 
-    @property
-    def replicas(self) -> list[Replica]:
-        return [process.replica for process in self._run.fleet.replica_processes]
+    poll_s = 0.02
+    visits_per_s = 500.0
 
-    @property
-    def served(self) -> list[ShardVersion]:
-        """The version of the shard that each replica serves."""
-        return [replica.version().shards[0] for replica in self.replicas]
+    def sync_state(self, replica: int) -> SyncState:
+        return self._run.fleet.replica_processes[replica].replica.sync_state()
+
+    def instructions(self) -> list[str]:
+        return [f"serving on {self.address}; ps-admin reaches the job at {self.admin_address}"]
 
     def raise_if_failed(self) -> None:
         self._raise_if_failed()
@@ -60,5 +59,10 @@ class DemoLoop(Loop):
 
 def stage_records(positions: Positions, stage: Stage) -> int:
     """Return the sum of the offsets of a stage's partitions."""
+    return sum(stage_offsets(positions, stage).values())
+
+
+def stage_offsets(positions: Positions, stage: Stage) -> dict[str, int]:
+    """Return the offsets of a stage's partitions, by their names in the stage's source."""
     named = ((parse_stage_partition(name), offset) for name, offset in positions.items())
-    return sum(offset for parsed, offset in named if parsed is not None and parsed[0] == stage)
+    return {parsed[2]: offset for parsed, offset in named if parsed and parsed[0] == stage}

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING
 
 from trilith.demo.findings import NEXT_STEPS, finding_tiles, headline
-from trilith.demo.job import JOB_TEXT
+from trilith.demo.job import CLUSTER_JOB_TEXT, JOB_TEXT
 from trilith.demo.plots import demo_plots
 from trilith.demo.run import SPEED
 from trilith.tools.report.page import DataTable, Page
@@ -33,5 +33,8 @@ def demo_page(seen: DemoResult, summary: Mapping[str, Number], machine: str) -> 
         plots=demo_plots(seen),
         tables=(DataTable("What to try next", "", ("",), steps),),
         metrics=(),
-        sources=(("The job file", JOB_TEXT), ("summary.json", json.dumps(summary, indent=2))),
+        sources=(
+            ("The job file", CLUSTER_JOB_TEXT if seen.on_cluster else JOB_TEXT),
+            ("summary.json", json.dumps(summary, indent=2)),
+        ),
     )

@@ -23,11 +23,14 @@ if TYPE_CHECKING:
 
     from trilith.api.model import Model
     from trilith.base.clock import Clock
+    from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.demo.audit import Audit
+    from trilith.demo.cluster_loop import ClusterLoop
     from trilith.demo.earnings import Earnings
     from trilith.demo.history import History
     from trilith.demo.site import ClickModel, TimedResponse
     from trilith.job.plan import Plan
+    from trilith.serving.replica.freshness import ShardVersion
     from trilith.worker.metrics.progress import RunProgress
 
 # Six minutes of event time pass per second, so the site replaces half of its items within 15 s.
@@ -36,7 +39,6 @@ SPEED = 360.0
 _DOWN_S, _UNSAVED_S = 1.0, 0.75
 # Each step takes a few seconds at most, so only a stalled job reaches this limit.
 _STEP_TIMEOUT_S = 120.0
-_POLL_S = 0.02
 
 
 class Sync(NamedTuple):
@@ -86,6 +88,7 @@ class DemoResult:
     outage: Outage | None = None
     audit: Audit | None = None
     earnings: Earnings | None = None
+    on_cluster: bool = False
 
     def live_syncs(self, *, with_outage: bool = True) -> list[Sync]:
         """Return the syncs since the site went live, optionally without those that the outage delayed."""
@@ -106,7 +109,7 @@ class _StoppedError(Exception):
 class Demo:
     """One run of the demo. Each phase waits for a condition, so a slow machine only takes longer."""
 
-    _loop: DemoLoop
+    _loop: DemoLoop | ClusterLoop
     _result: DemoResult
     _began_s: float
 
@@ -125,31 +128,32 @@ class Demo:
         self._history, self._taste, self._clock, self._stop = history, taste, clock, stop
         self._on_phase, self._on_progress, self._notify = on_phase, on_progress, notify
 
-    def run(self, plan: Plan, folder: Path, seconds: float) -> DemoResult:
+    def run(
+        self, plan: Plan, folder: Path, seconds: float, cluster: ClusterRun | None = None
+    ) -> DemoResult:
         """Train on the history, and then serve the site for at least `seconds`, or until `stop` is set.
 
-        `folder` is the one given to demo_plan(). Raises the errors of Loop, and RunError if the job stalls.
+        `folder` is the one given to demo_plan(). `cluster` is the job, if it runs on Ray.
+        Raises the errors of Loop, and RunError if the job stalls.
         """
         history = self._history
         frozen: Model | None = None
         self._result = result = DemoResult(
-            history.events, Comparison(self._clock, self._taste), plan.serve.replicas
+            history.events,
+            Comparison(self._clock, self._taste),
+            plan.serve.replicas,
+            on_cluster=cluster is not None,
         )
         self._on_phase("Catch up on the history")
-        with DemoLoop(
-            plan,
-            on_progress=self._record_progress,
-            on_batch=result.comparison.observe,
-            say=self._notify,
-        ) as self._loop:
+        with self._open_loop(plan, cluster) as self._loop:
             self._began_s = self._clock.monotonic_s()
-            self._notify(AddressMessage(f"status page: {self._loop.page_url}"))
             site = Site(
                 self._loop,
                 self._clock,
                 self._taste,
                 start_us=history.end_us,
                 speed=SPEED,
+                per_s=self._loop.visits_per_s,
                 draw_users=history.draw_live_users,
             )
             try:
@@ -165,6 +169,24 @@ class Demo:
         result.earnings = compute_earnings(site.visits, self._taste, frozen)
         return result
 
+    def _open_loop(self, plan: Plan, cluster: ClusterRun | None) -> DemoLoop | ClusterLoop:
+        if cluster is not None:
+            from trilith.demo.cluster_loop import ClusterLoop
+
+            return ClusterLoop(cluster, self._record_progress)
+        loop = DemoLoop(
+            plan,
+            on_progress=self._record_progress,
+            on_batch=self._result.comparison.observe,
+            say=self._notify,
+        )
+        self._notify(AddressMessage(f"status page: {loop.page_url}"))
+        return loop
+
+    def _served(self) -> list[ShardVersion]:
+        """Return the version of shard 0 that each replica serves."""
+        return [self._loop.sync_state(n).version.shards[0] for n in range(self._result.replicas)]
+
     def _catch_up(self) -> None:
         loop, events = self._loop, self._history.events
 
@@ -176,19 +198,21 @@ class Demo:
         self._result.caught_up_s = self._now_s()
         self._wait_until(lambda: loop.saved_records("history") >= events, "a checkpoint")
         epoch = loop.progress.saved_epoch or 0
-        self._wait_until(lambda: all(v.epoch >= epoch for v in loop.served), "a sync")
+        self._wait_until(lambda: all(v.epoch >= epoch for v in self._served()), "a sync")
         self._record_sync()
 
     def _serve(self, site: Site, seconds: float) -> None:
         loop = self._loop
         self._on_phase("Go live: serve the site, train on its clicks, and add its new items")
-        addresses = f"serving on {loop.address}; ps-admin reaches the job at {loop.admin_address}"
-        self._notify(AddressMessage(addresses))
+        for line in loop.instructions():
+            self._notify(AddressMessage(line))
         self._result.history_rows = loop.progress.rows
         self._result.live_s = live_s = self._now_s()
         site.start(live_s)
         self._wait_s(0.3 * seconds)
-        self._wait_until(lambda: bool(self._result.comparison.seconds), "the first live examples")
+        self._wait_until(
+            lambda: loop.progress.examples > self._history.events, "the first live examples"
+        )
         self._result.outage = self._kill_shard(min(_DOWN_S, 0.1 * seconds))
         self._wait_s(max(live_s + seconds - self._now_s(), 0.15 * seconds))
 
@@ -202,19 +226,19 @@ class Demo:
             lambda: loop.applied_records("live") > loop.saved_records("live"), "new examples"
         )
         self._on_phase("Kill the shard, while the replicas keep serving")
-        old = max(version.generation for version in loop.served)
+        old = max(version.generation for version in self._served())
         killed_s, had = self._now_s(), loop.kill_shard()
         try:
             self._wait_s(down_s)
             # No checkpoint can be taken while the shard is down.
-            lost = had - loop.saved_records("live")
+            lost = max(0, had - loop.saved_records("live"))
         finally:
             loop.restart_shard()  # even after Ctrl-C, because the job needs it to stop gracefully
         self._wait_until(lambda: loop.applied_records("live") >= had, "the shard's recovery")
         recovered_s = self._now_s()
-        self._wait_until(lambda: all(v.generation > old for v in loop.served), "the replicas")
+        self._wait_until(lambda: all(v.generation > old for v in self._served()), "the replicas")
         reloaded_us = self._clock.now_us()
-        self._wait_until(lambda: all(v.sealed_us > reloaded_us for v in loop.served), "a sync")
+        self._wait_until(lambda: all(v.sealed_us > reloaded_us for v in self._served()), "a sync")
         self._record_sync()
         self._on_phase(f"Recovered: the shard replayed the {lost:,} records that it had lost")
         return Outage(killed_s, recovered_s, self._now_s(), lost)
@@ -234,17 +258,19 @@ class Demo:
             self._poll()
 
     def _poll(self) -> None:
-        if self._stop.wait(_POLL_S):
+        if self._stop.wait(self._loop.poll_s):
             raise _StoppedError
         self._loop.raise_if_failed()
         self._record_sync()
 
     def _record_sync(self) -> None:
-        replica, syncs = self._loop.replicas[0], self._result.syncs
-        before, totals = syncs[-1].totals if syncs else SyncTotals(), replica.synced
+        state = self._loop.sync_state(0)
+        syncs = self._result.syncs
+        before = syncs[-1].totals if syncs else SyncTotals()
+        totals = state.totals
         if totals.updates > before.updates:
             has_rows = totals.rows > before.rows
-            staleness_s = replica.staleness_by_shard().get(0) if has_rows else None
+            staleness_s = state.staleness_s.get(0) if has_rows else None
             syncs.append(Sync(self._now_s(), totals, staleness_s))
 
     def _record_progress(self, progress: RunProgress) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import socket
 from contextlib import contextmanager, nullcontext
 from importlib.util import find_spec
@@ -14,11 +15,13 @@ import grpc
 from trilith.cluster.errors import ClusterUnreachableError, RunError
 from trilith.cluster.fleet.ray import internals
 from trilith.cluster.fleet.ray.names import NAMESPACE
+from trilith.cluster.fleet.ray.private_cluster import private_cluster
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 CALL_TIMEOUT_S = 10.0
+LOCAL = "local"
 _AUTO = "auto"
 _CLIENT = "ray://"
 # Methods of Ray's head and client server that accept an empty request.
@@ -39,11 +42,7 @@ def connect_to_cluster(
     show_logs: Print the output of the job's processes.
     Raises ClusterUnreachableError within about `deadline_s`, and RunError if the head stops responding.
     """
-    if find_spec("ray") is None:
-        raise RunError(
-            "cluster mode needs Ray, which is not installed. Run `pip install ray`; if it finds no "
-            "version, use Python 3.11 to 3.14 on Linux or Apple silicon, or run without --cluster"
-        )
+    _require_ray()
     found = _resolve_address(address)
     _probe_address(found, deadline_s)
     # Suppress Ray's warning about a future change in how it handles GPUs.
@@ -51,6 +50,7 @@ def connect_to_cluster(
     import ray
     from ray.exceptions import GetTimeoutError, RpcError
 
+    on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
         ray.init(
             found,
@@ -61,6 +61,8 @@ def connect_to_cluster(
     except (ConnectionError, RuntimeError, OSError, ValueError) as error:
         ray.shutdown()
         raise ClusterUnreachableError(found, _first_line(error)) from error
+    if callable(on_sigterm) and signal.getsignal(signal.SIGTERM) is not on_sigterm:
+        signal.signal(signal.SIGTERM, on_sigterm)  # Ray has replaced the caller's handler
     try:
         with nullcontext() if show_logs else internals.suppress_ray_messages():
             yield found.removeprefix(_CLIENT)
@@ -73,6 +75,27 @@ def connect_to_cluster(
         ray.shutdown()
 
 
+@contextmanager
+def start_if_local(address: str, step: Callable[[str], None]) -> Iterator[str]:
+    """Yield the address to connect to. For `local`, run a private cluster during the block."""
+    if address != LOCAL:
+        step(f"connecting to {address}")
+        yield address
+        return
+    _require_ray()
+    step("starting a private Ray cluster")
+    with private_cluster() as started:
+        yield started
+
+
+def _require_ray() -> None:
+    if find_spec("ray") is None:
+        raise RunError(
+            "cluster mode needs Ray, which is not installed. Run `pip install ray`; if it finds no "
+            "version, use Python 3.11 to 3.14 on Linux or Apple silicon, or run without --cluster"
+        )
+
+
 def uses_tls() -> bool:
     """Return whether RAY_USE_TLS makes Ray encrypt its own traffic."""
     return os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
@@ -80,11 +103,16 @@ def uses_tls() -> bool:
 
 def _resolve_address(address: str) -> str:
     """Resolve an address to host:port or ray://host:port. Raises ClusterUnreachableError."""
+    if address == LOCAL:
+        raise ClusterUnreachableError(
+            address, "only the command that started it can connect; stop that command with Ctrl-C"
+        )
     if address != _AUTO:
         host, _, port = address.removeprefix(_CLIENT).rpartition(":")
         if not host or not port.isdigit():
             raise ClusterUnreachableError(
-                address, "this is not a valid address; use auto, HOST:PORT or ray://HOST:PORT"
+                address,
+                "this is not a valid address; use local, auto, HOST:PORT or ray://HOST:PORT",
             )
         return address
     given = os.environ.get("RAY_ADDRESS", "")
@@ -95,7 +123,7 @@ def _resolve_address(address: str) -> str:
         raise ClusterUnreachableError(
             _AUTO,
             "no cluster runs on this machine, and RAY_ADDRESS is not set; start one (ray start "
-            "--head, or ray up), or give its address",
+            "--head, or ray up), give its address, or use --cluster local",
         )
     return here
 

@@ -1,6 +1,6 @@
 """Wrappers for all private Ray APIs that Trilith uses.
 
-If a Ray release lacks one of these APIs, the job continues without it and logs one warning.
+If a Ray release lacks one of these APIs, the job continues without it and logs one warning, unless a function says otherwise.
 """
 
 from __future__ import annotations
@@ -218,6 +218,18 @@ def _kv_key(what: str) -> str:
     import ray
 
     return f"trilith/{what}/{ray.get_runtime_context().get_actor_id()}"
+
+
+def omit_dashboard_process() -> None:
+    """Keep ray.init() from starting the dashboard's process, for which Ray has no setting.
+
+    Even without a dashboard and with usage statistics off, that process queries cloud metadata services and
+    sends a report. Raises RuntimeError if this Ray release starts it in another way.
+    """
+    node = _private_attr("ray._private.node", "Node", "--cluster local is unavailable")
+    if not hasattr(node, "start_api_server"):
+        raise RuntimeError(f"the usage report of Ray {version('ray')} cannot be turned off")
+    node.start_api_server = lambda *_, **__: None
 
 
 def local_cluster_address() -> str | None:

@@ -14,7 +14,7 @@ from trilith.cluster.errors import (
     ProcessStartError,
     RunError,
 )
-from trilith.cluster.fleet.ray.connect import connect_to_cluster, uses_tls
+from trilith.cluster.fleet.ray.connect import LOCAL, connect_to_cluster, start_if_local, uses_tls
 from trilith.cluster.fleet.ray.head import monitor_head_node
 from trilith.ps.net.access import DataAccess
 
@@ -46,7 +46,7 @@ def launch_job(
 ) -> Iterator[ClusterRun]:
     """Run a job on a cluster, and remove its remaining actors on exit unless another command does.
 
-    1. Connect.
+    1. Connect. The address `local` starts a private cluster, which ends with this process.
     2. With `replace`, replace whatever exists of the job.
     3. Otherwise, attach if the identical job is already running.
     4. Otherwise, check every machine, reserve resources and start the job.
@@ -56,9 +56,9 @@ def launch_job(
     JobRunningError, NotReplacedError, UnfitNodesError, ClusterTooSmallError, StoreError.
     """
     clock = SystemClock()
-    step(f"connecting to {address}")
     with (
-        connect_to_cluster(address, show_logs=show_logs) as head,  # 1
+        start_if_local(address, step) as reachable,
+        connect_to_cluster(reachable, show_logs=show_logs) as head,  # 1
         monitor_head_node(head, notify, clock),
     ):
         from trilith.cluster.fleet.ray.actors import actor_names
@@ -68,6 +68,9 @@ def launch_job(
             run = launch.replace()  # 2
         else:
             run = launch.attach() or launch.start()  # 3, 4
+        if address == LOCAL:
+            yield run  # the job's processes end with the cluster
+            return
         try:
             yield run
         except BaseException as error:

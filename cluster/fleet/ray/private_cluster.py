@@ -1,0 +1,132 @@
+"""The one-node Ray cluster of `--cluster local`, which lasts as long as the command that starts it.
+
+A child process hosts Ray in its own session, so Ctrl-C reaches only the command, which can still stop its job
+gracefully. The host cleans up when its standard input closes, and so also after the command was killed.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import select
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import psutil
+
+from trilith.base.clock import SystemClock
+from trilith.cluster.errors import RunError
+from trilith.cluster.fleet.ray import internals
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_START_S, _STOP_S = 180.0, 30.0
+# Ray's CPUs are only reservations. This many let any job that fits one machine start, scale and reshard.
+_NUM_CPUS = 256
+# A socket's path has at most 103 bytes, and Ray adds about 80 to that of the temporary directory.
+_LONGEST_TEMP_DIR = 16
+_SETTINGS = {
+    "RAY_AUTH_MODE": "token",
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # listen on loopback only
+    "RAY_USAGE_STATS_ENABLED": "0",
+    # By default, Ray starts an idle process for each CPU.
+    "RAY_enable_worker_prestart": "0",
+    "RAY_prestart_worker_first_driver": "0",
+    # See cluster/ray.env. Its short health checks help only if there are other machines.
+    "RAY_worker_niceness": "0",
+    "RAY_event_stats": "0",
+}
+_OF_OTHER_CLUSTERS = ("RAY_ADDRESS", "RAY_REDIS_ADDRESS", "RAY_AUTH_TOKEN_PATH", "RAY_USE_TLS")
+
+
+@contextmanager
+def private_cluster() -> Iterator[str]:
+    """Start a cluster, yield its host:port, and end it. Raises RunError if it does not start.
+
+    This changes Ray's environment variables for good, so call it before Ray is imported.
+    """
+    is_short = len(tempfile.gettempdir()) <= _LONGEST_TEMP_DIR
+    folder = tempfile.mkdtemp(prefix="trilith-", dir=None if is_short else "/tmp")  # noqa: S108
+    for name in _OF_OTHER_CLUSTERS:
+        os.environ.pop(name, None)
+    os.environ.update(_SETTINGS, RAY_AUTH_TOKEN=secrets.token_hex(32), RAY_TMPDIR=folder)
+    with (
+        Path(folder, "host.log").open("w+") as log,
+        subprocess.Popen(  # noqa: S603
+            [sys.executable, "-P", "-m", __name__, folder],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            text=True,
+            start_new_session=True,
+        ) as host,
+    ):
+        try:
+            ready, _, _ = select.select([host.stdout], [], [], _START_S)
+            address = ready[0].readline().strip() if ready and ready[0] else ""
+            if not address:
+                log.seek(0)
+                cause = log.read().strip().rpartition("\n")[2] if ready else "it timed out"
+                raise RunError(
+                    f"Ray did not start ({cause}); check the RAY_* environment variables, or run "
+                    "without --cluster"
+                )
+            yield address
+        finally:
+            _clean_up(host.pid, folder)
+
+
+def _clean_up(session: int, folder: str) -> None:
+    """Kill the other processes of the host's session, and delete the cluster's folder."""
+    clock = SystemClock()
+    deadline_s = clock.monotonic_s() + _STOP_S
+    while _kill_members(session) and clock.monotonic_s() < deadline_s:
+        time.sleep(0.05)
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def _kill_members(session: int) -> int:
+    """Send SIGKILL to the other running processes of a session, and return their number."""
+    killed = 0
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            is_member = process.pid != os.getpid() and os.getsid(process.pid) == session
+            if is_member and process.status() != psutil.STATUS_ZOMBIE:
+                process.kill()
+                killed += 1
+    return killed
+
+
+def _host_cluster(folder: str) -> None:
+    """Run Ray, and print its address."""
+    # Ray and its processes must not write to the pipe that carries the address.
+    pipe = os.dup(1)
+    os.dup2(2, 1)
+    try:
+        import ray
+
+        internals.omit_dashboard_process()
+        context = ray.init(
+            "local",
+            num_cpus=_NUM_CPUS,
+            include_dashboard=False,
+            log_to_driver=False,
+            logging_level=logging.ERROR,
+        )
+        os.write(pipe, f"{context.address_info['gcs_address']}\n".encode())
+        sys.stdin.read()
+    finally:
+        _clean_up(os.getpid(), folder)
+    os._exit(0)  # Ray's exit handler would wait for the killed head
+
+
+if __name__ == "__main__":
+    _host_cluster(sys.argv[1])

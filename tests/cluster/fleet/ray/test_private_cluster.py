@@ -1,0 +1,139 @@
+"""`--cluster local` runs a private Ray, which ends with its command and leaves nothing behind."""
+
+import ipaddress
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+import pytest
+from typer.testing import CliRunner
+
+from tests.conditions import DEADLINE_S, until
+from tests.e2e.test_ray_up import JOB
+from trilith.cli.admin.app import app as admin
+from trilith.cli.app import app
+from trilith.cluster.fleet.ray.connect import connect_to_cluster
+from trilith.demo.cluster_loop import ADMIN_COMMANDS
+
+
+class Command:
+    """A command with an empty home directory, in its own process group as in a terminal."""
+
+    def __init__(self, folder, arguments, environment):
+        self.home = folder / "home"
+        self.home.mkdir()
+        self.log = folder / "log"
+        inherited = {
+            k: v for k, v in os.environ.items() if not k.startswith("RAY_") or "USAGE" in k
+        }
+        with self.log.open("w") as output:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "trilith", *arguments, "--cluster", "local", "--plain"],
+                env={**inherited, **environment, "HOME": str(self.home)},
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+
+    def wait_for(self, text):
+        until(lambda: text in self.log.read_text() or self.process.poll(), self.log.read_text)
+        assert text in self.log.read_text()
+        [host] = [
+            child
+            for child in psutil.Process(self.process.pid).children()
+            if "-P" in child.cmdline()
+        ]
+        self.session = host.pid
+        self.ray_folder = Path(host.cmdline()[-1])
+
+    def ray_processes(self):
+        members = []
+        for process in psutil.process_iter():
+            with suppress(psutil.Error, OSError):
+                if os.getsid(process.pid) == self.session and process.status() != "zombie":
+                    members.append(process)
+        return members
+
+    def leftovers(self):
+        files = [path for path in (self.ray_folder, *self.home.rglob("*ray*")) if path.exists()]
+        return [*self.ray_processes(), *files]
+
+
+@contextmanager
+def running(folder, *arguments, **environment):
+    command = Command(folder, arguments, environment)
+    try:
+        yield command
+    finally:
+        if command.process.poll() is None:
+            command.process.kill()
+        command.process.wait(DEADLINE_S)
+
+
+@pytest.fixture
+def job(tmp_path):
+    file = tmp_path / "job.yaml"
+    file.write_text(json.dumps({**JOB, "cluster": {"standbys": 0}, "store": {"url": "store"}}))
+    return str(file)
+
+
+def test_ctrl_c_saves_the_model_and_ends_only_the_private_cluster(cluster, tmp_path, job):
+    import ray
+
+    with running(tmp_path, "serve", job, RAY_ADDRESS=cluster.address) as command:
+        command.wait_for("serving small on")
+        hosts, programs = set(), []
+        for process in command.ray_processes():
+            with suppress(psutil.Error):
+                programs += process.cmdline()
+                listening = (c for c in process.net_connections() if c.status == "LISTEN")
+                hosts |= {c.laddr.ip.removeprefix("::ffff:") for c in listening}
+        assert {ipaddress.ip_address(host).is_loopback for host in hosts} == {True}
+        assert any("small.shard-0" in word for word in programs)
+        # This process of Ray would query the metadata services and send the usage report.
+        assert not any(word.endswith("dashboard.py") for word in programs)
+        os.killpg(command.process.pid, signal.SIGINT)
+        assert command.process.wait(DEADLINE_S) == 0, command.log.read_text()
+    assert "finishing requests in flight, and saving" in command.log.read_text()
+    assert list((tmp_path / "store" / "commits").iterdir())
+    assert command.leftovers() == []
+    with connect_to_cluster(cluster.address):
+        assert ray.get(ray.remote(num_cpus=0)(lambda: 7).remote(), timeout=DEADLINE_S) == 7
+
+
+@pytest.mark.ray
+def test_the_cluster_ends_if_its_command_is_killed(tmp_path, job):
+    with running(tmp_path, "train", job) as command:
+        command.wait_for("checking the code")
+        assert len(command.ray_processes()) > 2
+    until(lambda: not command.leftovers(), lambda: str(command.leftovers()))
+
+
+@pytest.mark.ray
+def test_the_demo_recovers_from_a_killed_shard_process(tmp_path):
+    arguments = "demo", "--seconds", "2", "--history", "40000", "--out", tmp_path / "out"
+    with running(tmp_path, *arguments) as command:
+        command.wait_for("try these")
+        assert command.process.wait(DEADLINE_S) == 0, command.log.read_text()
+    assert command.leftovers() == []
+    summary = json.loads((tmp_path / "out" / "summary.json").read_text())
+    assert summary["examples_applied"] == summary["examples_logged"] > 40_000
+    assert summary["outage_requests"] > summary["predict_errors"] == 0
+    assert "active workers: 2 of 2" in command.log.read_text()
+
+
+@pytest.mark.parametrize("line", ADMIN_COMMANDS)
+def test_the_demo_suggests_commands_that_exist(line):
+    assert CliRunner().invoke(admin, [*shlex.split(line), "--help"]).exit_code == 0
+
+
+def test_other_commands_cannot_reach_a_private_cluster(job):
+    replaced = CliRunner().invoke(app, ["serve", job, "--cluster", "local", "--replace"])
+    assert (replaced.exit_code, "starts a new cluster" in replaced.output) == (2, True)
+    assert "Ctrl-C" in CliRunner().invoke(app, ["stop", job, "--cluster", "local"]).output
