@@ -1,8 +1,7 @@
 # DeepFM on a synthetic click log, on a Ray cluster: two shards with one standby each, two workers and two replicas.
 #
-# The job generates its data. Start a local cluster as in docs/guides/cluster.md#example, and then run:
-#   trilith serve examples/synthetic-cluster.yaml --cluster auto
-#   trilith stop examples/synthetic-cluster.yaml
+# The job generates its data. Run it on a private Ray cluster, and stop it with Ctrl-C:
+#   trilith serve examples/synthetic-cluster.yaml --cluster local
 # Without --cluster, the job runs in one process and ignores the `cluster` section.
 job: synthetic-cluster
 

@@ -70,8 +70,9 @@ def private_cluster() -> Iterator[str]:
         ) as host,
     ):
         try:
+            assert host.stdout is not None  # noqa: S101
             ready, _, _ = select.select([host.stdout], [], [], _START_S)
-            address = ready[0].readline().strip() if ready and ready[0] else ""
+            address = host.stdout.readline().strip() if ready else ""
             if not address:
                 log.seek(0)
                 cause = log.read().strip().rpartition("\n")[2] if ready else "it timed out"
