@@ -37,7 +37,6 @@ from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.recovery import Recovery, adapt_plan_to_checkpoint, plan_recovery
 from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, Schedule
 from trilith.cluster.coordinator.standbys import Standbys
-from trilith.cluster.coordinator.status import shard_statuses
 from trilith.cluster.coordinator.store import NoStore
 from trilith.cluster.coordinator.stream_state import (
     describe_metric_resets,
@@ -282,7 +281,11 @@ class Coordinator:
         That happens when a shard gets a new leader or its first live batch, and when the history or the stream ends.
         """
         job = self.job
-        stages = [current_stream_stage(shard.positions) for shard in shard_statuses(self)]
+        stages = [
+            current_stream_stage(server.status.positions)
+            for server in self.supervisor.seen.values()
+            if server.role == "leading" and server.status is not None
+        ]
         routing = job.leaders.routing_table
         return routing.version, stages.count("live"), job.ownership.is_in_history, self.is_finished
 
