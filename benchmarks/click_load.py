@@ -33,7 +33,7 @@ from trilith.ps.store.settings import CompactSection, StoreSection
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
-from trilith.worker.learners import Ready
+from trilith.worker.learning.learners import Ready
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import PreparedBatch

@@ -31,13 +31,13 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.stream import Span
 from trilith.serving.heartbeat import ReplicaHeartbeat
 from trilith.serving.replica_process import BEAT_S as REPLICA_BEAT_S
+from trilith.worker.accounting.state import WorkerState, read_worker_state
 from trilith.worker.actor import WorkerHello
 from trilith.worker.guard.observation import Observation, ObservedColumns, ObservedWindows
-from trilith.worker.heartbeat_thread import HeartbeatThread, WorkerIdentity
 from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.metrics.heads import new_metrics
-from trilith.worker.stages import StageTimer
-from trilith.worker.state import WorkerState, read_worker_state
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat_thread import HeartbeatThread, WorkerIdentity
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

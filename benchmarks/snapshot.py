@@ -42,8 +42,8 @@ from trilith.ps.store.compaction import compact
 from trilith.ps.store.names import BLOCKS, base_name, block_name, parse_cursor
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
-from trilith.worker.learners import BatchLearner
-from trilith.worker.stages import StageTimer
+from trilith.worker.learning.learners import BatchLearner
+from trilith.worker.metrics.stages import StageTimer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from benchmarks.harness import Figures
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
-    from trilith.worker.learners import Ready
+    from trilith.worker.learning.learners import Ready
 
 # A compaction begins and ends within every turn with saving: about as often as a job's own share of
 # block bytes to base bytes would have it.

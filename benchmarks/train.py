@@ -46,20 +46,20 @@ from trilith.ps.optimizers import BASE_RATE, GAINS, AdaGrad, Adam, FtrlProximal,
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.example_learners import ExampleLearner
-from trilith.worker.learners import BatchLearner, batches_with_lookups
-from trilith.worker.ledger import Ledger
+from trilith.worker.accounting.ledger import Ledger
+from trilith.worker.accounting.quarantine import Quarantine
+from trilith.worker.learning.example_learners import ExampleLearner
+from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.quarantine import Quarantine
-from trilith.worker.stages import StageTimer
+from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.stream.batching import batches_per_read
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures
-    from trilith.worker.learners import Learner
+    from trilith.worker.learning.learners import Learner
 
 CATEGORIES = [f"C{i}" for i in range(1, 27)]
 NUMBERS = [f"I{i}" for i in range(1, 14)]

@@ -39,13 +39,13 @@ from trilith.ps.store.compaction import compact
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.opening import open_location
 from trilith.serving.replica.served_blocks import build_replica, replication_selection
-from trilith.worker.heartbeat import Assignment, DesiredWorkerState
+from trilith.worker.reporting.heartbeat import Assignment, DesiredWorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.job.plan import Plan
-    from trilith.worker.heartbeat import WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 _TOKEN = "benchmark"  # noqa: S105  # the servers listen on loopback
 _WARM_UP_BATCHES = 4

@@ -22,7 +22,7 @@ from trilith.ps.shard.shard import Shard
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
-from trilith.worker.stages import StageTimer
+from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.replay import with_replays
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.model.stages.tiers import FrozenBases
     from trilith.ps.stream import Span
-    from trilith.worker.learners import BatchOutcome
+    from trilith.worker.learning.learners import BatchOutcome
 
 TIME = "event_ts_us"
 # Records of whole pages: those of Globo have two each.

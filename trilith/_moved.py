@@ -91,6 +91,7 @@ _TABLE = {
     "plain_numbers>localized_numbers",
     ("worker.stream", "ingest.stream"): "event_times events prefetch",
     ("worker.stream", "worker.stream"): "passing_faults>transient_errors steadiness>determinism",
+    ("worker", "worker.stream"): "waiting_folder",
     ("model", "model.columns"): "arrow canonical computed formatted_numbers list_parsing missing numbers packed "
     "plain_values time_patterns time_units times values zone_names zones",
     ("model", "model.assembly"): "assemble catalog_updates checks event_time explode label_delay served_scores",
@@ -112,6 +113,11 @@ _TABLE = {
     ("serving.multiprocess", "serving.multiprocess"): "sole_child>child",
     ("tools.report", "tools.report"): "axes>intervals",
     ("worker", "worker"): "rate>heartbeat_thread",
+    ("worker", "worker.accounting"): "ledger merging quarantine state usability",
+    ("worker", "worker.learning"): "alignment delayed_labels enrichment example_learners feed frozen_model grain learners "
+    "pipeline recommender_learner retrieval_sampler served_values step",
+    ("worker", "worker.metrics"): "stages",
+    ("worker", "worker.reporting"): "deltas heartbeat heartbeat_deltas heartbeat_thread",
 }  # fmt: skip
 _MOVED = {
     f"trilith.{old}.{names[0]}": ".".join(filter(None, ("trilith", new, names[-1])))

@@ -1,5 +1,5 @@
 """The training loop: batching, learners, progressive validation and the guard.
 
-Interface: `loop`, `batch_loop`, `learner_factory`, `grain`, `heartbeat`, `counters`, `errors`, `stream`,
-`metrics` and `guard`.
+Interface: `loop`, `batch_loop`, `learner_factory`, `counters`, `errors`, `stream`, `learning`, `accounting`,
+`reporting`, `metrics` and `guard`.
 """

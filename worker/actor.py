@@ -12,8 +12,8 @@ from trilith.base.priority import deprioritize_below_serving
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.worker.heartbeat_thread import WorkerIdentity
     from trilith.worker.loop import WorkerLoop
+    from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,24 +22,24 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
 from trilith.ps.store.retired import expand_retired_offsets
 from trilith.ps.stream import min_positions
-from trilith.worker.ledger import Ledger
+from trilith.worker.accounting.ledger import Ledger
+from trilith.worker.learning.step import require_offset_ranges
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics
-from trilith.worker.step import require_offset_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.stream import Positions, Spans
-    from trilith.worker.frozen_model import FrozenModel
+    from trilith.worker.accounting.ledger import BatchObserver, ScoreObserver
+    from trilith.worker.accounting.quarantine import Quarantine
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.guard.observer import StreamObserver
-    from trilith.worker.heartbeat import Assignment
-    from trilith.worker.learners import BatchOutcome, Learner
-    from trilith.worker.ledger import BatchObserver, ScoreObserver
+    from trilith.worker.learning.frozen_model import FrozenModel
+    from trilith.worker.learning.learners import BatchOutcome, Learner
+    from trilith.worker.learning.step import BatchResult
     from trilith.worker.metrics.spec import MetricsSpec
-    from trilith.worker.quarantine import Quarantine
-    from trilith.worker.state import WorkerState
-    from trilith.worker.step import BatchResult
+    from trilith.worker.reporting.heartbeat import Assignment
     from trilith.worker.stream.preparation import PreparedBatch
 
 # Abandoned calls have their own deadline, usually 10 seconds.

@@ -14,8 +14,8 @@ from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.shard.alignment import Membership
 from trilith.ps.shard.handle import AligningShard
 from trilith.ps.stream import current_stream_stage, parse_stage_partition
-from trilith.worker.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
+from trilith.worker.learning.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
 from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.worker.assigned_stream import AssignedStream
     from trilith.worker.early_stopping import EarlyStopping
-    from trilith.worker.heartbeat import Assignment
-    from trilith.worker.learners import Learner, Ready
-    from trilith.worker.stages import StageTimer
+    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.metrics.stages import StageTimer
+    from trilith.worker.reporting.heartbeat import Assignment
     from trilith.worker.stream.preparation import PreparedBatch
 
     # The remaining passes, each as its number and its training batches.

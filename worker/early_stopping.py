@@ -10,8 +10,8 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push
 from trilith.ps.stream import Positions, Span
+from trilith.worker.accounting.state import PassProgress
 from trilith.worker.assigned_stream import AssignedStream
-from trilith.worker.state import PassProgress
 from trilith.worker.stream.preparation import PreparedBatch
 
 # A job with fewer new records keeps all its passes, because the held-out loss would be too noisy.

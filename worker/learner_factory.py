@@ -11,13 +11,13 @@ from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.labeling.outliers import clip_outliers
 from trilith.model.models.recommender import RecommenderCore
-from trilith.worker.alignment import MAX_WAIT_S, AlignedLearner, Alignment
-from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
-from trilith.worker.example_learners import create_example_learner, has_local_shard
-from trilith.worker.grain import Grain, trains_per_example
-from trilith.worker.heartbeat import BEAT_S, Assignment
-from trilith.worker.learners import BatchLearner, batches_with_lookups
-from trilith.worker.step import Compensation, predict_batch, require_labels
+from trilith.worker.learning.alignment import MAX_WAIT_S, AlignedLearner, Alignment
+from trilith.worker.learning.enrichment import EnrichingLearner, LoggingLearner
+from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
+from trilith.worker.learning.grain import Grain, trains_per_example
+from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
+from trilith.worker.learning.step import Compensation, predict_batch, require_labels
+from trilith.worker.reporting.heartbeat import BEAT_S, Assignment
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.guard.settings import GuardSection
-    from trilith.worker.learners import Learner, Ready
+    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.learning.recommender_learner import RecommenderLearner
+    from trilith.worker.learning.retrieval_sampler import Recommends
     from trilith.worker.metrics.spec import MetricsSpec
-    from trilith.worker.recommender_learner import RecommenderLearner
-    from trilith.worker.retrieval_sampler import Recommends
-    from trilith.worker.stages import StageTimer
+    from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.preparation import PreparedBatch
-    from trilith.worker.waiting_folder import WaitingFolder
+    from trilith.worker.stream.waiting_folder import WaitingFolder
 
 _WHOLE_STREAM = Assignment(0, (), {})
 
@@ -96,7 +96,7 @@ class LearnerFactory:
         self.recommends = isinstance(model, RecommenderCore)
         self._sampler = None
         if settings.make_recommender is not None:
-            from trilith.worker.retrieval_sampler import RetrievalSampler
+            from trilith.worker.learning.retrieval_sampler import RetrievalSampler
 
             self._sampler = RetrievalSampler(settings.make_recommender(), settings.metrics.ndcg_at)
         # Whether the current learner trains one example at a time.
@@ -116,14 +116,14 @@ class LearnerFactory:
         if self._sampler is not None:
             learner = self._sampler.wrap_learner(learner, client)
         if self._settings.exposure is not None and not self.recommends:
-            from trilith.worker.feed import ExposureLearner
+            from trilith.worker.learning.feed import ExposureLearner
 
             learner = ExposureLearner(learner, client, self._settings.exposure, self._settings.item)
         if self._settings.logs:
             learner = LoggingLearner(learner, self._settings.logs)
         delayed = None
         if (waiting := self._settings.waiting) is not None:
-            from trilith.worker.delayed_labels import DelayedLabels
+            from trilith.worker.learning.delayed_labels import DelayedLabels
 
             delayed = DelayedLabels(self._model, client, self._layout, enrichers, waiting)
         lists_items = self._settings.item and not self.recommends
@@ -167,7 +167,7 @@ class LearnerFactory:
     def _build_base_learner(self, client: RoutingClient, own: Assignment) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
         if isinstance(model, RecommenderCore):
-            from trilith.worker.recommender_learner import RecommenderLearner
+            from trilith.worker.learning.recommender_learner import RecommenderLearner
 
             return RecommenderLearner(
                 model, client, own.generation, stages, settings.metrics.ndcg_at
@@ -191,7 +191,7 @@ class LearnerFactory:
             )
         if settings.staleness == 0:
             return BatchLearner(model, client, own.generation, stages, compensation)
-        from trilith.worker.pipeline import PipelinedLearner
+        from trilith.worker.learning.pipeline import PipelinedLearner
 
         return PipelinedLearner(
             model,

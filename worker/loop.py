@@ -14,13 +14,13 @@ from trilith.base.errors import (
     StaleGenerationError,
     TrilithError,
 )
+from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.connections import LeaderConnections
-from trilith.worker.frozen_model import FrozenModel
-from trilith.worker.heartbeat_thread import HeartbeatThread
-from trilith.worker.quarantine import Quarantine
-from trilith.worker.stages import StageTimer
+from trilith.worker.learning.frozen_model import FrozenModel
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat_thread import HeartbeatThread
 
 if TYPE_CHECKING:
     import threading
@@ -30,17 +30,17 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.ps.net.routing_table import Leader
+    from trilith.worker.accounting.ledger import BatchObserver, ScoreObserver
     from trilith.worker.batch_loop import Interruption, OpenStream
     from trilith.worker.connections import Connect
-    from trilith.worker.heartbeat import (
+    from trilith.worker.learner_factory import WorkerSettings
+    from trilith.worker.reporting.heartbeat import (
         Assignment,
         DesiredWorkerState,
         WorkerCoordination,
         WorkerPhase,
     )
-    from trilith.worker.heartbeat_thread import WorkerIdentity
-    from trilith.worker.learner_factory import WorkerSettings
-    from trilith.worker.ledger import BatchObserver, ScoreObserver
+    from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
 
 logger = logging.getLogger(__name__)
 

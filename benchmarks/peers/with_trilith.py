@@ -19,7 +19,7 @@ def main() -> None:
     """Train, and print the result."""
     # The command does this before its imports too.
     skip_needless_collections()
-    from trilith.worker.ledger import Ledger
+    from trilith.worker.accounting.ledger import Ledger
 
     job, marks = Path(sys.argv[1]), [(0, 0.0)]
     result = job.with_suffix(".result.json")

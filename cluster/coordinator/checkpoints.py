@@ -25,7 +25,7 @@ from trilith.cluster.coordinator.pace import heartbeat_interval_s, is_throttled
 from trilith.ingest.sources.passes import strip_pass_suffix
 from trilith.ps.store.names import parse_shard_number
 from trilith.ps.store.writer import WrittenEpoch
-from trilith.worker.state import read_worker_state
+from trilith.worker.accounting.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.server.port import SavedBlock
     from trilith.ps.store.manifest import Manifest, Skips
-    from trilith.worker.state import WorkerState
+    from trilith.worker.accounting.state import WorkerState
 
 # How long sealing and saving may go without progress.
 _SEAL_S = 10.0

@@ -52,7 +52,7 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.stream import current_stream_stage
-from trilith.worker.state import read_worker_state
+from trilith.worker.accounting.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -67,8 +67,8 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.ps.withdrawals import WithdrawalChange
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
-    from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
     from trilith.worker.metrics.progress import HistoryProgress
+    from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
 # Each coordinator numbers its barriers from its term times this, so the numbers only rise.
 _BARRIERS_PER_TERM = 1 << 32

@@ -10,7 +10,7 @@ from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.serving.heartbeat import DesiredReplicaState, addresses_by_partition
-from trilith.worker.heartbeat import DesiredWorkerState
+from trilith.worker.reporting.heartbeat import DesiredWorkerState
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpoints import Checkpoints
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.supervisor import Supervisor
     from trilith.cluster.coordinator.withdrawals import WithdrawalList
     from trilith.serving.heartbeat import ReplicaHeartbeat
-    from trilith.worker.heartbeat import WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 
 class HeartbeatHandler:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.training_state import TrainingState
     from trilith.ingest.sources.staged import StagedSource
     from trilith.ps.block.block import Cursor
-    from trilith.worker.heartbeat import WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.coordinator.pace import max_metrics_age_s
-from trilith.worker.merging import merge_states
+from trilith.worker.accounting.merging import merge_states
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import ReplicaHeartbeat
-    from trilith.worker.heartbeat import WorkerHeartbeat
-    from trilith.worker.state import WorkerState
+    from trilith.worker.accounting.state import WorkerState
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 
 @dataclass(frozen=True, slots=True)

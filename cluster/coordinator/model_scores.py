@@ -11,12 +11,12 @@ from trilith.cluster.coordinator.reports import ModelScore
 from trilith.cluster.coordinator.stream_state import restore_metrics
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
+from trilith.worker.accounting.state import read_worker_state
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.jackknife import jackknife_margin, leave_one_out_sums
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import combine_summaries
-from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -25,8 +25,8 @@ from trilith.ps.store.names import retired_offset_files
 from trilith.ps.store.partition_names import read_partition_names
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.stream import current_stream_stage, parse_stage_partition
-from trilith.worker.heartbeat import Assignment
 from trilith.worker.metrics.progressive import state_kept_after_reset
+from trilith.worker.reporting.heartbeat import Assignment
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Stage
-    from trilith.worker.state import WorkerState
+    from trilith.worker.accounting.state import WorkerState
 
 # A worker that sends no heartbeat for this long loses its partitions.
 SILENT_S = 10.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trilith.worker.heartbeat import BEAT_S
+from trilith.worker.reporting.heartbeat import BEAT_S
 
 # Up to this many workers use the default interval.
 _PROMPT_WORKERS = 32

@@ -7,7 +7,7 @@ from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
-from trilith.worker.alignment import MAX_DRIFT_S
+from trilith.worker.learning.alignment import MAX_DRIFT_S
 
 if TYPE_CHECKING:
     from trilith.job.schema.train_section import TrainSection

@@ -12,7 +12,7 @@ from trilith.cluster.coordinator.pace import (
     seal_interval_s,
 )
 from trilith.worker.errors import WorkerStateError
-from trilith.worker.heartbeat import REST_BEATS
+from trilith.worker.reporting.heartbeat import REST_BEATS
 
 if TYPE_CHECKING:
     from collections.abc import Callable

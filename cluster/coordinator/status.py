@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import GuardStatus, Pausable, ServedModel
     from trilith.ps.status import ShardStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
-    from trilith.worker.heartbeat import WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 
 def job_status(

@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.stream import Positions
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.spec import MetricsSpec
-    from trilith.worker.state import WorkerState
 
 
 def misaligned_in_checkpoint(manifest: Manifest) -> frozenset[str]:

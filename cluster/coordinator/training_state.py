@@ -10,7 +10,7 @@ from trilith.ingest.errors import UnusableDataError
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.ps.net.routing_table import RoutingTable
-    from trilith.worker.heartbeat import WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 # If a stream starts with too many invalid records, checkpoints are withheld for up to this long.
 _DOUBT_S = 60.0

@@ -15,8 +15,8 @@ from trilith.ingest.sources.staged import as_staged_source
 from trilith.ingest.stream.events import ReadFailures, as_live_source
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import delayed_examples_folder
-from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.loop import WorkerLoop
+from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import ReplicaCoordination
     from trilith.serving.replica_process import ReplicaProcess
+    from trilith.worker.accounting.ledger import BatchObserver, ScoreObserver
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.connections import Connect as ConnectWorker
-    from trilith.worker.heartbeat import WorkerCoordination
-    from trilith.worker.ledger import BatchObserver, ScoreObserver
+    from trilith.worker.reporting.heartbeat import WorkerCoordination
 
     AppendRecords = Callable[[pa.RecordBatch], None]
 
@@ -58,7 +58,7 @@ def make_worker(
 ) -> WorkerLoop:
     """Create worker `number` of `workers`.
 
-    `on_batch` and `on_scored` observe batches (worker.ledger), and `open_stream` overrides the plan's stream.
+    `on_batch` and `on_scored` observe batches (worker.accounting.ledger), and `open_stream` overrides the plan's stream.
     """
     unread, settings = ReadFailures(plan.source), worker_settings(plan)
     is_finite = as_live_source(plan.source) is None or as_staged_source(plan.source) is not None

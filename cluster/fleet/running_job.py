@@ -29,12 +29,12 @@ from trilith.job.model_recipe import explained_decisions
 from trilith.job.training_setup import training_setup
 from trilith.ps.status import TableStats
 from trilith.serving.server.request_counts import RequestCounts
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.diagnosis import Underperformance, diagnose_underperformance
 from trilith.worker.metrics.loop_diagnosis import LoopProblem, diagnose_closed_loop
 from trilith.worker.metrics.progress import LABEL_METRICS, RunProgress
 from trilith.worker.metrics.worker_skew import WorkerSkew
-from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

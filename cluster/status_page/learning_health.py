@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.status_page.snapshot import JobSnapshot
     from trilith.ingest.joiner.status import JoinStatus
-    from trilith.worker.heartbeat import WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 # A batch takes a fraction of a second, and an idle source reports several times a second.
 STALLED_S = 5.0

@@ -26,10 +26,10 @@ from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus, TableStat
 from trilith.serving.heartbeat import ReplicaCounts
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
 from trilith.worker.counters import TrainingCounters
-from trilith.worker.heartbeat import WorkerHeartbeat
 from trilith.worker.metrics.loop_figures import candidate_source_counts
 from trilith.worker.metrics.progress import CATCHING_UP
 from trilith.worker.metrics.worker_skew import WorkerSkew
+from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

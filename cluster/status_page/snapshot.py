@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.ps.status import TableStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
-    from trilith.worker.heartbeat import WorkerHeartbeat
     from trilith.worker.metrics.diagnosis import Underperformance
     from trilith.worker.metrics.loop_diagnosis import LoopProblem
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 
 @dataclass(frozen=True, slots=True)

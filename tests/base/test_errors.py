@@ -27,7 +27,12 @@ for _module in (
         "cli.admin.exit_codes",
     ),
     *("ingest.events_service.relay", "ingest.kafka.decoding", "ingest.kafka.registry"),
-    *("ingest.sources.files", "tools.backtest.schedule", "tools.init.errors", "worker.alignment"),
+    *(
+        "ingest.sources.files",
+        "tools.backtest.schedule",
+        "tools.init.errors",
+        "worker.learning.alignment",
+    ),
 ):
     import_module(f"trilith.{_module}")
 

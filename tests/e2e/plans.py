@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import Source
     from trilith.ps.admission import Admission
-    from trilith.worker.grain import Grain
+    from trilith.worker.learning.grain import Grain
 
 TABLE = "embedding"
 FEATURES = FeatureSpec(

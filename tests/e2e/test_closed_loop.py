@@ -27,8 +27,8 @@ from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
 from trilith.serving.client import PredictClient
+from trilith.worker.accounting.state import read_worker_state
 from trilith.worker.metrics.progress import RunProgress
-from trilith.worker.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

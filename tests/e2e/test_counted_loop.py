@@ -26,14 +26,14 @@ from trilith.model.fids import make_fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor
 from trilith.worker import learner_factory
-from trilith.worker.enrichment import EnrichingLearner
+from trilith.worker.learning.enrichment import EnrichingLearner
 from trilith.worker.stream import preparation
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.serving.prediction import Prediction
-    from trilith.worker.learners import Learner, Ready
+    from trilith.worker.learning.learners import Learner, Ready
 
 pytestmark = pytest.mark.system
 

@@ -209,7 +209,7 @@ def test_a_command_reports_a_stopped_job_without_long_retries(tmp_path, monkeypa
 def test_a_loaded_catalog_is_no_backlog_and_counts_only_its_items(tmp_path, monkeypatch, features):
     are_live = []
     monkeypatch.setattr(
-        "trilith.worker.backlog.Backlog.record_batch",
+        "trilith.worker.metrics.backlog.Backlog.record_batch",
         lambda self, *_: are_live.append(self.is_live),
     )
     (tmp_path / "items.csv").write_text("item,brand\n" + "".join(f"{i},acme\n" for i in ITEMS))

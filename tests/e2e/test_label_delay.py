@@ -31,8 +31,8 @@ from trilith.job.recipe.delay import delayed_examples_folder as waiting_folder_o
 from trilith.job.warmup import ProcessRole, warm_up
 from trilith.ps.server.warmup import warm_up as warm_up_shard
 from trilith.serving.client import PredictClient
-from trilith.worker import delayed_labels, enrichment, served_values, waiting_folder
-from trilith.worker.stream import delayed
+from trilith.worker.learning import delayed_labels, enrichment, served_values
+from trilith.worker.stream import delayed, waiting_folder
 
 pytestmark = pytest.mark.system
 

@@ -25,7 +25,7 @@ from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.ps.shard.alignment import Window
 from trilith.tools.report.outcome import run_results
-from trilith.worker.enrichment import EnrichingLearner
+from trilith.worker.learning.enrichment import EnrichingLearner
 from trilith.worker.stream.batching import BatchSizeGrowth
 from trilith.worker.stream.reader import StreamRequest
 

@@ -28,7 +28,7 @@ from trilith.job.schema.document import parse_document
 from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.worker.state import read_worker_state
+from trilith.worker.accounting.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

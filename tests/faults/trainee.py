@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Checkpoint
     from trilith.job.plan import Plan
     from trilith.ps.store.manifest import Skips
-    from trilith.worker.heartbeat import DesiredWorkerState
+    from trilith.worker.reporting.heartbeat import DesiredWorkerState
 
 POINTS_BEFORE_OPERATING = 3
 # Checkpoints after which what is not kept is deleted: a life is short.

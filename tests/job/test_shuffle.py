@@ -25,7 +25,7 @@ from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.stream import iter_passes, open_stream
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.description import describe_model
-from trilith.worker.quarantine import Quarantine
+from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.stream import merge, reader
 from trilith.worker.stream.reader import StreamRequest
 

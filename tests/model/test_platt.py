@@ -24,7 +24,7 @@ from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe_model
 from trilith.ps.stream import Span
-from trilith.worker.step import compute_step
+from trilith.worker.learning.step import compute_step
 
 SPEC = FeatureSpec((Categorical("item", "item", 1), Categorical("device", "device", 2)))
 PHONE, WEB, OTHER = (2 << 48 | number for number in (3, 5, 9))

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
-    from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
 _COMMAND_S = {"hello": 3.0, "step_down": 15.0, "save": 120.0}
 _OTHER_COMMANDS_S = 60.0

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import Push
     from trilith.ps.store.manifest import Manifest, Skips
     from trilith.ps.stream import Positions
-    from trilith.worker.heartbeat import DesiredWorkerState
+    from trilith.worker.reporting.heartbeat import DesiredWorkerState
 
 ONCE = "each example is applied once"
 ONE_LEADER = "one leader a shard"

@@ -13,11 +13,11 @@ from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
 from trilith.ingest.sources.passes import SourcePass, partition_name_in_pass, skipped_ranges_in_pass
 from trilith.model.models.registry import build_model
-from trilith.worker.heartbeat import Assignment, DesiredWorkerState
-from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.metrics.progressive import MetricsSpec
+from trilith.worker.reporting.heartbeat import Assignment, DesiredWorkerState
+from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest
 from trilith.worker.stream.skip_ranges import drop_skipped_records
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.store.manifest import Skips
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.batch_loop import OpenStream, Passes
-    from trilith.worker.heartbeat import WorkerHeartbeat
-    from trilith.worker.state import WorkerState
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
     from trilith.worker.stream.event_keys import UniqueEvents
 
 BEAT_S = 0.01

@@ -21,15 +21,15 @@ from trilith.ps.optimizers import AdaGrad
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
+from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
-from trilith.worker.example_learners import ExampleLearner
-from trilith.worker.heartbeat import Assignment
 from trilith.worker.learner_factory import WorkerSettings
-from trilith.worker.learners import BatchLearner, Ready
+from trilith.worker.learning.example_learners import ExampleLearner
+from trilith.worker.learning.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import MetricsSpec
-from trilith.worker.quarantine import Quarantine
-from trilith.worker.stages import StageTimer
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat import Assignment
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import PreparedBatch, prepare_batches
 
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.store.manifest import Skips
+    from trilith.worker.accounting.ledger import BatchObserver, Ledger
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.batch_loop import Interruption, OpenStream
-    from trilith.worker.frozen_model import FrozenModel
-    from trilith.worker.learners import Learner
-    from trilith.worker.ledger import BatchObserver, Ledger
-    from trilith.worker.state import WorkerState
-    from trilith.worker.step import BatchResult
+    from trilith.worker.learning.frozen_model import FrozenModel
+    from trilith.worker.learning.learners import Learner
+    from trilith.worker.learning.step import BatchResult
 
 FEATURES = FeatureSpec(
     (

@@ -11,11 +11,11 @@ from trilith.cli.outcome import outcome_table
 from trilith.cluster.status_page.document import status_json
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.tools.report.outcome import run_results
+from trilith.worker.accounting.merging import merge_states
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.counters import TrainingCounters
-from trilith.worker.merging import merge_states
 from trilith.worker.metrics.progress import RunProgress
 from trilith.worker.metrics.progressive import ProgressiveMetrics
-from trilith.worker.state import WorkerState
 
 
 @pytest.mark.parametrize("name", declared_metrics(TrainingCounters))

@@ -30,8 +30,11 @@ from trilith.job.schema.document import ErrorLocations
 from trilith.tools.report.outcome import run_results
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import build_run_report
-from trilith.worker.ledger import Ledger
-from trilith.worker.merging import merge_states
+from trilith.worker.accounting.ledger import Ledger
+from trilith.worker.accounting.merging import merge_states
+from trilith.worker.accounting.quarantine import Quarantine
+from trilith.worker.accounting.state import WorkerState
+from trilith.worker.learning.step import BatchResult
 from trilith.worker.metrics.earnings import Earnings
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.loop_diagnosis import assess_closed_loop, diagnose_closed_loop
@@ -39,9 +42,6 @@ from trilith.worker.metrics.progress import RunProgress
 from trilith.worker.metrics.progressive import state_kept_after_reset
 from trilith.worker.metrics.spec import LoopSpec, MetricsSpec
 from trilith.worker.metrics.verdict import assess_job_quality
-from trilith.worker.quarantine import Quarantine
-from trilith.worker.state import WorkerState
-from trilith.worker.step import BatchResult
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches
 

@@ -24,7 +24,7 @@ from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
 from trilith.serving.replica.row_store import make_store_factories
 from trilith.serving.replica.shard_tables import ShardTables
-from trilith.worker.frozen_model import FrozenModel
+from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.metrics.progressive import MetricsSpec
 
 if TYPE_CHECKING:

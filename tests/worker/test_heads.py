@@ -22,8 +22,8 @@ from trilith.ps.optimizers import AdaGrad
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.learners import BatchLearner
-from trilith.worker.stages import StageTimer
+from trilith.worker.learning.learners import BatchLearner
+from trilith.worker.metrics.stages import StageTimer
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32

@@ -17,17 +17,17 @@ from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
 from trilith.ps.net.routing_table import Leader, RoutingTable
-from trilith.worker.deltas import apply_delta, compute_delta
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.guard.observation import Observation, ObservedColumns, ObservedWindows
-from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
-from trilith.worker.heartbeat_deltas import (
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.reporting.deltas import apply_delta, compute_delta
+from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
+from trilith.worker.reporting.heartbeat_deltas import (
     DeltaReceiver,
     DeltaSender,
     DesiredDelta,
     HeartbeatDelta,
 )
-from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.state import WorkerState
 
 SPEC = MetricsSpec(
     window_s=10.0, keep_windows=8, group_by=("g",), group_capacity=3, impressions=True, shown="item"

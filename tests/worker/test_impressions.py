@@ -27,8 +27,8 @@ from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
-from trilith.worker.learners import BatchLearner, Ready
-from trilith.worker.stages import StageTimer
+from trilith.worker.learning.learners import BatchLearner, Ready
+from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.stream.batching import OffsetSizes, iter_batches
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches

@@ -20,8 +20,8 @@ from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.example_learners import ExampleLearner, create_example_learner
-from trilith.worker.stages import StageTimer
+from trilith.worker.learning.example_learners import ExampleLearner, create_example_learner
+from trilith.worker.metrics.stages import StageTimer
 
 OPTIONS: dict[str, dict[str, object]] = {"fm": {"dim": 4}, "deepfm": {"dim": 4, "hidden": (8,)}}
 FIELDS = len(FEATURES.layout.fields)

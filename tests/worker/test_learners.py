@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.features import Pooling
     from trilith.ps.messages import ExamplePush
-    from trilith.worker.learners import Learner
+    from trilith.worker.learning.learners import Learner
 
 FIRST, NEXT = prepared(records(0, 40), records(40, 80))
 

@@ -20,12 +20,12 @@ from tests.worker.learning import (
 )
 from trilith.base.errors import TableFullError
 from trilith.ingest.sources.passes import partition_name_in_pass
+from trilith.worker.accounting.ledger import Ledger
+from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import _drop_already_counted
 from trilith.worker.errors import MetricsError
-from trilith.worker.ledger import Ledger
+from trilith.worker.learning.step import BatchResult
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.quarantine import Quarantine
-from trilith.worker.step import BatchResult
 
 if TYPE_CHECKING:
     from pathlib import Path

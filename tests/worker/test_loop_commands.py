@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from trilith.ps.messages import Push, PushReceipt
     from trilith.ps.net.routing_table import Leader
     from trilith.ps.stream import Positions, Span
-    from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.loop import WorkerLoop
-    from trilith.worker.state import WorkerState
+    from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
 pytestmark = pytest.mark.system
 

@@ -22,9 +22,9 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.example_learners import create_example_learner
-from trilith.worker.learners import BatchLearner
-from trilith.worker.stages import StageTimer
+from trilith.worker.learning.example_learners import create_example_learner
+from trilith.worker.learning.learners import BatchLearner
+from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches
 

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trilith.worker.accounting.merging import merge_states
+from trilith.worker.accounting.quarantine import QuarantineState
+from trilith.worker.accounting.state import PassProgress, WorkerState
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
-from trilith.worker.merging import merge_states
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.quarantine import QuarantineState
-from trilith.worker.state import PassProgress, WorkerState
 
 SPEC = MetricsSpec(
     window_s=None, total_bins=64, group_by=("g",), group_capacity=8, group_bins=16, frozen_s=None

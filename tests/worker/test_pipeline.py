@@ -33,9 +33,9 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.learners import BatchLearner
-from trilith.worker.pipeline import PipelinedLearner
-from trilith.worker.stages import StageTimer
+from trilith.worker.learning.learners import BatchLearner
+from trilith.worker.learning.pipeline import PipelinedLearner
+from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.stream.micro_batch import concat_micro_batches
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.batch import Gradients, Inputs
     from trilith.model.model import Model
-    from trilith.worker.learners import BatchOutcome, Learner
+    from trilith.worker.learning.learners import BatchOutcome, Learner
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import PreparedBatch
 

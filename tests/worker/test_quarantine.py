@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from trilith.ingest.stream.events import RejectedRecord
 from trilith.ps.stream import Span
-from trilith.worker.quarantine import OTHER_REASONS, Quarantine, QuarantineState
+from trilith.worker.accounting.quarantine import OTHER_REASONS, Quarantine, QuarantineState
 
 if TYPE_CHECKING:
     import pytest

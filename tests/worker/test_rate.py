@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from trilith.worker.heartbeat_thread import RecentRate
+from trilith.worker.reporting.heartbeat_thread import RecentRate
 
 
 def test_a_rate_covers_the_last_five_seconds() -> None:

@@ -34,7 +34,7 @@ from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
 from trilith.tools.report.outcome import run_results
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import build_run_report
-from trilith.worker.merging import merge_states
+from trilith.worker.accounting.merging import merge_states
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.progress import RunProgress
 from trilith.worker.metrics.retrieval import RetrievalMetrics, RetrievalSample

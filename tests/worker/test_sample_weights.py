@@ -22,11 +22,11 @@ from tests.worker.learning import (
 from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
 from trilith.ps.optimizers import BASE_RATE
-from trilith.worker.step import compute_step
+from trilith.worker.learning.step import compute_step
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64
-    from trilith.worker.step import TrainingStep
+    from trilith.worker.learning.step import TrainingStep
     from trilith.worker.stream.preparation import PreparedBatch
 
 LOG, NEXT = prepared(records(0, 60), records(60, 120))

@@ -16,11 +16,11 @@ from trilith.job import load_job
 from trilith.job.opening.served import served_scores_reader
 from trilith.job.planner import resolve_plan
 from trilith.ps.stream import Span
-from trilith.worker.ledger import Ledger
+from trilith.worker.accounting.ledger import Ledger
+from trilith.worker.accounting.quarantine import Quarantine
+from trilith.worker.learning.step import BatchResult
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics
 from trilith.worker.metrics.verdict import served_predictions_note
-from trilith.worker.quarantine import Quarantine
-from trilith.worker.step import BatchResult
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches
 

@@ -27,11 +27,11 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.stream_state import describe_metric_resets
 from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
+from trilith.worker.accounting.quarantine import Quarantine, QuarantineState
+from trilith.worker.accounting.state import _HEADER, WorkerState
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.quarantine import Quarantine, QuarantineState
-from trilith.worker.state import _HEADER, WorkerState
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.skip_ranges import drop_skipped_records

@@ -11,8 +11,12 @@ from hypothesis import strategies as st
 from trilith.ingest.errors import UnusableDataError
 from trilith.ingest.stream.events import RejectedRecord
 from trilith.model.features.rows import NOT_TEXT
-from trilith.worker.ledger import SPOILER
-from trilith.worker.usability import WINDOW_RECORDS, UsabilityMonitor, advice_for_rejection
+from trilith.worker.accounting.ledger import SPOILER
+from trilith.worker.accounting.usability import (
+    WINDOW_RECORDS,
+    UsabilityMonitor,
+    advice_for_rejection,
+)
 
 LABEL = "label 'click' is not 0 and 1, -1 and 1, or true and false"
 

@@ -36,9 +36,9 @@ from trilith.ps.store.description import describe_model
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.ps.table.budget import MemoryBudget
-from trilith.worker.example_learners import create_example_learner
-from trilith.worker.stages import StageTimer
-from trilith.worker.step import BatchState, Compensation
+from trilith.worker.learning.example_learners import create_example_learner
+from trilith.worker.learning.step import BatchState, Compensation
+from trilith.worker.metrics.stages import StageTimer
 
 LAYOUT = FEATURES.layout
 OPTIONS = {"logistic": {}, "fm": {"dim": 4}, "deepfm": {"dim": 4, "hidden": (8,)}}

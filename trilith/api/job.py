@@ -31,7 +31,7 @@ from trilith.job.schema.document import parse_document, read_document
 from trilith.job.warmup import warm_up
 from trilith.ps.block.codec import encode_block
 from trilith.ps.store.description import describe_model
-from trilith.worker.state import WorkerState
+from trilith.worker.accounting.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from trilith.api.iterable_events import IterableEvents
     from trilith.job.plan import Plan
-    from trilith.worker.ledger import BatchObserver
+    from trilith.worker.accounting.ledger import BatchObserver
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 

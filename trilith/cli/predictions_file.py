@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.job import LoadedJob
     from trilith.job.plan import Plan
     from trilith.tools.scoring.progressive import ProgressivePredictions
-    from trilith.worker.ledger import ScoreObserver
+    from trilith.worker.accounting.ledger import ScoreObserver
     from trilith.worker.metrics.progress import RunProgress
 
 Predictions = Annotated[

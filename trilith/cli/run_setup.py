@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.job.warmup import ProcessRole
     from trilith.ps.store.resume import ResumeSpec
-    from trilith.worker.ledger import ScoreObserver
+    from trilith.worker.accounting.ledger import ScoreObserver
     from trilith.worker.metrics.progress import RunProgress
 
 # The grace period for compilation after a signal. Cached kernels may finish loading within it.

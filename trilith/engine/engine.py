@@ -26,11 +26,11 @@ from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
 from trilith.ps.stream import min_positions, parse_stage_partition
 from trilith.ps.withdrawals import ServedWithdrawals
+from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
-from trilith.worker.heartbeat import Assignment
-from trilith.worker.quarantine import Quarantine
-from trilith.worker.stages import StageTimer
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat import Assignment
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -40,10 +40,10 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import Source
     from trilith.ps.block.block import Block
     from trilith.serving.predict.predictor import Predictor
+    from trilith.worker.accounting.ledger import Ledger
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.batch_loop import Passes
-    from trilith.worker.ledger import Ledger
     from trilith.worker.metrics.progress import RunProgress
-    from trilith.worker.state import WorkerState
     from trilith.worker.stream.preparation import PreparedBatch
 
 # While a source is checked, up to this many records stay in memory. A longer source is read twice.
@@ -97,7 +97,7 @@ class Engine:
         self.learners = self._loop.learners
         frozen = None
         if (frozen_s := settings.metrics.frozen_s) is not None:
-            from trilith.worker.frozen_model import FrozenModel
+            from trilith.worker.learning.frozen_model import FrozenModel
 
             share = settings.metrics.frozen_share
             frozen = FrozenModel(frozen_s, spec.make_model(), features.layout, share)

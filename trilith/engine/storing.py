@@ -27,7 +27,7 @@ from trilith.ps.store.snapshots import create_snapshot
 from trilith.ps.store.withdrawals import read_withdrawals
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.withdrawals import WithdrawalChange
-from trilith.worker.state import read_worker_state
+from trilith.worker.accounting.state import read_worker_state
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.train_section import TrainSection
-    from trilith.worker.grain import Grain
+    from trilith.worker.learning.grain import Grain
     from trilith.worker.stream.batching import BatchSizeGrowth
 
 T = TypeVar("T")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.worker.grain import trains_per_example
+from trilith.worker.learning.grain import trains_per_example
 from trilith.worker.metrics.diagnosis import TrainingSetup
 
 if TYPE_CHECKING:

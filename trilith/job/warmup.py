@@ -39,11 +39,11 @@ from trilith.ps.shard.delay import warm_up_compensation
 from trilith.ps.shard.shard import Shard
 from trilith.ps.state.tables import ensure_embeddings
 from trilith.ps.stream import Span
-from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
-from trilith.worker.learners import Ready
+from trilith.worker.learning.frozen_model import FrozenModel
+from trilith.worker.learning.learners import Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
-from trilith.worker.stages import StageTimer
+from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.recommender.impressions import ImpressionReader
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.worker.learners import Learner
+    from trilith.worker.learning.learners import Learner
     from trilith.worker.metrics.spec import MetricsSpec
 
 # A process's role. A single-process job has the role "everything", or "training" if it does not serve.

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Spans
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.slates import SlateKeys
-    from trilith.worker.waiting_folder import WaitingFolder
+    from trilith.worker.stream.waiting_folder import WaitingFolder
 
 # The memory for the waiting records of all open partitions.
 MEMORY_BYTES = 64 << 20

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
-    from trilith.worker.heartbeat import WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 # Workers report their observations twice a second.
 _POLL_S = 0.5

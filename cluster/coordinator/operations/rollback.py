@@ -38,7 +38,7 @@ from trilith.ps.store.description import describe_model
 from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import Stage, current_stream_stage
-from trilith.worker.state import read_worker_state
+from trilith.worker.accounting.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

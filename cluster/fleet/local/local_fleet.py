@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess
+    from trilith.worker.accounting.ledger import BatchObserver, ScoreObserver
     from trilith.worker.batch_loop import OpenStream
-    from trilith.worker.ledger import BatchObserver, ScoreObserver
     from trilith.worker.loop import WorkerLoop
 
 
@@ -109,7 +109,7 @@ class LocalWorker:
 class LocalFleet:
     """Runs a job's shard servers, workers and replicas in this process. Nothing restarts by itself.
 
-    on_batch, on_scored: Observe batches (worker.ledger). open_stream: Overrides the plan's stream.
+    on_batch, on_scored: Observe batches (worker.accounting.ledger). open_stream: Overrides the plan's stream.
     impressions: Appends the replicas' impressions. Set it before starting them.
     """
 

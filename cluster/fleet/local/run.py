@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.local.waiting import WaitingProcess
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
+    from trilith.worker.accounting.ledger import BatchObserver, ScoreObserver
     from trilith.worker.batch_loop import OpenStream
-    from trilith.worker.ledger import BatchObserver, ScoreObserver
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
@@ -68,7 +68,7 @@ class LocalRun(CloseOnExit):
         """Reserve the ports, then become the job's coordinator. Raises as JobPorts and Coordinator do.
 
         notify: Receives messages for the user, from any thread.
-        on_batch, on_scored: Observe batches (worker.ledger), in the workers' threads.
+        on_batch, on_scored: Observe batches (worker.accounting.ledger), in the workers' threads.
         open_stream: Replaces the job's configured data source.
         prepare: Called after the checkpoint store is locked and validated, before weights are read.
         waiting: Set if this process waited for the checkpoint store lock. The run takes over its replicas.

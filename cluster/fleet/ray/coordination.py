@@ -17,7 +17,7 @@ from trilith.cluster.fleet.ray.calls import call_actor, ray_error_reason
 from trilith.cluster.fleet.ray.internals import live_actors
 from trilith.cluster.fleet.ray.names import coordinator_name
 from trilith.cluster.fleet.ray.watch import HangTimeout
-from trilith.worker.heartbeat_deltas import DeltaSender
+from trilith.worker.reporting.heartbeat_deltas import DeltaSender
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.internals import ActorProcess
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
-    from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
 logger = logging.getLogger(__name__)
 

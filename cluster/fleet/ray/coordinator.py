@@ -45,7 +45,7 @@ from trilith.cluster.status_page.incidents import IncidentLog
 from trilith.ingest.errors import SourceError
 from trilith.job.model_spec import TrainedModel
 from trilith.ps.store.description import describe_model
-from trilith.worker.heartbeat_deltas import DeltaReceiver
+from trilith.worker.reporting.heartbeat_deltas import DeltaReceiver
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -57,9 +57,9 @@ if TYPE_CHECKING:
     from trilith.ps.store.resume import ResumeSpec
     from trilith.ps.withdrawals import WithdrawalChange
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
-    from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
-    from trilith.worker.heartbeat_deltas import DesiredDelta, HeartbeatDelta
     from trilith.worker.metrics.progress import RunProgress
+    from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat_deltas import DesiredDelta, HeartbeatDelta
 
     _Progress = tuple[RunProgress | None, dict[str, float]]
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from trilith.worker.heartbeat import WorkerHeartbeat
     from trilith.worker.metrics.progress import RunProgress
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 
 @dataclass(frozen=True, slots=True)

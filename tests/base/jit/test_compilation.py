@@ -14,7 +14,7 @@ from trilith.base.clock import ManualClock
 from trilith.base.jit.compilation import is_compiling, on_compile, on_first_compile
 from trilith.ingest.joiner.status import JoinStallDetector
 from trilith.ingest.stream.prefetch import Prefetcher
-from trilith.worker.stages import StageTimer
+from trilith.worker.metrics.stages import StageTimer
 
 pytestmark = pytest.mark.system
 

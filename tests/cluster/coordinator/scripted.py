@@ -33,7 +33,7 @@ from trilith.ps.server.port import ShardServerStatus
 from trilith.ps.status import ReplicaStatus
 from trilith.ps.store.settings import StoreSection
 from trilith.serving.heartbeat import ReplicaHeartbeat
-from trilith.worker.heartbeat import WorkerHeartbeat
+from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 
 class Instance:

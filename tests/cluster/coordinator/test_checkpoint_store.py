@@ -29,8 +29,8 @@ from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.settings import StoreSection
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -22,7 +22,7 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.writer import StoreWriter
-from trilith.worker.state import WorkerState
+from trilith.worker.accounting.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable

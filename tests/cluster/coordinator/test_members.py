@@ -14,9 +14,9 @@ from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.ps.status import ReplicaStatus
 from trilith.serving.heartbeat import ReplicaHeartbeat
-from trilith.worker.heartbeat import WorkerHeartbeat
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.state import WorkerState
+from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 METRICS = ProgressiveMetrics(MetricsSpec(total_bins=2, frozen_s=None)).to_dict()
 

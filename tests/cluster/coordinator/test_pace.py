@@ -9,9 +9,9 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator import pace
 from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.ownership import SILENT_S
-from trilith.worker.heartbeat import WorkerHeartbeat
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.state import WorkerState
+from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 if TYPE_CHECKING:
     from collections.abc import Callable

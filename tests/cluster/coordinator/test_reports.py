@@ -20,8 +20,8 @@ from trilith.cluster.coordinator.stream_state import (
     summarize_metrics,
 )
 from trilith.ps.store.manifest import ShardChain
+from trilith.worker.accounting.state import WorkerState, read_worker_state
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.state import WorkerState, read_worker_state
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from trilith.ps.store.diff import diff_checkpoints
 from trilith.ps.store.names import RETIRED, retired_offset_files
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.verify import verify_store
-from trilith.worker.state import read_worker_state
+from trilith.worker.accounting.state import read_worker_state
 
 A, B, C, D = FILES = [f"{name}.csv@{name * 12}" for name in "abcd"]
 

@@ -32,8 +32,8 @@ from trilith.ps.store.names import manifest_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import HeldModels, ModelSource, ServingRecord
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from pathlib import Path

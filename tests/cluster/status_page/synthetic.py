@@ -18,7 +18,7 @@ from trilith.ingest.joiner.records import JoinCounts
 from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus, TableStatus
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
-from trilith.worker.heartbeat import WorkerHeartbeat
+from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 if TYPE_CHECKING:
     from numpy.random import Generator

@@ -12,8 +12,8 @@ from trilith.cluster.status_page.health import find_problems
 from trilith.ingest.joiner.records import JoinCounts
 from trilith.ingest.joiner.status import JoinStatus
 from trilith.serving.server.request_counts import REQUESTS, request_counts
-from trilith.worker.heartbeat_thread import build_heartbeat
-from trilith.worker.stages import StageTimer
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat_thread import build_heartbeat
 
 
 def test_recommend_requests_are_counted():

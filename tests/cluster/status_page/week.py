@@ -11,8 +11,8 @@ from tests.cluster.status_page.synthetic import BEGAN_US, WORKERS, job_at
 from trilith.base.clock import ManualClock
 from trilith.ingest.joiner.records import JoinCounts
 from trilith.ingest.joiner.status import JoinStallDetector
-from trilith.worker.heartbeat_thread import build_heartbeat
-from trilith.worker.stages import StageTimer
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat_thread import build_heartbeat
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

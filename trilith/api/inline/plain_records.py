@@ -37,8 +37,8 @@ from trilith.model.stages.stacking import STACKING
 from trilith.ps.optimizers import Kalman
 from trilith.ps.optimizers.kernels.floor import LABEL, PREDICTION, SLOPE, WEIGHT, train_floor
 from trilith.ps.stream import Span
-from trilith.worker.enrichment import EnrichingLearner
-from trilith.worker.example_learners import ExampleLearner
+from trilith.worker.learning.enrichment import EnrichingLearner
+from trilith.worker.learning.example_learners import ExampleLearner
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.engine.engine import Engine
     from trilith.ps.shard.example_push import ShardSteps
-    from trilith.worker.learners import Learner
+    from trilith.worker.learning.learners import Learner
 
 _EXTREMES = extremes_variable_name()
 _NUMBERS = frozenset({int, float, bool, np.int64, np.int32, np.float64, np.float32, np.bool_})

@@ -10,7 +10,7 @@ from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.description import describe_model
-from trilith.worker.state import WorkerState
+from trilith.worker.accounting.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

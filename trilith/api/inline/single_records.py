@@ -24,7 +24,7 @@ from trilith.model.columns.times import scalar_time_us
 from trilith.model.features.rows import InputRows
 from trilith.ps.stream import Span
 from trilith.tools.scoring.records import ExampleReader
-from trilith.worker.step import BatchResult
+from trilith.worker.learning.step import BatchResult
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import PreparedBatch, prepare_batches
 

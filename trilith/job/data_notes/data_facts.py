@@ -23,10 +23,10 @@ from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.recommender.impressions import CLICK
 from trilith.ps.stream import display_name
+from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.stream.batching import OffsetSizes
 from trilith.worker.stream.preparation import correct_event_times, explode_records, prepare_batches
 from trilith.worker.stream.reader import StreamReader
-from trilith.worker.usability import UsabilityMonitor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

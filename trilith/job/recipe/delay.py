@@ -12,7 +12,7 @@ from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.label_delay import LabelDelay
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.ps.store.names import WAITING
-from trilith.worker.waiting_folder import WaitingFolder
+from trilith.worker.stream.waiting_folder import WaitingFolder
 
 if TYPE_CHECKING:
     from trilith.job.plan import Deployment, JobConfig

@@ -14,7 +14,7 @@ from trilith.model.loss import LOGISTIC
 from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.admission import AdmitAll
 from trilith.ps.optimizers import Kalman
-from trilith.worker.grain import trains_per_example
+from trilith.worker.learning.grain import trains_per_example
 from trilith.worker.stream.batching import BatchSizeGrowth
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.table.spec import TableSpec
-    from trilith.worker.grain import Grain
+    from trilith.worker.learning.grain import Grain
 
 # Examples per push with per-example updates, and examples per mini-batch step otherwise.
 _PUSH_EXAMPLES = 1_024

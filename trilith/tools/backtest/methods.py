@@ -15,8 +15,8 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.tools.backtest.replay import first_label_column
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
-from trilith.worker.stages import StageTimer
-from trilith.worker.step import predict_batch
+from trilith.worker.learning.step import predict_batch
+from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import PreparedBatch
 

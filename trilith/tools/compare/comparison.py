@@ -17,8 +17,8 @@ from trilith.tools.compare.early_stopping import TrialPruner
 from trilith.tools.compare.learners import run_trials_locally
 from trilith.tools.compare.shared_batches import SharedTrialStream
 from trilith.tools.compare.trials import Trial, TrialOutcome
-from trilith.worker.grain import trains_per_example
-from trilith.worker.waiting_folder import WaitingFolder
+from trilith.worker.learning.grain import trains_per_example
+from trilith.worker.stream.waiting_folder import WaitingFolder
 
 if TYPE_CHECKING:
     import threading

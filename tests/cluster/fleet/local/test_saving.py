@@ -23,7 +23,7 @@ from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.writer import StoreWriter
-from trilith.worker.state import read_worker_state
+from trilith.worker.accounting.state import read_worker_state
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -34,7 +34,7 @@ from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
-from trilith.worker.state import read_worker_state
+from trilith.worker.accounting.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,8 +13,8 @@ from trilith.cluster.fleet.ray import coordination
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.internals import ActorProcess
 from trilith.cluster.fleet.ray.names import coordinator_name
-from trilith.worker.heartbeat import WorkerHeartbeat
-from trilith.worker.heartbeat_deltas import DesiredDelta
+from trilith.worker.reporting.heartbeat import WorkerHeartbeat
+from trilith.worker.reporting.heartbeat_deltas import DesiredDelta
 
 
 class Coordinator:

@@ -12,7 +12,7 @@ from trilith.base.errors import OperationalError
 from trilith.ingest.errors import WorkerError
 from trilith.ingest.stream.events import close_stream
 from trilith.ps.shard.alignment import Report, Window
-from trilith.worker.learners import ForwardingLearner
+from trilith.worker.learning.learners import ForwardingLearner
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.shard.alignment import Membership
     from trilith.ps.shard.handle import AligningShard
-    from trilith.worker.learners import BatchOutcome, Learner, Ready
+    from trilith.worker.learning.learners import BatchOutcome, Learner, Ready
 
 # The defaults of train.max_drift and train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions
 # of a silent worker within this wait, so they seldom fall behind.

@@ -3,7 +3,7 @@
 Each partition has a subfolder with these files:
 
 - `ends` lists the offsets at which no label was waiting: where the replay began, and where the source ended.
-- `N.LAYOUT` holds the served values of the N-th SEGMENT_RECORDS records (worker.served_values).
+- `N.LAYOUT` holds the served values of the N-th SEGMENT_RECORDS records (worker.learning.served_values).
 - `N.done` holds the offset in the partition of labels from which that segment is no longer needed.
 """
 

@@ -13,13 +13,13 @@ from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import COUNTER
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.recommender.impressions import CLICK, INPUTS
+from trilith.worker.accounting.state import PassProgress, WorkerState
+from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError
+from trilith.worker.learning.step import BatchResult
 from trilith.worker.metrics.heads import metrics_by_label
-from trilith.worker.state import PassProgress, WorkerState
-from trilith.worker.step import BatchResult
 from trilith.worker.stream.reader import LOST
-from trilith.worker.usability import UsabilityMonitor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
     from trilith.ps.stream import Positions, Spans
-    from trilith.worker.frozen_model import FrozenModel
+    from trilith.worker.accounting.quarantine import Quarantine
     from trilith.worker.guard.observer import StreamObserver
+    from trilith.worker.learning.frozen_model import FrozenModel
     from trilith.worker.metrics.groups import GroupKeys
     from trilith.worker.metrics.progressive import ProgressiveMetrics
-    from trilith.worker.quarantine import Quarantine
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import PreparedBatch
 

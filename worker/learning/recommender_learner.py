@@ -18,10 +18,10 @@ from trilith.model.recommender.tables import HALF_LIVES_S
 from trilith.model.recommender.updates import compute_batch_changes, hidden_item_changes
 from trilith.ps.messages import Origin, RowGradients, StateUpdate
 from trilith.ps.state.names import untruncated_name_mask
-from trilith.worker.feed import click_model_step, feed_updates
-from trilith.worker.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
+from trilith.worker.learning.feed import click_model_step, feed_updates
+from trilith.worker.learning.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
+from trilith.worker.learning.step import BatchState, empty_step, id_string_updates
 from trilith.worker.metrics.retrieval import RetrievalSample
-from trilith.worker.step import BatchState, empty_step, id_string_updates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from trilith.model.recommender.updates import BatchChanges
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import PulledWeights
-    from trilith.worker.learners import Learner, Ready
-    from trilith.worker.stages import StageTimer
-    from trilith.worker.step import BatchResult, TrainingStep
+    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.learning.step import BatchResult, TrainingStep
+    from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
 # A request costs as much as counting ten events. The share of events that become requests is 1 for this many

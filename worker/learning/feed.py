@@ -19,7 +19,7 @@ from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import USERS
 from trilith.model.recommender.updates import concat_updates
 from trilith.ps.client import RoutingClient
-from trilith.worker.learners import ForwardingLearner
+from trilith.worker.learning.learners import ForwardingLearner
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.model.recommender.exposure import Exposure
     from trilith.model.recommender.retrieval import Retrieval
     from trilith.ps.messages import StateUpdate
-    from trilith.worker.learners import Learner, Ready
+    from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
 _US = 1_000_000

@@ -31,8 +31,8 @@ from trilith.ps.optimizers.stacking import FIRST_STEP
 from trilith.ps.per_example.joint_shards import can_train_jointly, train_jointly
 from trilith.ps.shard.example_push import OutputStages
 from trilith.ps.shard.handle import ExampleShard
-from trilith.worker.learners import BatchOutcome, Ready, SynchronousLearner
-from trilith.worker.step import (
+from trilith.worker.learning.learners import BatchOutcome, Ready, SynchronousLearner
+from trilith.worker.learning.step import (
     BatchResult,
     add_gradient_projections,
     empty_step,
@@ -53,8 +53,8 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.ps.dense.store import DenseStore
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.worker.stages import StageTimer
-    from trilith.worker.step import Compensation
+    from trilith.worker.learning.step import Compensation
+    from trilith.worker.metrics.stages import StageTimer
 
 
 class ExampleLearner(SynchronousLearner):

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgpack
 
+from trilith.worker.accounting.quarantine import QuarantineState
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
-from trilith.worker.quarantine import QuarantineState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -67,7 +67,7 @@ class WorkerState:
     """A worker's stream offsets and metrics as of its last batch. Another thread may safely encode it.
 
     `positions` holds the offset reached in each partition. `examples` counts examples trained on, without
-    replays. `metrics` is the result of ProgressiveMetrics.to_dict. For the other fields, see worker.ledger.Ledger.
+    replays. `metrics` is the result of ProgressiveMetrics.to_dict. For the other fields, see worker.accounting.ledger.Ledger.
     """
 
     metrics: Mapping[str, Any]

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal, get_args
 
 from trilith.base.jit.compilation import after_compile, is_compiling
-from trilith.worker.backlog import Backlog
+from trilith.worker.metrics.backlog import Backlog
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -16,7 +16,7 @@ import numpy as np
 from xxhash import xxh3_64_hexdigest
 
 from trilith.model.batch import Batch, FidColumn
-from trilith.worker.waiting_folder import SEGMENT_RECORDS
+from trilith.worker.stream.waiting_folder import SEGMENT_RECORDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.ps.stream import Span
-    from trilith.worker.waiting_folder import WaitingFolder
+    from trilith.worker.stream.waiting_folder import WaitingFolder
 
 _DROPPED = 1
 _WORD = 4

@@ -17,8 +17,8 @@ from trilith.model.features.rows import InputRows
 from trilith.model.recommender.retrieval_logs import retrieval_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
-from trilith.worker.learners import ForwardingLearner, Ready
-from trilith.worker.step import BatchState, id_string_updates
+from trilith.worker.learning.learners import ForwardingLearner, Ready
+from trilith.worker.learning.step import BatchState, id_string_updates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.merge_rules import MergeRule
-    from trilith.worker.delayed_labels import DelayedLabels
-    from trilith.worker.learners import BatchOutcome, Learner
+    from trilith.worker.learning.delayed_labels import DelayedLabels
+    from trilith.worker.learning.learners import BatchOutcome, Learner
     from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, PreparedBatch
 
 NOT_SERVED = (

@@ -10,7 +10,7 @@ from trilith.ingest.stream.events import close_stream
 from trilith.model.batch import Inputs
 from trilith.model.features.flatten import Flattener
 from trilith.model.features.lookup import LookupBuilder
-from trilith.worker.step import (
+from trilith.worker.learning.step import (
     NO_STATE,
     BatchResult,
     BatchState,
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import PulledWeights, PushReceipt
-    from trilith.worker.stages import StageTimer
-    from trilith.worker.step import Compensation, TrainingStep
+    from trilith.worker.learning.step import Compensation, TrainingStep
+    from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.preparation import PreparedBatch
 
 

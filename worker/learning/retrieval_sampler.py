@@ -16,7 +16,7 @@ import numpy as np
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import is_anonymous
 from trilith.ps.client import RoutingClient
-from trilith.worker.learners import BatchOutcome, ForwardingLearner
+from trilith.worker.learning.learners import BatchOutcome, ForwardingLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.model.batch import Batch
-    from trilith.worker.learners import Learner, Ready
+    from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.stream.preparation import PreparedBatch
 
 # The budget, in units of the cost of training on one example: a share of all examples, and an allowance that

@@ -14,9 +14,9 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
-from trilith.worker.served_values import ServedValues
-from trilith.worker.step import predict_batch
-from trilith.worker.waiting_folder import SEGMENT_RECORDS
+from trilith.worker.learning.served_values import ServedValues
+from trilith.worker.learning.step import predict_batch
+from trilith.worker.stream.waiting_folder import SEGMENT_RECORDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Span
     from trilith.worker.stream.delayed import Arrivals
     from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
-    from trilith.worker.waiting_folder import WaitingFolder
+    from trilith.worker.stream.waiting_folder import WaitingFolder
 
 
 class DelayedLabels:
-    """The steps that worker.enrichment adds for a replay with delayed labels (docs/design/joiner.md#replay). Not thread-safe.
+    """The steps that worker.learning.enrichment adds for a replay with delayed labels (docs/design/joiner.md#replay). Not thread-safe.
 
     Served values are saved before the push that covers their records, so every checkpoint finds them.
     """

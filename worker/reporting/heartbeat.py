@@ -1,7 +1,7 @@
 """The heartbeat that a worker sends to the coordinator, and the instructions that it gets back.
 
 Both messages carry state, not events, so the next heartbeat makes up for a lost message or a restart on
-either side. Between processes, only the changes are sent (worker.heartbeat_deltas).
+either side. Between processes, only the changes are sent (heartbeat_deltas.py).
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.guard.observation import ObservedWindows
-    from trilith.worker.state import WorkerState
 
 # The time between two regular heartbeats, unless the job is large (cluster.coordinator.pace).
 BEAT_S = 0.25

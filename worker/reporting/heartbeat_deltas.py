@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import JobBusyError
-from trilith.worker.deltas import Delta, apply_delta, compute_delta
+from trilith.worker.reporting.deltas import Delta, apply_delta, compute_delta
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+    from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
 # The worker's process ID string, and a number that increases with each heartbeat.
 _ExchangeId = tuple[str, int]

@@ -11,8 +11,13 @@ from typing import TYPE_CHECKING
 from trilith.base.contexts import CloseOnExit
 from trilith.base.errors import NonFiniteGradientError
 from trilith.model.batch import Inputs
-from trilith.worker.learners import BatchOutcome
-from trilith.worker.step import compute_step, empty_step, non_finite_reason, step_without_outliers
+from trilith.worker.learning.learners import BatchOutcome
+from trilith.worker.learning.step import (
+    compute_step,
+    empty_step,
+    non_finite_reason,
+    step_without_outliers,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -21,9 +26,9 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import PulledWeights, PushReceipt
     from trilith.ps.shard.handle import PendingCall
-    from trilith.worker.learners import Ready
-    from trilith.worker.stages import StageTimer
-    from trilith.worker.step import Compensation, TrainingStep
+    from trilith.worker.learning.learners import Ready
+    from trilith.worker.learning.step import Compensation, TrainingStep
+    from trilith.worker.metrics.stages import StageTimer
 
 
 @dataclass(slots=True)

@@ -6,12 +6,12 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.metrics import sum_records
+from trilith.worker.accounting.quarantine import QuarantineState, limit_reasons
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError, WorkerStateError
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.quarantine import QuarantineState, limit_reasons
-from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

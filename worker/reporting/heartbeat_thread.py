@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Self
 
 from trilith.base.errors import JobBusyError
-from trilith.worker.heartbeat import BEAT_S, REST_BEATS, WorkerHeartbeat
+from trilith.worker.reporting.heartbeat import BEAT_S, REST_BEATS, WorkerHeartbeat
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.stream import Positions
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.guard.observation import ObservedWindows
-    from trilith.worker.heartbeat import (
+    from trilith.worker.metrics.stages import StageTimer
+    from trilith.worker.reporting.heartbeat import (
         Assignment,
         DesiredWorkerState,
         WorkerCoordination,
         WorkerPhase,
     )
-    from trilith.worker.stages import StageTimer
-    from trilith.worker.state import WorkerState
 
 # The thread may be in a call that has a deadline of its own.
 _CLOSE_S = 5.0
