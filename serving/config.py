@@ -18,6 +18,7 @@ from trilith.model.selection import SelectionRules
 from trilith.serving.errors import ConfigError
 
 _PORTS = range(65_536)
+ValueWeights = dict[str, Annotated[float, bounded(ge=-1e12, le=1e12)]]
 
 
 @section
@@ -98,6 +99,12 @@ class RecommendSettings:
         "Keeps clicked items from returning, demotes ignored items and gives new items a trial. The job "
         "must train on what it shows. If null, only a recommender with a label has such rules.",
         {"user": "user"},
+        default=None,
+    )
+    value: ValueWeights | None = key(
+        "Weights by label name. Items are ranked by the weighted sum of the labels' expected values. A "
+        "change needs no retraining. If null, the first label ranks.",
+        {"click": 1, "purchase": 20},
         default=None,
     )
 
@@ -269,6 +276,12 @@ class ServingConfig:
         "jobs, such as a challenger. The modules are imported from the directory of this job file.",
         ["next_ranker:Ranker"],
         default=(),
+    )
+    value: ValueWeights | None = key(
+        "The same as `recommend.value`, for a job that only ranks the candidates of requests. If null, "
+        "`recommend.value` applies.",
+        {"click": 1, "purchase": 20},
+        default=None,
     )
 
     def __post_init__(self) -> None:

@@ -25,7 +25,7 @@ _WHOLE_KEYS = (
 # The keys that concern the model in sections that also hold addresses or credentials.
 _INNER_KEYS = {
     "source": ("lateness", "unique"),
-    "serve": ("recommend", "uncertainty", "random_share"),
+    "serve": ("recommend", "uncertainty", "random_share", "value"),
     "guard": ("columns",),
 }
 # The keys of `train` and `serve` that suit any model.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.ingest.sources.passes import strip_pass_suffix
 from trilith.job.recipe.recommender import event_weights, feed_event_reader, selection_rules
+from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.catalog_updates import UpdateRule
@@ -31,12 +32,12 @@ if TYPE_CHECKING:
 
     from trilith.job.model_spec import TrainedModel
     from trilith.job.recipe.feature_slots import FeatureSlots
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.event_source import UniqueSection
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.explode import ExplodeSpec
     from trilith.model.features import Feature
     from trilith.model.features.availability import Availability
+    from trilith.model.labeling.value import ValueFormula
     from trilith.ps.features import Features
 
 logger = logging.getLogger(__name__)
@@ -128,6 +129,7 @@ def build_feature_spec(
             item=_item_feature_name(job, features.values()),
             drawn=drawn_negative_settings(job),
             selection=selection_rules(job, errors),
+            value=resolve_value(job),
         )
 
 
@@ -320,10 +322,59 @@ def draws_negatives(job: LoadedJob) -> bool:
 
 
 def model_heads(job: LoadedJob) -> tuple[Head, ...]:
-    """Return the heads of a multi-label model, or () for a single label."""
-    return tuple(
-        Head(section.name or section.column, LOSSES[section.loss], section.weight)
-        for section in job.settings.labels or ()
+    """Return the heads of a multi-label model, or () for a single label. Raises JobFileError."""
+    sections, errors = job.settings.labels or (), ErrorLocations(job.document)
+    names = [section.name or section.column for section in sections]
+    binary = [name for at, name in enumerate(names) if not LOSSES[sections[at].loss].of_numbers]
+    heads = []
+    for place, section in enumerate(sections):
+        if names.index(names[place]) < place:
+            problem = f"found {names[place]} twice; give every label a name of its own"
+            errors.reject(("labels", place, "name"), problem)
+        chain = [place]
+        while (given := sections[chain[-1]].given) is not None:
+            path = ("labels", chain[-1], "given")
+            if given not in binary:
+                hint = f"{did_you_mean(given, binary)}; allowed: {', '.join(binary) or 'none'}"
+                errors.reject(path, f"found {given}, which is not a binary label{hint}")
+            if names.index(given) in chain:
+                cycle = " given ".join([*(names[at] for at in chain), given])
+                errors.reject(path, f"the conditions form a cycle ({cycle}); remove one of them")
+            chain.append(names.index(given))
+        heads.append(Head(names[place], LOSSES[section.loss], section.weight, tuple(chain[1:])))
+    if heads and heads[0].conditions:
+        root = names[heads[0].conditions[-1]]
+        errors.reject(
+            ("labels", 0, "given"), f"the first label cannot have a condition; list {root} first"
+        )
+    return tuple(heads)
+
+
+def resolve_value(job: LoadedJob) -> ValueFormula | None:
+    """Return the value by which the job ranks items, or None if its first label ranks. Raises JobFileError."""
+    serve, errors = job.settings.serve, ErrorLocations(job.document)
+    weights, path = serve.value, ["serve", "value"]
+    if serve.recommend is not None and serve.recommend.value is not None:
+        if weights is not None:
+            errors.reject((*path,), "serve.recommend.value is set too; keep one of them")
+        weights, path = serve.recommend.value, ["serve", "recommend", "value"]
+    if weights is None:
+        return None
+    from trilith.model.labeling.value import ValueFormula
+
+    conditions = {head.name: head.conditions for head in model_heads(job)}
+    if not conditions:
+        errors.reject(
+            (*path,), "a value weights several labels; list them in labels, or leave value out"
+        )
+    for name in weights:
+        if name not in conditions:
+            hint = f"{did_you_mean(name, conditions)}; allowed: {', '.join(conditions)}"
+            errors.reject((*path, name), f"{name} is not a label{hint}")
+    if not any(weights.values()):
+        errors.reject((*path,), "every item would have the value 0; give a label another weight")
+    return ValueFormula(
+        tuple(weights.get(name, 0.0) for name in conditions), (*conditions.values(),)
     )
 
 
@@ -351,14 +402,8 @@ def resolve_label(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLab
 
 def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
     settings, heads = job.settings, model_heads(job)
-    names = [head.name for head in heads]
     specs = []
     for place, section in enumerate(settings.labels or ()):
-        if names.index(names[place]) < place:
-            errors.reject(
-                ("labels", place, "name"),
-                f"found {names[place]} twice; give every label a name of its own",
-            )
         with errors.located_at("labels", place):
             specs.append(LabelSpec(section.column, section.positive_if, heads[place].loss))
     return HeadLabels(heads, specs)

@@ -111,6 +111,12 @@ class HeadSection(LabelSection):
     weight: float = key(
         "Weight of this label's loss relative to the other labels.", 0.5, ge=0, le=1e6, default=1.0
     )
+    given: Text | None = key(
+        "Name of a binary label. This label then trains only on that label's positives, and its prediction "
+        "is conditional on one. If null, it trains on all examples that have it.",
+        "click",
+        default=None,
+    )
 
 
 class NegativesSection(PydanticSection):

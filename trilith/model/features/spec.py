@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.model.columns.computed import ComputedColumn
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import Rejection
+    from trilith.model.labeling.value import ValueFormula
     from trilith.model.selection import SelectionRules
     from trilith.ps.features import Features
 
@@ -82,6 +83,8 @@ class FeatureSpec:
     slate_columns: tuple[str, ...] = ()
     # The selection rules of the recommendations, if any, with their `user` and `repeats` resolved.
     selection: SelectionRules | None = None
+    # The value by which candidates are ranked, or None if the first label ranks them. It is in no fingerprint.
+    value: ValueFormula | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "features", tuple(self.features))

@@ -32,11 +32,15 @@ _KNOWN = 3
 
 
 class Head(NamedTuple):
-    """One label of a multi-task model, with its name in responses, its loss and the weight of that loss."""
+    """One label of a multi-task model, with its name in responses, its loss and the weight of that loss.
+
+    conditions: The indices of the label that it is `given`, of the label which that one is given, and so on.
+    """
 
     name: str
     loss: Loss = LOGISTIC
     weight: float = 1.0
+    conditions: tuple[int, ...] = ()
 
 
 class HeadsLoss(Loss):
@@ -48,7 +52,10 @@ class HeadsLoss(Loss):
         first = heads[0].loss
         self.kind, self.name, self.of_numbers = first.kind, first.name, first.of_numbers
         # The name encodes the heads, so a checkpoint only resumes with the same heads.
-        self.variable = "labels." + ",".join(f"{head.name}:{head.loss.name}" for head in heads)
+        self.variable = "labels." + ",".join(
+            ":".join([head.name, head.loss.name, *(heads[at].name for at in head.conditions)])
+            for head in heads
+        )
 
     @property
     def logistic_labels(self) -> list[str]:
@@ -140,6 +147,7 @@ class HeadLabels:
         self.loss: Loss = HeadsLoss(heads)
         self.columns = tuple(dict.fromkeys(label.column for label in labels))
         self._labels = tuple(labels)
+        self._conditions = tuple(head.conditions for head in heads)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, HeadLabels) and vars(other) == vars(self)
@@ -148,16 +156,20 @@ class HeadLabels:
         return hash((self.loss, self._labels))
 
     def extract(self, rows: InputRows) -> F32:
-        """Return the labels as float32[n, heads], with NaN for missing labels.
+        """Return the labels as float32[n, heads], with NaN if a label is missing or its condition is not met.
 
-        Rejects a row if any label is invalid or all are missing. Raises FeatureError if a column is missing.
+        Rejects a row if a label that counts is invalid, or if all are missing. Raises FeatureError if a column
+        is missing.
         """
         found = np.empty((rows.size, len(self._labels)), np.float32)
-        for at, label in enumerate(self._labels):
-            own = rows.isolated_view()
-            found[:, at] = label.extract(own)
-            for row, rejection in own.rejections.items():
-                if rejection.is_missing:
+        # A condition has a shorter chain than the labels that depend on it, so it is read before them.
+        for at, conditions in sorted(enumerate(self._conditions), key=lambda pair: len(pair[1])):
+            view = rows.isolated_view()
+            found[:, at] = self._labels[at].extract(view)
+            if conditions:
+                found[found[:, conditions[0]] != 1, at] = np.nan
+            for row, rejection in view.rejections.items():
+                if rejection.is_missing or np.isnan(found[row, at]):
                     found[row, at] = np.nan
                 else:
                     rows.rejections.setdefault(row, rejection)
