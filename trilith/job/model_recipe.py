@@ -71,6 +71,7 @@ class ModelRecipe(Struct, frozen=True):
     pairs: The number of pairs of features whose labels are counted, or None without pair counts.
     labels: The encoding of each binary label column whose first records showed one (model.labeling.labels).
     shuffles: Whether sorted files may be shuffled by default. Stores of earlier releases keep the file order.
+    rates_vectors: Whether a feed matches its context with item vectors. An older store's click model has no such inputs.
     """
 
     version: int = VERSION
@@ -82,6 +83,7 @@ class ModelRecipe(Struct, frozen=True):
     floor: Decision[bool] = Decision(False)
     labels: Decision[dict[str, str] | None] = Decision(None)
     shuffles: bool = False
+    rates_vectors: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,7 +159,7 @@ class JobSpecBuilder:
             SCALING: resolve_calibration(job, features, errors),
         }
         with errors.located_at("model"):
-            layout = with_item_attributes(features)
+            layout = with_item_attributes(features, recipe)
             make_model = defaults.model_factory(layout, features.statistics, stages)
             model = make_model()
         weight, checks = job.settings.weight, column_checks(job, errors)

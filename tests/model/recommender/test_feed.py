@@ -135,7 +135,10 @@ def test_a_misspelled_label_does_not_turn_impressions_into_events():
     ("keys", "message"),
     [
         ({"label": {"column": "click", "loss": "squared"}}, "label is 0 or 1"),
-        ({"label": "click", "context": {"age": "numeric"}}, "requests must bring it as context"),
+        (
+            {"label": "click", "context": {"x": {"kind": "cross", "of": ["user", "item"]}}},
+            "no embeddings for a cross",
+        ),
         ({"context": ["device"]}, "add a label to use it as context"),
         ({"serve": {"random_share": 0.1}}, "add label"),
     ],

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.features import Bucketised, Categorical, DayOfWeek, HourOfDay
+from trilith.model.features import Cross, History
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.recommender import RecommenderCore, RecommenderModel
 from trilith.model.recommender.events import EventWeights
@@ -15,13 +15,15 @@ from trilith.model.recommender.impressions import ImpressionReader
 from trilith.model.selection import SelectionRules
 
 if TYPE_CHECKING:
+    from trilith.job.model_recipe import ModelRecipe
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureLayout, FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
 
-_CONTEXT_KINDS = tuple(cls.kind for cls in (Categorical, Bucketised, HourOfDay, DayOfWeek))
+# A feed pairs context with items itself, and keeps its own histories.
+_NO_CONTEXT_KINDS = (Cross.kind, History.kind)
 
 
 def check_recommender(job: LoadedJob, errors: ErrorLocations) -> None:
@@ -117,13 +119,24 @@ def feed_event_reader(job: LoadedJob) -> EventWeights | None:
     )
 
 
-def with_item_attributes(features: FeatureSpec) -> FeatureLayout:
+def with_item_attributes(features: FeatureSpec, recipe: ModelRecipe) -> FeatureLayout:
     """Return the layout of the features, with the attributes and selection rules of the recommended items."""
     own = (feature for feature in features.features if feature.attribute_of)
     attributes = tuple(feature for feature in own if feature.attribute_of == features.recommended)
     if not (attributes or features.selection):
         return features.layout
-    return replace(features.layout, attributes=attributes, selection=features.selection)
+    contexts = tuple(
+        feature
+        for feature in features.input_features
+        if feature not in attributes and feature.kind not in _NO_CONTEXT_KINDS
+    )
+    return replace(
+        features.layout,
+        attributes=attributes,
+        selection=features.selection,
+        contexts=contexts,
+        rates_vectors=recipe.rates_vectors,
+    )
 
 
 def with_recommender_tables(
@@ -167,11 +180,15 @@ def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocati
                 f"a recommender uses only {', '.join(ids.values())} and the item's attributes; set "
                 f"attribute_of: {model.item}, add a label to use it as context, or leave {feature.name} out",
             )
-        if not is_id and owner != model.item and (owner or feature.kind not in _CONTEXT_KINDS):
+        if owner not in (None, *plain):
+            errors.reject(
+                ("features", place, "attribute_of"),
+                f"found {owner}; a feed stores the attributes of one of {', '.join(plain)}",
+            )
+        if feature.kind in _NO_CONTEXT_KINDS:
             errors.reject(
                 ("features", place),
-                f"{feature.name} is no attribute of {model.item}, so requests must bring it as context; leave "
-                f"attribute_of out, and use one of the kinds {', '.join(_CONTEXT_KINDS)}",
+                f"a feed has no embeddings for a {feature.kind}; leave {feature.name} out",
             )
         if feature.name != model.item and getattr(feature, "admission", None) is not None:
             reason = "in a recommender, admission applies only to items"

@@ -53,7 +53,11 @@ def resolve_recipe(
     recipe = ModelRecipe(given.version, slates, statistics, stacking, initial_bias, pairs, floor)
     labels = _label_encodings(given, features)
     shuffles = given.is_new or (given.stored is not None and given.stored.shuffles)
-    return msgspec.structs.replace(recipe, labels=labels, shuffles=shuffles), features
+    rates_vectors = given.stored is None or given.stored.rates_vectors
+    recipe = msgspec.structs.replace(
+        recipe, labels=labels, shuffles=shuffles, rates_vectors=rates_vectors
+    )
+    return recipe, features
 
 
 def _label_encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:

@@ -40,6 +40,7 @@ class FeatureLayout:
     paired: The number of inputs from pair counts, which precede the statistics.
     vectors: The names of the vector features, which span several dense inputs.
     attributes: The features that are stored for each recommended item. selection: Its selection rules, if any.
+    contexts: The features by which a feed counts clicks. rates_vectors: See ModelRecipe.
     """
 
     fields: tuple[FidField, ...]
@@ -51,6 +52,8 @@ class FeatureLayout:
     standardised: tuple[str, ...] = ()
     paired: int = 0
     selection: SelectionRules | None = field(default=None, compare=False, repr=False)
+    contexts: tuple[Feature, ...] = field(default=(), compare=False, repr=False)
+    rates_vectors: bool = field(default=False, compare=False, repr=False)
 
     @cached_property
     def field_names(self) -> tuple[str, ...]:

@@ -151,16 +151,24 @@ class RecommenderModel(ModelOptions):
         )
         if layout.selection is None:
             return state
-        described = {
-            self.user,
-            self.item,
-            self.guest,
-            *(attribute.name for attribute in attributes),
-        }
+        contexts = [f for f in layout.contexts if f.name not in (self.user, self.item, self.guest)]
+        singles = tuple(f.name for f in contexts if f.name in slots and not f.has_many)
+        lists = tuple(
+            ItemAttribute(
+                f.name,
+                int(attribute_owner_and_salt(f)[1]),
+                f.is_vector or f.has_many,
+                spans.get(f.name),
+            )
+            for f in contexts
+            if f.name not in singles
+        )
         return replace(
             state,
             selection=layout.selection,
-            contexts=tuple(name for name in slots if name not in described),
+            contexts=singles,
+            context_lists=lists,
+            rates_vectors=layout.rates_vectors and bool(contexts),
             numbers=tuple(numbers),
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -14,11 +14,11 @@ from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import is_anonymous
 from trilith.model.recommender.attribute_source import (
-    distinct_values_per_row,
     example_index_per_value,
     read_attribute_values,
 )
 from trilith.model.recommender.candidates import CandidateSource, ClickInput, SourceSupport
+from trilith.model.recommender.contexts import MOST_VALUES, counted_values
 from trilith.model.recommender.exposure import (
     ARRIVALS_READ,
     OUTCOMES,
@@ -33,6 +33,7 @@ from trilith.model.recommender.kernels.feed import (
 )
 from trilith.model.recommender.kernels.merges import COUNTS
 from trilith.model.recommender.tables import BEST_ITEMS, HALF_LIVES_S, PROMISING, pack_entries
+from trilith.model.recommender.vector_source import read_item_vectors, vector_buckets
 from trilith.ps.merge_rules import as_uint32
 from trilith.ps.messages import StateUpdate
 
@@ -217,52 +218,70 @@ class IgnoredViews(FeedSource):
         return SourceSupport(np.zeros(len(clicks), np.float32))
 
 
+class _RateRows(NamedTuple):
+    """The rows behind one input: their keys, with the example and the index of the attribute's value of each."""
+
+    keys: U64
+    examples: I64
+    values: I64 | slice
+
+
 class Affinities(FeedSource):
     """Proposes nothing, but describes candidates by their attributes and by the request's context.
 
     An input compares clicks with those expected. Each attribute has one for its values, and each context feature
-    has one for the item and one for each attribute. A numeric attribute is an input itself.
+    has one for the item and one for each attribute. An input is the mean over all pairs of their values. A numeric
+    attribute is an input itself.
     """
 
     name = "affinities"
 
     def _click_inputs(self) -> Iterator[ClickInput]:
         self._attributes = [
-            attribute for attribute in self.state.attributes if attribute.span is None
+            attribute._replace(has_many=True) if attribute.span else attribute
+            for attribute in self.state.attributes
+            if attribute.span is None or self.state.rates_vectors
         ]
         names = [attribute.name for attribute in self._attributes]
-        for context in ("", *self.state.contexts):
+        lists = (feature.name for feature in self.state.context_lists)
+        for context in ("", *self.state.contexts, *lists):
             among = f" by {context}" if context else ""
             for name in ("the item", *names) if context else names:
                 yield ClickInput(f"click rate of {name}{among}", 0.3)
         yield from (ClickInput(f"value of {attribute.name}") for attribute in self.state.numbers)
 
-    def _input_row_keys(self, values: Sequence[FidColumn], contexts: U64) -> list[tuple[I64, U64]]:
-        """Return the rows of each input, with the example of each. `values` has the item and its attributes."""
+    def _input_row_keys(self, values: Sequence[FidColumn], contexts: U64) -> list[_RateRows]:
+        """Return the rows of each input. `values` has the item and its attributes."""
         salts = [0, *(attribute.salt for attribute in self._attributes)]
-        found = []
-        for context in (np.zeros(len(contexts), np.uint64), *contexts.T):
-            for column, salt in zip(values, salts, strict=True):
-                owners = example_index_per_value(column)
-                keys = self.exposure.keys(
-                    context[owners] ^ np.uint64(salt), fids_to_values(column.fids)
-                )
-                found.append((owners, keys))
-        return found[1:]  # the item alone has its own row
+        columns = [
+            (np.uint64(salt), example_index_per_value(column), fids_to_values(column.fids))
+            for column, salt in zip(values, salts, strict=True)
+        ]
+        singles = len(self.state.contexts)
+        rows = [
+            _RateRows(self.exposure.keys(context[owners] ^ salt, ids), owners, slice(None))
+            for context in (np.zeros(len(contexts), np.uint64), *contexts.T[:singles])
+            for salt, owners, ids in columns
+        ]
+        for number in range(len(self.state.context_lists)):
+            padded = contexts[:, singles + number * MOST_VALUES :][:, :MOST_VALUES]
+            for salt, owners, ids in columns:
+                at, cells = np.nonzero(padded[owners])
+                keys = self.exposure.keys(padded[owners[at], cells] ^ salt, ids[at])
+                rows.append(_RateRows(keys, owners[at], at))
+        return rows[1:]  # the item alone has its own row
 
     def feedback_updates(self, feedback: Feedback) -> Mapping[str, StateUpdate]:
         batch, shown = feedback.batch, feedback.shown
         at = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
-        values = [
-            distinct_values_per_row(batch.columns[attribute.name].take(at))
-            for attribute in self._attributes
-        ]
+        values = [counted_values(batch, attribute).take(at) for attribute in self._attributes]
         rows = self._input_row_keys(
             [FidColumn(shown.items[at]), *values], self.state.context_fids(batch)[at]
         )
         if not rows:
             return {}
-        owners, keys = map(np.concatenate, zip(*rows, strict=True))
+        keys = np.concatenate([part.keys for part in rows])
+        owners = np.concatenate([part.examples for part in rows])
         return {OUTCOMES: StateUpdate(keys, shown.to_update_entries()[at[owners]])}
 
     def write_features(
@@ -275,7 +294,9 @@ class Affinities(FeedSource):
             row[:] = np.where(ticks, (high << 24 | low).view(np.float32), np.nan)[listed.places]
         if rates:
             stored_ = (
-                read_attribute_values(state, attribute, listed.distinct, pull)
+                vector_buckets(read_item_vectors(state, attribute, listed.distinct, pull))
+                if attribute.span
+                else read_attribute_values(state, attribute, listed.distinct, pull)
                 for attribute in self._attributes
             )
             values = [FidColumn(listed.items.view(np.uint64))]
@@ -285,21 +306,21 @@ class Affinities(FeedSource):
         return SourceSupport(np.zeros(len(listed.items), np.float32))
 
     def _log_click_lifts(
-        self, listed: Candidates, rows: list[tuple[I64, U64]], per_context: int, pull: Pull
+        self, listed: Candidates, rows: list[_RateRows], per_context: int, pull: Pull
     ) -> list[F64]:
         """Return the logarithm of clicks over expected clicks for each input. Each context has `per_context` of them."""
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         own, mean, size = listed.outcomes, listed.outcomes.overall_ctr, len(listed.items)
         pulled = Outcomes.from_rows(
-            pull({OUTCOMES: np.concatenate([keys for _, keys in rows])})[OUTCOMES]
+            pull({OUTCOMES: np.concatenate([part.keys for part in rows])})[OUTCOMES]
         )
         # Without a context, the mean rate is expected. With one, the rate without it is.
         rates = [((own.clicks + SMOOTHING) / (own.views + SMOOTHING / mean))[listed.places]]
         found, begin = [], 0
-        for number, (owners, _) in enumerate(rows, 1):
+        for number, (_, owners, values) in enumerate(rows, 1):
             part = slice(begin, begin := begin + len(owners))
             expected = pulled.views[part] * (
-                mean if number < per_context else rates[number % per_context]
+                mean if number < per_context else rates[number % per_context][values]
             )
             lifts = (pulled.clicks[part] + _GROUP_SMOOTHING) / (expected + _GROUP_SMOOTHING)
             if number < per_context:

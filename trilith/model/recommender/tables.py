@@ -157,8 +157,10 @@ class RecommenderState:
 
     neighbors, history: The entries of a list of neighbors, and of a user's history.
     hides: Whether some type of event hides its item from its user.
-    selection, contexts, numbers: Only a feed has them: its selection rules, and the names of its context features and
-        its numeric attributes, which only the click model reads.
+    selection, contexts, numbers: Only a feed has them: its selection rules, the names of its context features with
+        one ID, and its numeric attributes, which only the click model reads.
+    context_lists: Its other context features, described like attributes (model.recommender.contexts).
+    rates_vectors: Whether it counts clicks by the buckets of the items' vectors.
     """
 
     user_slot: int
@@ -173,6 +175,8 @@ class RecommenderState:
     contexts: tuple[str, ...] = ()
     numbers: tuple[ItemAttribute, ...] = ()
     count_reloads: bool = False
+    context_lists: tuple[ItemAttribute, ...] = ()
+    rates_vectors: bool = False
 
     @property
     def history_width(self) -> int:
@@ -206,8 +210,12 @@ class RecommenderState:
         ]
 
     def context_fids(self, batch: Batch) -> U64:
-        """Return the feature IDs of each example's context, as uint64[n, len(contexts)]."""
+        """Return each example's IDs of `contexts`, followed by the padded `context_lists`, as uint64[n, any]."""
         columns = [batch.columns[name].fids for name in self.contexts]
+        for feature in self.context_lists:
+            from trilith.model.recommender.contexts import padded_context
+
+            columns.extend(padded_context(batch, feature).T)
         return np.array(columns, np.uint64).reshape(len(columns), batch.size).T
 
     def item_fids(self, identities: I64) -> U64:

@@ -6,10 +6,12 @@ The ranker thus trains on new items that were found by their vectors. A server a
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.batch import FidColumn
 from trilith.model.features.vector import StoredVectors
 from trilith.model.recommender.candidates import RankerInput
 from trilith.model.recommender.tables import hash_id_pairs
@@ -61,7 +63,9 @@ class NearVectors(ValueSource):
 
     def vectors(self, items: I64, pull: Pull) -> list[F32]:
         """Return the stored vectors of items with length 1, for each attribute. A missing vector is zero."""
-        return [self._read_item_vectors(attribute, items, pull) for attribute in self.attributes]
+        return [
+            read_item_vectors(self.state, attribute, items, pull) for attribute in self.attributes
+        ]
 
     def query_vector(self, requests: Requests, pull: Pull) -> F32:
         """Return the direction of the first request's recent items, with the attributes side by side."""
@@ -134,15 +138,27 @@ class NearVectors(ValueSource):
         causes = requests.items[listed.requests, totals.argmax(axis=1)]
         return self._candidate_support(listed, means[-1], means[ALL], causes)
 
-    def _read_item_vectors(self, attribute: ItemAttribute, items: I64, pull: Pull) -> F32:
-        table = StoredVectors.table
-        rows = pull({table: self.state.item_fids(items ^ attribute.salt)})[table]
-        vectors = rows[:, 1 : 1 + attribute.size]
-        lengths = np.sqrt(np.einsum("ij,ij->i", vectors, vectors))
-        found: F32 = vectors / np.maximum(lengths, np.float32(1e-20))[:, None]
-        return found
+
+def read_item_vectors(
+    state: RecommenderState, attribute: ItemAttribute, items: I64, pull: Pull
+) -> F32:
+    """Return the stored vectors of items with length 1. A missing vector is zero."""
+    table = StoredVectors.table
+    rows = pull({table: state.item_fids(items ^ attribute.salt)})[table]
+    vectors = rows[:, 1 : 1 + attribute.size]
+    lengths = np.sqrt(np.einsum("ij,ij->i", vectors, vectors))
+    found: F32 = vectors / np.maximum(lengths, np.float32(1e-20))[:, None]
+    return found
 
 
+def vector_buckets(vectors: F32) -> FidColumn:
+    """Return the buckets of some vectors as lists. A missing vector has none."""
+    buckets = _hash_to_buckets(vectors, _random_directions(vectors.shape[1]))
+    column = FidColumn(buckets.astype(np.uint64).ravel(), _HASHES * np.arange(len(vectors) + 1))
+    return column.filter_ids(np.repeat(np.nan_to_num(vectors).any(axis=1), _HASHES))
+
+
+@cache
 def _random_directions(size: int) -> F32:
     """Return random directions that are the same in every process and version, as float32[size, any]."""
     rows = np.arange(1, 1 + size, dtype=np.uint64)[:, None]
