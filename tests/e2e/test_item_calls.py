@@ -62,6 +62,14 @@ class Shop(Site):
 
         until(lambda: offered() == items, lambda: f"the items differ in {offered() ^ items}")
 
+    def expect_attributes(self, item, **attributes):
+        """Wait for an item's attributes. A replica updates its tables one by one, so expect() may end earlier."""
+
+        def served():
+            return self.command("get", item)["items"][0]["attributes"]
+
+        until(lambda: served() == attributes, lambda: f"{item} has {served()}")
+
     def command(self, name, *words, code=0):
         target = ["--target", self.run.addresses[0]] if name in ("get", "sync") else []
         result = CliRunner().invoke(
@@ -135,10 +143,11 @@ def test_the_client_and_the_commands_change_and_read_items(tmp_path, monkeypatch
         shop.command("restore", "i2")
         shop.command("update", "7", "8", "--set", "stock=2")
         shop.expect(ITEMS - {"i0"} | {"7", "8"})
+        shop.expect_attributes("7", brand="zeta", stock=2)
+        shop.expect_attributes("i0", brand=None, stock=3)
         assert client.get_items("i0") == [
             trilith.Item("i0", "withdrawn", {"brand": None, "stock": 3})
         ]
-        assert shop.command("get", "7")["items"][0]["attributes"] == {"brand": "zeta", "stock": 2}
 
         warning = shop.post(ACTIONS, [{"item": 7}, {"item": 8, "stock": "soon"}])["warning"]
         assert all(part in warning for part in ("quarantine 1 record", "stock", "soon"))
@@ -170,7 +179,7 @@ def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, mo
         report = sync(few, "--yes")
         assert (report["added"], report["updated"], report["withdrawn"]) == (1, 2, 17)
         shop.expect(few)
-        assert shop.command("get", "i1")["items"][0]["attributes"] == {"brand": None, "stock": 1}
+        shop.expect_attributes("i1", brand=None, stock=1)
         sync(ITEMS, "--keep-missing")
         shop.expect(ITEMS - {"i0"} | {"new"})
 

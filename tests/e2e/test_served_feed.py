@@ -115,7 +115,7 @@ def test_dry_runs_of_a_feed_log_no_impressions(tmp_path):
     job = init_from_items(tmp_path)
     with served(job) as (site, _):
         site.wait_for_items(len(ITEMS), dry_run=True)
-        assert len(site.slate("tester", dry_run=True)["items"]) == 5
+        until(lambda: len(site.slate("tester", dry_run=True)["items"]) == 5, "the slate is full")
         site.slate("visitor")
     logged = records(tmp_path / "runs" / "data-online" / job.name, "impressions")
     assert [record["user"] for record in logged] == ["visitor"] * 5

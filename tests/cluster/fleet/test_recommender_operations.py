@@ -118,8 +118,9 @@ def test_an_item_and_a_user_stay_removed_on_two_replicas(tmp_path, cluster):
                         if replica.ready and min(replica.epochs) >= epoch:
                             with PredictClient(replica.address, timeout_s=2) as client:
                                 offered = client.recommend({}, 100).items
-                                history = client.recommend({"user_id": user}, 100).reasons
-                                results.append((item in offered, "after" in str(history)))
+                                # As training continues, the user has had every neighbor of their history.
+                                slate = client.recommend({"user_id": user}, 100, include_had=True)
+                                results.append((item in offered, "after" in str(slate.reasons)))
                 return len(results) == 2
 
             job.until("both replicas respond", ask_both)
