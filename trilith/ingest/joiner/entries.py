@@ -66,7 +66,7 @@ class JoinEntries:
     shown_us: The impression's event time, or NOT_SHOWN. `segments` and `places` locate its stored columns.
     phase: WAITING until the example is written, WRITTEN while late actions still count, then ENDED.
         Without an impression, WRITTEN means that the entry's actions were counted as unmatched, but still wait.
-    reported: A bit mask of the labels for which a corrected example was written.
+    reported: A bit mask of the labels for which a corrected example or a deferred label's record was written.
     tallied: A bit mask of the labels that were already counted for statistics.
     serial: The entry's rank in the order of arrival, which parking does not change.
     """

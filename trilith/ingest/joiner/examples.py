@@ -9,7 +9,15 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.joiner.spec import CORRECTS, MOST_WEIGHT, SCORE, TIME, WEIGHT
-from trilith.ingest.stream.events import ACTED, ACTION_DELAY, COUNTER, NOT, SHOWN
+from trilith.ingest.stream.events import (
+    ACTED,
+    ACTION_DELAY,
+    COUNTER,
+    FINAL_LABEL,
+    LABELED,
+    NOT,
+    SHOWN,
+)
 from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
@@ -36,6 +44,9 @@ def build_examples(
         found, is_reported = chosen.is_found[:, number], reported[:, number]
         if label.keep == "occurred":
             columns[label.name] = _nullify_unreported(found.astype(np.int8), is_reported)
+        elif label.defaults_to_zero:
+            values = np.where(found, chosen.values[:, number], 0)
+            columns[label.name] = _nullify_unreported(values, is_reported)
         else:
             columns[label.name] = _nullify_unreported(chosen.values[:, number], is_reported & found)
         if label.delay:
@@ -55,7 +66,8 @@ def build_count_only_records(
 ) -> DueExamples:
     """Build records that only update statistics, for impressions if `shown` or else for actions."""
     names = [name for name in impressions.schema.names if name in (spec.tallied or ())]
-    reported = np.ones(chosen.delays_us.shape, np.bool_)
+    reported = undeferred_mask(spec, impressions.num_rows)
+    reported &= chosen.is_found | [not label.defaults_to_zero for label in spec.labels]
     rows = build_examples(impressions.select(names), spec, chosen, reported, corrects=False)
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     columns[TIME] = arrow_array(at_us)
@@ -65,6 +77,19 @@ def build_count_only_records(
     return DueExamples(
         pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)), at_us
     )
+
+
+def undeferred_mask(spec: JoinSpec, size: int) -> Bool:
+    """Return a mask of the labels that examples have, as bool[size, k]."""
+    return np.tile([not label.is_deferred for label in spec.labels], (size, 1))
+
+
+def as_label_records(examples: pa.RecordBatch, label: str) -> pa.RecordBatch:
+    """Mark examples as the records of a deferred label. Their other labels only serve as its conditions."""
+    columns: dict[str, Column] = dict(zip(examples.schema.names, examples.columns, strict=True))
+    columns[COUNTER] = pa.repeat(LABELED, examples.num_rows)
+    columns[FINAL_LABEL] = pa.repeat(label, examples.num_rows)
+    return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
 
 
 class DueExamples(NamedTuple):

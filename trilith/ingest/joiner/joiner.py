@@ -1,7 +1,8 @@
 """The join logic, which turns impressions and actions into examples without a clock or I/O.
 
 Each impression yields exactly one example. Some join policies later add at most one correcting example per
-label. The labels reflect the actions within their windows, however the records are ordered or duplicated.
+label, and a deferred label has at most one record of its own.
+The labels reflect the actions within their windows, however the records are ordered or duplicated.
 Arrival order only breaks ties between actions with the same event time. An impression that arrives more than
 JoinSpec.remember_us after its windows is counted and dropped. Nothing more is written for an impression once the client
 has reported it as not shown. Candidates that wait for a report of shown items (reports.py) become
@@ -123,6 +124,7 @@ class Joiner:
                 for label in spec.labels
             ]
         )
+        self._is_deferred = np.array([label.is_deferred for label in spec.labels])
         self._latest_us = AFTER_ALL - 1
         self._saved_impressions: SavedImpressions | None = None
         # Impressions up to this time had ended under earlier, shorter windows.
@@ -362,6 +364,9 @@ class Joiner:
         table.phase[counted] = WRITTEN
         self.counts.actions_alone += len(counted)
         late = is_shown & (phases >= (ENDED if spec.emits_corrections else WRITTEN))
+        if self._is_deferred.any():
+            is_open = (phases == WRITTEN) & (table.reported[entries] >> found.labels & 1 == 0)
+            late &= ~(is_open & self._is_deferred[found.labels])
         if spec.emits_corrections and spec.first_us is not None:
             # An action that the first example missed can only be written as one of the second window.
             missed = is_shown & (phases == WRITTEN) & (found.times_us <= shown_us + spec.first_us)
@@ -457,6 +462,9 @@ class Joiner:
                 self.waiting -= len(used)
                 examples += self._labeler.initial_examples(used)
                 written.append(used)
+            if self._is_deferred.any():
+                examples += self._write_deferred_labels(due)
+                continue
             if stays := self.spec.emits_corrections or self.spec.late_us > 0:
                 table.phase[first] = WRITTEN
                 table.set_due(first, table.shown_us[first] + self.spec.keep_delay_us)
@@ -464,6 +472,17 @@ class Joiner:
                 examples += self._build_corrections(second)
             self._finish_entries(second if stays else due)
         return examples, written
+
+    def _write_deferred_labels(self, entries: I32) -> list[DueExamples]:
+        """Return the records of the labels that are final, and schedule or finish their written impressions."""
+        table = self._entries
+        records = self._labeler.deferred_labels(entries, self.watermark_us)
+        due_us = table.shown_us[entries] + self.spec.next_delays_us(table.reported[entries])
+        stays = due_us > self.watermark_us
+        table.phase[entries] = WRITTEN
+        table.set_due(entries[stays], due_us[stays])
+        self._finish_entries(entries[~stays])
+        return records
 
     def _discard_not_shown(self, entries: I32) -> I32:
         is_unused = self._labeler.not_shown_mask(entries)

@@ -8,7 +8,13 @@ import numpy as np
 
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.joiner.entries import NOT_SHOWN, WRITTEN, ChosenActions
-from trilith.ingest.joiner.examples import DueExamples, build_count_only_records, build_examples
+from trilith.ingest.joiner.examples import (
+    DueExamples,
+    as_label_records,
+    build_count_only_records,
+    build_examples,
+    undeferred_mask,
+)
 from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST
 
 if TYPE_CHECKING:
@@ -40,7 +46,9 @@ class Labeler:
         self._keep_modes = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
         self._label_bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
         # The values of other labels are unknown until the example is written.
-        self._is_known_at_once = np.array([label.keep == "occurred" for label in spec.labels])
+        self._is_known_at_once = np.array(
+            [label.keep == "occurred" and not label.is_deferred for label in spec.labels]
+        )
 
     def initial_examples(self, entries: I32) -> list[DueExamples]:
         """Return the first examples of impressions, and the count-only records of their labels with values."""
@@ -49,14 +57,33 @@ class Labeler:
             chosen = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
         else:
             chosen = self._choose_actions(entries, self._spec.write_delay_us)
-        reported = np.ones(chosen.delays_us.shape, np.bool_)
+        reported = undeferred_mask(self._spec, len(entries))
         at_us = self._entries.shown_us[entries] + (self._spec.write_delay_us or 0)
         found = [DueExamples(self._build_batch(entries, chosen, reported, corrects=False), at_us)]
         if self._spec.tallied is not None:
             found += self._outcome_counts(
-                entries, chosen, chosen.is_found & ~self._is_known_at_once
+                entries, chosen, chosen.is_found & reported & ~self._is_known_at_once
             )
         return found
+
+    def deferred_labels(self, entries: I32, watermark_us: int) -> list[DueExamples]:
+        """Return a record for each deferred label of these written impressions that has become final."""
+        table, labels = self._entries, self._spec.labels
+        records = []
+        for number, delay_us in self._spec.deferred_delays_us.items():
+            is_open = table.reported[entries] & self._label_bits[number] == 0
+            due = entries[is_open & (table.shown_us[entries] + delay_us <= watermark_us)]
+            table.reported[due] |= self._label_bits[number]
+            due = due[~self.not_shown_mask(due)]
+            occurred = self._choose_actions(due, delay_us).is_found
+            is_condition = [label.name in labels[number].given for label in labels]
+            due = due[occurred[:, number] | occurred[:, is_condition].all(axis=1)]
+            if len(due):
+                chosen = self._choose_actions(due, delay_us)
+                rows = self._build_batch(due, chosen, np.ones_like(chosen.is_found), corrects=False)
+                rows = as_label_records(rows, labels[number].name)
+                records.append(DueExamples(rows, table.shown_us[due] + delay_us))
+        return records
 
     def corrected_examples(self, entries: I32) -> list[DueExamples]:
         """Return an example for each written impression whose labels have changed."""

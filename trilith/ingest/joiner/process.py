@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import U8
+    from trilith.base.arrays import U8, U32
     from trilith.base.clock import Clock
     from trilith.ingest.joiner.inputs import StreamChunk
     from trilith.ingest.joiner.records import JoinCounts, NewActions, NewImpressions
@@ -419,18 +419,22 @@ def restore_joiner(
     )
     joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
 
-    def with_join_phases(shown: NewImpressions) -> tuple[NewImpressions, U8]:
+    def with_join_phases(shown: NewImpressions) -> tuple[NewImpressions, U8, U32]:
         phases = np.full(len(shown.keys), WAITING, np.uint8)
         eras = [era for era in state.eras if era.covers_segment(shown.segment)]
         phases[np.logical_or.reduce([era.written_mask(shown.shown_us) for era in eras])] = WRITTEN
         for era in eras:
             phases[era.finalized_mask(shown.shown_us, shown.is_held)] = ENDED
-        return shown, phases
+        reported = np.zeros(len(phases), np.uint32)
+        for number in spec.deferred_delays_us:
+            for era in eras:
+                reported[era.written_mask(shown.shown_us, spec.labels[number].name)] |= 1 << number
+        return shown, phases, reported
 
     saved = SavedImpressions(spec, lambda number: with_join_phases(store.impressions(number)))
-    for shown, phases in map(with_join_phases, store.segments()):
+    for shown, phases, reported in map(with_join_phases, store.segments()):
         joiner.restore_impressions(shown, phases)
-        saved.add(shown, phases)
+        saved.add(shown, phases, reported)
     saved.seal()
     # Earlier settings must not cover new segments, even if all of their own have been deleted.
     segments.newest = max([segments.newest, *(era.end or 0 for era in state.eras)])
@@ -458,7 +462,12 @@ def with_label_settings(state: JoinState, spec: JoinSpec, segment: int) -> JoinS
     """Return the joiner state, noting that changed label settings apply from storage segment `segment`."""
     labels = tuple(label.name for label in spec.labels)
     new = SettingsEra(
-        spec.write_delay_us, spec.close_delay_us, labels, state.watermark_us, late_us=spec.late_us
+        spec.write_delay_us,
+        spec.close_delay_us,
+        labels,
+        state.watermark_us,
+        late_us=spec.late_us,
+        deferred_us={labels[number]: us for number, us in spec.deferred_delays_us.items()},
     )
     if state.eras and replace(state.eras[-1], watermark_us=state.watermark_us) == new:
         return state

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ingest.joiner.entries import WRITTEN
 from trilith.ingest.joiner.parked import ROW, find_address_indices
 from trilith.ingest.joiner.records import BEFORE_ALL
 from trilith.ingest.kernels.joining import NEVER
@@ -17,12 +18,12 @@ from trilith.ingest.kernels.joining import NEVER
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.base.arrays import I64, U8, U64
+    from trilith.base.arrays import I64, U8, U32, U64
     from trilith.ingest.joiner.records import NewImpressions
     from trilith.ingest.joiner.spec import JoinSpec
 
-    # Returns the impressions of a saved segment, and the phase of each (see JoinEntries).
-    ReadSegment = Callable[[int], tuple[NewImpressions, U8]]
+    # Returns the impressions of a saved segment, and `phase` and `reported` of each (see JoinEntries).
+    ReadSegment = Callable[[int], tuple[NewImpressions, U8, U32]]
 
 _SEGMENT_MASK = np.uint64((1 << 24) - 1)
 # A step loads about this many impressions unprompted, which takes less than 0.1 s.
@@ -33,6 +34,7 @@ class SavedImpressions:
     """An index of saved impressions, which returns each of them once, as a ROW. Not thread-safe."""
 
     def __init__(self, spec: JoinSpec, read: ReadSegment) -> None:
+        self._spec = spec
         self._read = read
         # By phase, the time after which an impression is due. A finished one is then forgotten.
         write_us = 2 * BEFORE_ALL if spec.write_delay_us is None else spec.write_delay_us
@@ -51,7 +53,7 @@ class SavedImpressions:
         """The earliest time at which an impression that is not loaded may be due, or NEVER if all are loaded."""
         return int(self._due_us.min(initial=NEVER))
 
-    def add(self, shown: NewImpressions, phases: U8) -> None:
+    def add(self, shown: NewImpressions, phases: U8, reported: U32) -> None:
         """Index a segment, except for its held candidates. Call seal() after the last segment."""
         own = ~shown.is_held
         if own.any():
@@ -60,7 +62,7 @@ class SavedImpressions:
             addresses = requests & ~_SEGMENT_MASK | np.uint64(len(self._segment_numbers))
             self._segment_numbers.append(shown.segment)
             self._added.append(
-                (addresses, int(self._due_times_us(shown.shown_us, phases)[own].min()))
+                (addresses, int(self._due_times_us(shown.shown_us, phases, reported)[own].min()))
             )
 
     def seal(self) -> None:
@@ -78,14 +80,15 @@ class SavedImpressions:
         addresses, found = self._addresses[places], [np.empty(0, ROW)]
         indices = addresses & _SEGMENT_MASK
         for index in np.unique(indices).tolist():
-            shown, phases = self._read(self._segment_numbers[index])
+            shown, phases, reported = self._read(self._segment_numbers[index])
             wanted, own = addresses[indices == index], shown.keys[:, 1] & ~_SEGMENT_MASK | index
             is_wanted = wanted.take(np.searchsorted(wanted, own), mode="clip") == own
             at = np.flatnonzero(is_wanted & ~shown.is_held)
             rows = np.zeros(len(at), ROW)
             rows["low"], rows["high"] = shown.keys[at].T
             rows["shown_us"], rows["phase"] = shown.shown_us[at], phases[at]
-            rows["due_us"] = self._due_times_us(shown.shown_us[at], phases[at])
+            rows["due_us"] = self._due_times_us(shown.shown_us[at], phases[at], reported[at])
+            rows["reported"] = reported[at]
             rows["segments"], rows["places"] = shown.segment, at
             # Negative numbers put these impressions before all new ones, in their order of arrival.
             rows["serial"] = ((index - len(self._segment_numbers)) << 32) + at
@@ -104,10 +107,13 @@ class SavedImpressions:
             is_due = first_us <= max(overdue_us, due_us)
             index = self._due_us.argmin() if is_due else np.flatnonzero(self._due_us != NEVER)[-1]
             self._due_us[index] = NEVER
-            shown, _ = self._read(self._segment_numbers[index])
+            shown, *_ = self._read(self._segment_numbers[index])
             count += len(shown.keys)
             yield self.take(shown.keys[:, 1])
 
-    def _due_times_us(self, shown_us: I64, phases: U8) -> I64:
-        due_us: I64 = np.maximum(shown_us + self._waits_us[phases], BEFORE_ALL)
+    def _due_times_us(self, shown_us: I64, phases: U8, reported: U32) -> I64:
+        waits_us = np.where(
+            phases == WRITTEN, self._spec.next_delays_us(reported), self._waits_us[phases]
+        )
+        due_us: I64 = np.maximum(shown_us + waits_us, BEFORE_ALL)
         return due_us

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
+
+import numpy as np
 
 from trilith.ingest.errors import JoinSpecError
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import I64, U32
 
 # The columns by which impressions and actions are joined.
 REQUEST, ITEM, ACTION, VALUE, TIME = "request_id", "item", "action", "value", "event_ts_us"
@@ -37,6 +42,10 @@ class LabelSpec:
     keep: "occurred" gives 1 or 0. The others give the first, last or largest action value, or null.
     delay: Whether to add the column NAME_delay_us with the time from impression to action.
     ignores_value: Whether an "occurred" label also counts an action whose value is 0 or less.
+    defaults_to_zero: Whether an example has 0 instead of null for a value without an action.
+    is_deferred: Whether the example leaves this label out, and a record of its own follows when it is final.
+    given: The labels on which a deferred label depends. It waits for their windows too, and has no record
+        if neither its own action nor all of theirs occurred.
     """
 
     name: str
@@ -45,6 +54,9 @@ class LabelSpec:
     keep: Keep = "occurred"
     delay: bool = False
     ignores_value: bool = False
+    defaults_to_zero: bool = False
+    is_deferred: bool = False
+    given: tuple[str, ...] = ()
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -55,7 +67,7 @@ class LabelSpec:
 class JoinSpec:
     """The labels that a joiner computes and its policy for delayed feedback.
 
-    - wait: Write the example with all labels when the longest window ends.
+    - wait: Write the example when the longest window ends, apart from those of deferred labels.
     - drop: Write the example `first_us` after its impression. Later labels are lost.
     - fake_negatives: Write the example immediately with labels of 0, and again for each label that arrives
       (Ktena et al. 2019). Training must weight the examples accordingly.
@@ -132,7 +144,29 @@ class JoinSpec:
         """The time after an impression at which its example is written, or None for immediately."""
         if self.policy == "fake_negatives":
             return None
-        return self.first_us if self.first_us is not None else self.longest_window_us
+        return self.first_us or max(
+            label.window_us for label in self.labels if not label.is_deferred
+        )
+
+    @property
+    def deferred_delays_us(self) -> dict[int, int]:
+        """The time after an impression at which each deferred label is written, by the label's index."""
+        windows_us = {label.name: label.window_us for label in self.labels}
+        return {
+            number: self.first_us
+            or max(
+                self.write_delay_us or 0, *(windows_us[name] for name in (label.name, *label.given))
+            )
+            for number, label in enumerate(self.labels)
+            if label.is_deferred
+        }
+
+    def next_delays_us(self, reported: U32) -> I64:
+        """Return how long after written impressions they are due again, given the bit masks of their written labels."""
+        delays_us = np.full(len(reported), self.keep_delay_us)
+        for number, delay_us in self.deferred_delays_us.items():
+            np.minimum(delays_us, delay_us, out=delays_us, where=reported >> number & 1 == 0)
+        return delays_us
 
     @property
     def emits_corrections(self) -> bool:

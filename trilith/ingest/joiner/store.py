@@ -78,6 +78,7 @@ class SettingsEra:
 
     labels: The label names, which saved actions refer to by index. See JoinSpec for the delays.
     watermark_us: The event time up to which all streams had been read when the period ended.
+    deferred_us: The delay of each deferred label, by name.
     """
 
     write_us: int | None
@@ -86,16 +87,20 @@ class SettingsEra:
     watermark_us: int
     end: int | None = None
     late_us: int = 0
+    deferred_us: dict[str, int] = field(default_factory=dict)
 
     def covers_segment(self, segment: int) -> bool:
         """Return whether a stored segment of events was created before this settings period ended."""
         return self.end is None or segment < self.end
 
-    def written_mask(self, shown_us: I64) -> Bool:
-        """Return a mask of the impressions whose example was written while these join settings applied."""
+    def written_mask(self, shown_us: I64, label: str = "") -> Bool:
+        """Return a mask of the impressions whose example, or else `label`, was written under these settings.
+
+        A label that is added later counts as written with the example, because its actions were not kept.
+        """
         if self.write_us is None:
             return np.ones(len(shown_us), np.bool_)
-        return shown_us + self.write_us <= self.watermark_us
+        return shown_us + self.deferred_us.get(label, self.write_us) <= self.watermark_us
 
     def finalized_mask(self, shown_us: I64, is_held: Bool | bool = False) -> Bool:
         """Return a mask of the impressions that took no more actions when this settings period ended."""
@@ -136,8 +141,9 @@ class JoinState:
             for name in _REPORT_COUNTS:
                 del found["counts"][name]
         for era in found["eras"]:
-            if not era["late_us"]:
-                del era["late_us"]  # earlier releases reject unknown fields
+            for name in ("late_us", "deferred_us"):
+                if not era[name]:
+                    del era[name]  # earlier releases reject unknown fields
         packed: bytes = msgpack.packb(found)
         return packed
 

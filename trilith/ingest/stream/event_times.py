@@ -9,6 +9,7 @@ in a log that is sorted by user.
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -25,10 +26,12 @@ from trilith.ingest.stream.clock_errors import (
     has_time_jump,
 )
 from trilith.ingest.stream.events import (
+    FINAL_LABEL,
     NO_TIME,
     NOT,
     count_only_mask,
     counting_mode_mask,
+    final_label_mask,
     read_with_context,
     reject_rows,
 )
@@ -275,8 +278,12 @@ def _is_long_without_jumps(parts: Sequence[I64], max_jump_us: int) -> bool:
 
 
 def _joined_and_other_rows(has_waited: I64) -> Sequence[Bool | slice]:
-    """Return separate selectors for joined examples, which lag by the label window, and for all other rows."""
-    return (has_waited == 0, has_waited == 1) if has_waited.any() else (slice(None),)
+    """Return separate selectors for joined examples, for each deferred label, and for all other rows."""
+    return (
+        [has_waited == kind for kind in np.unique(has_waited)]
+        if has_waited.any()
+        else (slice(None),)
+    )
 
 
 def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
@@ -322,6 +329,12 @@ def _extract_times(
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
     is_tallied = count_only_mask(chunk.columns) is not None
     kinds = counting_mode_mask(chunk.columns, NOT) if is_tallied else np.zeros_like(times)
+    if FINAL_LABEL in chunk.columns.schema.names:
+        # Each label's records lag by its own window.
+        for label in map(str, chunk.columns[FINAL_LABEL].unique().drop_null()):
+            kinds = np.where(
+                final_label_mask(chunk.columns, label), zlib.crc32(label.encode()), kinds
+            )
     return chunk, np.stack([chunk.offsets, times, kinds])
 
 

@@ -40,6 +40,8 @@ _MAX_RECORD_CHARS = 1_000
 # events and catalog updates, which other models on the same stream skip if they cannot use them.
 COUNTER = "tally"
 NOT, SHOWN, ACTED, OUTSIDE = "not", "shown", "acted", "outside"
+# A LABELED record follows its example when a deferred label is final. The column FINAL_LABEL names that label.
+LABELED, FINAL_LABEL = "labeled", "tally_label"
 # The column of an ACTED record with the time from the impression to the action.
 ACTION_DELAY = "tally_delay_us"
 # The prefix of the columns that Trilith adds to records for its own use.
@@ -353,11 +355,21 @@ def count_only_mask(columns: pa.RecordBatch) -> Bool | None:
     at = columns.schema.get_field_index(COUNTER)
     if at < 0 or not pt.is_string(columns.column(at).type):
         return None
-    return counting_mode_mask(columns, SHOWN) | counting_mode_mask(columns, ACTED)
+    mask = counting_mode_mask(columns, SHOWN) | counting_mode_mask(columns, ACTED)
+    has_labels = columns.schema.get_field_index(FINAL_LABEL) >= 0
+    return mask | counting_mode_mask(columns, LABELED) if has_labels else mask
+
+
+def final_label_mask(columns: pa.RecordBatch, label: str) -> Bool:
+    """Return a mask of the LABELED records that have the final value of a label."""
+    at = columns.schema.get_field_index(FINAL_LABEL)
+    if at < 0 or not pt.is_string(columns.column(at).type):
+        return np.zeros(columns.num_rows, np.bool_)
+    return np.asarray(pc.is_in(columns.column(at), pa.array([label])))
 
 
 def counting_mode_mask(columns: pa.RecordBatch, how: str) -> Bool:
-    """Return a mask of the rows marked `how` for statistics: NOT (uncounted), SHOWN, ACTED or OUTSIDE."""
+    """Return a mask of the rows marked `how` for statistics: NOT (uncounted), SHOWN and so on."""
     equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return found

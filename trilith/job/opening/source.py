@@ -28,7 +28,7 @@ from trilith.ingest.sources.synthetic import (
     WideSyntheticClicks,
 )
 from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
-from trilith.ingest.stream.events import ACTION_DELAY, COUNTER
+from trilith.ingest.stream.events import ACTION_DELAY, COUNTER, FINAL_LABEL
 from trilith.job.opening.events import events_address, resolve_events_section
 from trilith.job.opening.reader import make_job_reader, make_reader
 from trilith.job.recipe.examples import resolve_event_time, resolve_label
@@ -99,7 +99,7 @@ def open_source(
             case KafkaSourceSection():
                 from trilith.job.opening.kafka import open_kafka
 
-                both = [*wanted, *also, COUNTER, ACTION_DELAY]
+                both = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
                 _check_columns(job, wanted, topic.known_columns(), errors)
                 return topic
@@ -280,7 +280,7 @@ def _open_log(
     follow = follow if section.follow is None else section.follow
     if follow:
         require_compatible(job.document, "followed source")
-    names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY]))
+    names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]))
     skip_lost = section.on_lost == "skip"
     events = resolve_events_section(job, errors)
     source: LogSource | ServedLogSource

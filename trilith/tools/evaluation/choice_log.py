@@ -15,7 +15,7 @@ from trilith.ingest.joiner.keys import compute_join_keys
 from trilith.ingest.joiner.spec import CORRECTS, PLANNED, REQUEST
 from trilith.ingest.log.reader import LogCursor, LogReader, is_log_folder
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.stream.events import ACTED, COUNTER, SHOWN
+from trilith.ingest.stream.events import ACTED, COUNTER, LABELED, SHOWN
 from trilith.job.opening.file import all_columns_reader
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.columns.numbers import parse_numbers
@@ -143,7 +143,7 @@ def _drop_count_only_records(records: pa.RecordBatch) -> pa.RecordBatch:
     if COUNTER not in records.schema.names:
         return records
     kinds = as_strings(records[COUNTER])[0].to_numpy(zero_copy_only=False)
-    return filter_rows(records, (kinds != SHOWN) & (kinds != ACTED))
+    return filter_rows(records, (kinds != SHOWN) & (kinds != ACTED) & (kinds != LABELED))
 
 
 def _apply_reward_corrections(rewards: F64, keys: U64, corrects: Bool) -> F64:
