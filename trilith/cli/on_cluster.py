@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
@@ -138,7 +138,8 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
         )
     plan = job.config()
     with (
-        _ignoring_sighup(),
+        # A private cluster must end with its terminal, because `trilith stop` cannot reach it.
+        nullcontext() if options.address == "local" else _ignoring_sighup(),
         _open_cluster_run(job, options, serves=True, replace=replace) as (run, reporter, signals),
     ):
         _warn_if_loopback(plan, reporter)

@@ -18,6 +18,8 @@ from tests.conditions import DEADLINE_S, until
 from tests.e2e.test_ray_up import JOB
 from trilith.cli.admin.app import app as admin
 from trilith.cli.app import app
+from trilith.cluster.errors import RunError
+from trilith.cluster.fleet.ray import launch
 from trilith.cluster.fleet.ray.connect import connect_to_cluster
 from trilith.demo.cluster_loop import ADMIN_COMMANDS
 
@@ -137,3 +139,21 @@ def test_other_commands_cannot_reach_a_private_cluster(job):
     replaced = CliRunner().invoke(app, ["serve", job, "--cluster", "local", "--replace"])
     assert (replaced.exit_code, "starts a new cluster" in replaced.output) == (2, True)
     assert "Ctrl-C" in CliRunner().invoke(app, ["stop", job, "--cluster", "local"]).output
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("address", "ends"), [("local", True), ("auto", False)])
+def test_a_hangup_during_startup_ends_only_a_private_cluster(job, monkeypatch, address, ends):
+    handlers = []
+
+    def record_handler(*_, **__):
+        handlers.append(signal.getsignal(signal.SIGHUP))
+        raise RunError("not started")
+
+    monkeypatch.setattr(launch, "launch_job", record_handler)
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    try:
+        CliRunner().invoke(app, ["serve", job, "--cluster", address])
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    assert [handler == signal.SIG_DFL for handler in handlers] == [ends]
