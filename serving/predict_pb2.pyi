@@ -103,7 +103,7 @@ class PredictRequest(google.protobuf.message.Message):
     """The model's name, or the alias live or candidate. If empty, the server's traffic split chooses the model."""
     request_id: builtins.str
     """An optional ID that the response echoes. If a server has several models, it splits traffic by a hash of
-    this ID, so requests with the same ID reach the same model.
+    this ID, so requests with the same ID reach the same model. serve.split_by takes precedence.
     """
     event_ts_us: builtins.int
     """The time of the prediction, in microseconds since the Unix epoch. The default is the current time.
@@ -715,6 +715,7 @@ class PredictResponse(google.protobuf.message.Message):
     MODEL_FIELD_NUMBER: builtins.int
     CHOICES_FIELD_NUMBER: builtins.int
     DEVIATIONS_FIELD_NUMBER: builtins.int
+    VALUES_FIELD_NUMBER: builtins.int
     loss: builtins.str
     """The job's label.loss. Empty means logistic."""
     staleness_s: builtins.float
@@ -752,6 +753,10 @@ class PredictResponse(google.protobuf.message.Message):
     def deviations(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
         """The standard deviation of each candidate's log odds, if there are choices and the model has uncertainty estimates."""
 
+    @property
+    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+        """The expected value by which each candidate is ranked. Empty unless the job sets serve.value or serve.recommend.value."""
+
     def __init__(
         self,
         *,
@@ -766,9 +771,10 @@ class PredictResponse(google.protobuf.message.Message):
         model: builtins.str = ...,
         choices: collections.abc.Iterable[Global___Choice] | None = ...,
         deviations: collections.abc.Iterable[builtins.float] | None = ...,
+        values: collections.abc.Iterable[builtins.float] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["version", b"version"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["choices", b"choices", "deviations", b"deviations", "heads", b"heads", "loss", b"loss", "model", b"model", "newest_event_ts_us", b"newest_event_ts_us", "probabilities", b"probabilities", "request_id", b"request_id", "staleness_s", b"staleness_s", "unknown_fids", b"unknown_fids", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["choices", b"choices", "deviations", b"deviations", "heads", b"heads", "loss", b"loss", "model", b"model", "newest_event_ts_us", b"newest_event_ts_us", "probabilities", b"probabilities", "request_id", b"request_id", "staleness_s", b"staleness_s", "unknown_fids", b"unknown_fids", "values", b"values", "version", b"version"]) -> None: ...
 
 Global___PredictResponse: typing_extensions.TypeAlias = PredictResponse
 
@@ -784,7 +790,9 @@ class Choice(google.protobuf.message.Message):
     candidate: builtins.int
     """The candidate's zero-based index in the request."""
     score: builtins.float
-    """The probability by which it was ranked: a sample (thompson), an upper bound (optimistic, ucb) or the prediction itself."""
+    """The probability by which it was ranked: a sample (thompson), an upper bound (optimistic, ucb) or the prediction itself.
+    If the response has values, it is a value instead.
+    """
     propensity: builtins.float
     """The probability that the policy makes this choice, given the choices above it."""
     def __init__(
@@ -809,7 +817,7 @@ class Head(google.protobuf.message.Message):
     name: builtins.str
     @property
     def scores(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """One per candidate, as in PredictResponse.probabilities."""
+        """One per candidate, as in PredictResponse.probabilities. For a label with `given`, they assume that its condition is met."""
 
     def __init__(
         self,

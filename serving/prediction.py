@@ -78,6 +78,7 @@ class Prediction:
         slate: The candidates to show, if the request has `places` or `explore`.
         deviations: float32[n], the standard deviations of the log odds, if available.
         known: The features that the server filled in; None in a client.
+        values: float32[n], the expected values by which the model ranks, if its job sets `value`.
     """
 
     probabilities: F32
@@ -91,6 +92,12 @@ class Prediction:
     slate: Slate | None = None
     deviations: F32 | None = None
     known: ServedFeatures | None = None
+    values: F32 | None = field(default=None, kw_only=True)
+
+    @property
+    def ranking_scores(self) -> F32:
+        """The scores that rank the candidates: `values` if the model has them, and else `probabilities`."""
+        return self.probabilities if self.values is None else self.values
 
     def interval(self, share: float) -> tuple[F32, F32]:
         """Return the (low, high) bounds of each probability, float32[n] each, at confidence level `share`.
@@ -195,6 +202,7 @@ def _encode_optional_fields(prediction: Prediction) -> bytes:
         heads=[
             pb.Head(name=name, scores=scores.tolist()) for name, scores in prediction.heads.items()
         ],
+        values=None if prediction.values is None else prediction.values.tolist(),
     )
     return rest.SerializeToString()
 
@@ -240,6 +248,7 @@ def decode_prediction(response: pb.PredictResponse) -> Prediction:
         model=response.model,
         slate=_decode_slate(response.choices),
         deviations=np.array(response.deviations[:], np.float32) if response.deviations else None,
+        values=np.array(response.values[:], np.float32) if response.values else None,
     )
 
 

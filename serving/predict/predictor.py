@@ -306,13 +306,15 @@ class Predictor:
         if found is None:
             raise _non_finite_error(weights.version)
         first, slate, spread = found[:, 0].copy() if loss.heads else found, None, None
+        values = None if self.spec.value is None else self.spec.value.expected(found)
         if wanted is not None:
+            scores = first if values is None else values
             spread = self._compute_uncertainty(model, inputs, weights)
             is_binary = not (loss.heads or loss.of_numbers)
             own = None if spread is None else spread.own
             slate = choose_slate(
                 wanted,
-                _log_odds(loss, logits, first) if is_binary else first,
+                _log_odds(loss, logits, first) if is_binary else scores,
                 own,
                 are_logits=is_binary,
             )
@@ -327,6 +329,7 @@ class Predictor:
             slate=slate,
             deviations=None if spread is None else spread.deviations.astype(np.float32),
             known=known,
+            values=values,
         )
 
     def _compute_uncertainty(

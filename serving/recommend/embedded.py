@@ -294,7 +294,7 @@ class _Shortlist(Shortlist):
         if not self._is_chosen:
             self._found = self._predict_items(self._batch)
             self.scores, self.allowed = (
-                self._found.probabilities,
+                self._found.ranking_scores,
                 self._order_by_score(self._found, self.allowed),
             )
             return
@@ -303,7 +303,7 @@ class _Shortlist(Shortlist):
             found = self._undo_sampling_bias(found, self._batch)
             logits = log_odds(found.probabilities)
         self.are_logits = not (found.heads or found.of_numbers)
-        self.scores = logits if self.are_logits else found.probabilities
+        self.scores = logits if self.are_logits else found.ranking_scores
         self.deviations = None if spread is None else spread.own
         self._found = replace(
             found, deviations=None if spread is None else spread.deviations.astype(np.float32)
@@ -344,6 +344,7 @@ class _Shortlist(Shortlist):
             probabilities=found.probabilities[rows],
             heads={name: scores[rows] for name, scores in found.heads.items()},
             deviations=None if found.deviations is None else found.deviations[rows],
+            values=None if found.values is None else found.values[rows],
         )
         return TopItems(
             [self._names[at] for at in best.tolist()],
@@ -358,7 +359,9 @@ class _Shortlist(Shortlist):
 
     def _order_by_score(self, found: Prediction, rows: I64) -> I64:
         return (
-            rows[np.argsort(-found.probabilities[rows], kind="stable")] if self._is_ranked else rows
+            rows[np.argsort(-found.ranking_scores[rows], kind="stable")]
+            if self._is_ranked
+            else rows
         )
 
     def _undo_sampling_bias(self, found: Prediction, batch: Batch) -> Prediction:

@@ -3,7 +3,8 @@
 The bias is the item's contribution to the logit for an unknown user. The item embedding is the sum of the
 embeddings of the item and its attributes. The user vector is the change that the context causes in the
 logit's gradient with respect to that embedding. The approximation is exact for logistic regression and FMs
-without context-item crosses or statistics, and is first-order for deep models.
+without context-item crosses or statistics, and is first-order for deep models. If the job sets a value, its
+logarithm takes the place of the logit.
 """
 
 from __future__ import annotations
@@ -128,9 +129,11 @@ class Factoriser:
 
     def __init__(self, predictor: Predictor) -> None:
         model, spec = Pipeline.from_model(predictor.make_model()), predictor.spec
-        # Skip calibration and the floor: they keep the order, but would scale bias and user vector differently.
-        model.outputs = [stage for stage in model.corrections if stage.name != SCALING]
+        if spec.value is None:
+            # Skip calibration and the floor: they keep the order, but would scale bias and user vector differently.
+            model.outputs = [stage for stage in model.corrections if stage.name != SCALING]
         self._model = model
+        self.loss = model.loss
         self._predictor, self._layout = predictor, spec.layout
         self._lookups = LookupBuilder(spec.tables)
         self._lead = model.leading_zeros
@@ -157,7 +160,7 @@ class Factoriser:
         is_item = np.arange(len(fids) + 1) < len(fids)
         more = select_rows(batch, np.arange(len(is_item)) * is_item)
         inputs = self._masked_inputs(more, item=is_item, context=np.zeros_like(is_item))
-        logits = self._first_label_logits(inputs)
+        logits = self._scores(inputs, np.full(more.size, -1))
         factors = np.zeros((len(is_item), 1 + self.dim), np.float32)
         factors[:, 0] = logits - logits[-1]
         if self.shares is not None:
@@ -198,7 +201,8 @@ class Factoriser:
             lookups={**inputs.lookups, table: replace(lookup, inverse=inverse)},
             rows={**inputs.rows, table: np.concatenate([rows, steps, -steps])},
         )
-        forward, back, plain_forward, plain_back = self._first_label_logits(inputs).reshape(4, dim)
+        scores = self._scores(inputs, indexes - indexes % (2 * dim))
+        forward, back, plain_forward, plain_back = scores.reshape(4, dim)
         rise = (forward - back) - (plain_forward - plain_back)
         return np.asarray(rise / (2 * _STEP), np.float32)
 
@@ -219,5 +223,9 @@ class Factoriser:
             rows[table] = np.concatenate([inputs.rows[table], zeros])
         return replace(inputs, lookups=lookups, rows=rows)
 
-    def _first_label_logits(self, inputs: Inputs) -> F32:
-        return self._model.forward(inputs).reshape(inputs.batch.size, -1)[:, 0]
+    def _scores(self, inputs: Inputs, baselines: I64) -> F32:
+        """Return the first label's logits, or the result of ValueFormula.on_log_scale()."""
+        logits = self._model.forward(inputs).reshape(inputs.batch.size, -1)
+        if (value := self._predictor.spec.value) is None:
+            return logits[:, 0]
+        return value.on_log_scale(self.loss.predictions(logits), baselines)

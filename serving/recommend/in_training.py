@@ -138,9 +138,10 @@ class TrainingRecommender:
         batch = replace(
             batch, columns=self._add_crosses({**batch.columns, self.item: FidColumn(items)})
         )
-        logits = self._predictor.logits(self._fill_features(batch, None)).reshape(len(items), -1)[
-            :, 0
-        ]
+        logits = self._predictor.logits(self._fill_features(batch, None)).reshape(len(items), -1)
+        if self._spec.value is not None:
+            return self._spec.value.expected(self._factoriser.loss.predictions(logits))
+        logits = logits[:, 0]
         shares = self._factoriser.shares
         return (
             logits if shares is None else logits + shares.logit_offsets(items, self._predictor.pull)

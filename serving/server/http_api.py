@@ -176,6 +176,7 @@ def _prediction_json(response: pb.PredictResponse) -> dict[str, Any]:
         "heads": {head.name: head.scores[:] for head in response.heads},
         "choices": [plain.Choice(c.candidate, c.score, c.propensity) for c in response.choices],
         "deviations": response.deviations[:],
+        "values": response.values[:],
     }
 
 

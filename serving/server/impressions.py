@@ -329,7 +329,8 @@ def build_impressions(
             response.prediction.slate is not None,
             (id(own.spec) for own in response.known),
         )
-        kind = explores, response.will_report, *specs, *response.more
+        has_values = response.prediction.values is not None
+        kind = explores, has_values, response.will_report, *specs, *response.more
         query = response.query
         if isinstance(query, WireRequest):
             alike[query.columns, kind].append(response)
@@ -360,7 +361,8 @@ def _impression_batch(
             isinstance(response.query, Query) and response.query.is_ordered
             for response in responded
         ]
-        order = np.lexsort((np.where(np.array(is_ordered)[requests], 0, -scores), requests))
+        ranking = np.concatenate([response.prediction.ranking_scores for response in responded])
+        order = np.lexsort((np.where(np.array(is_ordered)[requests], 0, -ranking), requests))
         ranks = np.arange(len(order)) - firsts[requests]
         if settings.top is not None:
             order, ranks = order[ranks < settings.top], ranks[ranks < settings.top]
@@ -371,8 +373,10 @@ def _impression_batch(
             PROPENSITY: np.concatenate([slate.propensities for slate in slates]),
             SAMPLED: np.concatenate([slate.scores for slate in slates]),
             GREEDY: np.concatenate([slate.greedy for slate in slates]).astype(np.int8),
-            GREEDY_SCORE: np.concatenate([slate.greedy_scores for slate in slates]),
         }
+        # Off-policy evaluation compares this column with SCORE, so it must not hold a value.
+        if responded[0].prediction.values is None:
+            chosen[GREEDY_SCORE] = np.concatenate([slate.greedy_scores for slate in slates])
     if responded[0].will_report:
         # Log all candidates. Those outside the slate get nulls.
         at = np.full(len(scores), -1)

@@ -191,6 +191,9 @@ class PredictResponse(Struct, kw_only=True, omit_defaults=True):
     deviations: Annotated[
         list[Score], Meta(description="Standard deviations of the log odds, if exploring.")
     ] = []
+    values: Annotated[
+        list[Score], Meta(description="Expected values, if the job sets a value.")
+    ] = []
 
 
 class RecommendResponse(PredictResponse, kw_only=True):

@@ -57,6 +57,8 @@ def check_export(job) -> None:
     predict = exported_predict(job)
     examples = [example | more for example, more in zip(examples, filled_in, strict=True)]
     expected = np.stack([*response.heads.values()] or [response.probabilities], axis=1)
+    if response.values is not None:
+        expected = np.column_stack([expected, response.values])
     print(f"largest difference {np.abs(predict(examples) - expected).max():.1e}")
     assert expected.std(axis=0).min() > 0.005
     np.testing.assert_allclose(predict(examples), expected, rtol=0, atol=1e-5)

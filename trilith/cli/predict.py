@@ -153,6 +153,8 @@ def response_to_json(
         **version_json(response),
         "unknown_fids": dict(response.unknown_fids),
     }
+    if response.values is not None:
+        found["values"] = response.values.tolist()
     if (slate := response.slate) is not None:
         choices = zip(slate.candidates.tolist(), slate.scores, slate.propensities, strict=True)
         found["choices"] = [{"candidate": c, "score": s, "propensity": p} for c, s, p in choices]
@@ -171,6 +173,8 @@ def response_table(requested: Sequence[Mapping[str, FeatureValue]], response: Pr
     answers = several or {
         "prediction" if response.of_numbers else "probability": response.probabilities
     }
+    if response.values is not None:
+        answers = {**answers, "expected value": response.values}
     for name in answers:
         table.add_column(name, justify="right")
     written = (

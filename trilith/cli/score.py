@@ -165,7 +165,12 @@ def _score_file(
     from trilith.job.planner import resolve_job_config
     from trilith.tools.scoring.prediction_file import open_predictions
     from trilith.tools.scoring.records import ExampleReader
-    from trilith.tools.scoring.score import REJECTED, output_columns, score_records
+    from trilith.tools.scoring.score import (
+        REJECTED,
+        output_columns,
+        prediction_columns,
+        score_records,
+    )
 
     plan = resolve_job_config(job, store=store)
     records = JobDataFile(job, path, kind)
@@ -182,7 +187,7 @@ def _score_file(
             scorer.newest_event_ts_us,
             has=records.has_column,
         )
-        for name in {*reader.answers, REJECTED}.intersection(keep):
+        for name in {*prediction_columns(reader), REJECTED}.intersection(keep):
             raise typer.BadParameter(
                 f"--keep {name} would replace the output's own column {name}; rename it in {path}"
             )

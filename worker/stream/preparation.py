@@ -28,6 +28,7 @@ from trilith.model.columns.values import format_scalar
 from trilith.model.features.id_names import extract_id_strings
 from trilith.model.features.slates import are_slates_contiguous
 from trilith.model.fids import IDENTITY_BITS
+from trilith.model.labeling.heads import HeadLabels
 from trilith.model.recommender.events import EventWeights
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.stream.delayed import Arrivals, is_labeled
@@ -499,6 +500,8 @@ def _add_count_only_records(
     These are the valid count-only records in `counters`, plus the training examples not yet counted.
     """
     columns, shown_us, counted_us = _at_impression_time(counters, examples)
+    if isinstance(examples.label, HeadLabels):
+        examples = replace(examples, label=examples.label.without_conditions())
     found = examples.assemble(columns, shown_us)
     if found.bad_rows:
         usable = np.delete(np.arange(len(shown_us)), [bad.row for bad in found.bad_rows])

@@ -22,7 +22,8 @@ from trilith.job.planner import resolve_job_config
 from trilith.job.schema.compatibility import require_compatible
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.errors import ModelError
-from trilith.model.graph import GraphInputs
+from trilith.model.graph import GraphInputs, concat_tensors
+from trilith.model.labeling.value import EXPECTED_VALUE
 from trilith.model.pipeline import Pipeline
 from trilith.ps.admission import AdmitAll
 from trilith.serving.sharded.part import NO_BUCKETS
@@ -47,7 +48,9 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         plan, model = checkpoint.spec, Pipeline.from_model(checkpoint.spec.make_model())
         given = GraphInputs.from_layout(plan.examples.features.layout, model.row_width, dense)
         found = model.loss.to_onnx(model.to_onnx(given))
-        graph = found.graph.serialize("predictions", found, len(plan.examples.output_names))
+        if (value := plan.examples.features.value) is not None:
+            found = concat_tensors([found, value.to_onnx(found)])
+        graph = found.graph.serialize("predictions", found, len(_output_names(plan)))
     except (JobFileError, ModelError) as error:
         raise SpecError(str(error)) from error
     return {
@@ -57,6 +60,11 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         ).encode(),
         **{name: (_ASSETS / name).read_bytes() for name in ("score.py", "features.py")},
     }
+
+
+def _output_names(plan: ModelSpec) -> tuple[str, ...]:
+    names = plan.examples.output_names
+    return names if plan.examples.features.value is None else (*names, EXPECTED_VALUE)
 
 
 def _describe_crossed_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
@@ -81,7 +89,7 @@ def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict
             f"the checkpoint has no table {table}; give --job the job file that trained this checkpoint"
         )
     return {
-        "predictions": plan.examples.output_names,
+        "predictions": _output_names(plan),
         "width": width,
         "ids": {
             feature.name: {"kind": feature.kind, **feature.identity_settings(), **asdict(field)}

@@ -70,6 +70,12 @@ JOBS = {
     "deepfm with all the stream knows": {"features": ATTENDED, "model": DEEP, "statistics": "auto"},
     "deepfm of two labels": {"model": DEEP, "pairs": "auto", "statistics": "auto", **LABELS},
     "deepfm of experts": {"features": ATTENDED, "model": {**DEEP, "experts": 2}, **LABELS},
+    "deepfm with a value": {
+        "model": DEEP,
+        "label": None,
+        "labels": [{"column": "click"}, {"column": "spent", "loss": "poisson", "given": "click"}],
+        "serve": {"value": {"click": -1, "spent": 0.1}},
+    },
     "dcn": {"features": ATTENDED, "model": DCN},
     "dcn, stacked": {"features": PLAIN, "model": {**DCN, "rank": 2, "structure": "stacked"}},
 }

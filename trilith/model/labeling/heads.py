@@ -6,6 +6,7 @@ affects neither its head nor the shared parameters.
 
 from __future__ import annotations
 
+from copy import copy
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -154,6 +155,12 @@ class HeadLabels:
 
     def __hash__(self) -> int:
         return hash((self.loss, self._labels))
+
+    def without_conditions(self) -> HeadLabels:
+        """Return a reader for the records of single actions, which do not show whether a condition was met."""
+        other = copy(self)
+        other._conditions = ((),) * len(self._labels)  # noqa: SLF001  # of this class
+        return other
 
     def extract(self, rows: InputRows) -> F32:
         """Return the labels as float32[n, heads], with NaN if a label is missing or its condition is not met.

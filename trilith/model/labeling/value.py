@@ -6,8 +6,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.graph import concat_tensors
+
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32
+    from trilith.base.arrays import F32, I64
+    from trilith.model.graph import Value
+
+# The name of the value in scored files and exports.
+EXPECTED_VALUE = "expected_value"
+# The logarithm becomes linear below this share of a baseline's value, even without negative terms.
+_LEAST_SHARE = 0.01
 
 
 class ValueFormula(NamedTuple):
@@ -21,9 +29,31 @@ class ValueFormula(NamedTuple):
 
     def expected(self, predictions: F32) -> F32:
         """Return the value of an impression as float32[n], from conditional predictions (float32[n, labels])."""
-        values = np.zeros(len(predictions), np.float32)
-        for label, weight in enumerate(self.weights):
-            if weight:
-                factors = predictions[:, [label, *self.conditions[label]]]
-                values += np.float32(weight) * factors.prod(axis=1)
+        values: F32 = self._terms(predictions).sum(axis=1)
         return values
+
+    def on_log_scale(self, predictions: F32, baselines: I64) -> F32:
+        """Return the values on a scale on which effects add up, as they do for logits.
+
+        This is the logarithm plus a constant if no term is negative. Otherwise it is linear near 0, in units of
+        the negative terms of the row baselines[i]. Rows with the same baseline keep their order.
+        """
+        terms = self._terms(predictions).astype(np.float64)
+        units = np.maximum(-terms, _LEAST_SHARE * terms).sum(axis=1)[baselines] + 1e-30
+        return np.asarray(np.arcsinh(terms.sum(axis=1) / units), np.float32)
+
+    def to_onnx(self, predictions: Value) -> Value:
+        """Add expected() to an ONNX graph, with the shape [n, 1]."""
+        terms = []
+        for label, weight in enumerate(self.weights):
+            terms.append(predictions.columns(label, label + 1) * float(weight))
+            for condition in self.conditions[label]:
+                terms[-1] *= predictions.columns(condition, condition + 1)
+        return concat_tensors(terms).sum(1, keepdims=True)
+
+    def _terms(self, predictions: F32) -> F32:
+        terms: F32 = predictions * np.array(self.weights, np.float32)
+        for label, conditions in enumerate(self.conditions):
+            for condition in conditions:
+                terms[:, label] *= predictions[:, condition]
+        return terms

@@ -72,6 +72,7 @@ class ExampleReader:
         """
         self._features = examples.features
         self.answers = examples.output_names
+        self.value = examples.features.value
         self._now_us = now_us
         self._has_real_dates = trained_until_us >= _YEAR_1990_US
         self._explode = _unlabeled_explode_spec(examples, available)

@@ -15,6 +15,7 @@ from trilith.ingest.arrow import arrow_array
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.model.columns.canonical import as_string
 from trilith.model.columns.values import python_value
+from trilith.model.labeling.value import EXPECTED_VALUE
 from trilith.tools.scoring.regrouping import Spill, regroup_by_slate
 
 if TYPE_CHECKING:
@@ -40,13 +41,18 @@ class ScoreCounts:
     rejected: Counter[str] = field(default_factory=Counter)
 
 
+def prediction_columns(reader: ExampleReader) -> tuple[str, ...]:
+    """Return the names of the model's outputs, followed by that of their value if the job sets one."""
+    return reader.answers if reader.value is None else (*reader.answers, EXPECTED_VALUE)
+
+
 def output_columns(reader: ExampleReader, keep: Sequence[str]) -> dict[str, pa.DataType]:
     """Return the output columns and their types. `keep` lists input columns to copy as strings."""
     return {
         RECORD: pa.int64(),
         **({ITEM: pa.int32()} if reader.has_items else {}),
         **dict.fromkeys(keep, pa.string()),
-        **dict.fromkeys(reader.answers, pa.float32()),
+        **dict.fromkeys(prediction_columns(reader), pa.float32()),
         REJECTED: pa.string(),
     }
 
@@ -70,7 +76,7 @@ def score_records(
     def score_chunks(whole: Iterable[EventChunk]) -> Iterator[tuple[I64, dict[str, list[Any]]]]:
         for chunk in whole:
             examples = reader.build_examples(chunk) if len(chunk.offsets) else None
-            records, rows = _score_chunk(chunk, examples, reader.answers, scorer, keep)
+            records, rows = _score_chunk(chunk, examples, reader, scorer, keep)
             counts.records += len(chunk.offsets) + len(chunk.rejected) + chunk.skipped
             counts.predictions += rows[REJECTED].count(None)
             counts.rejected.update(reason for reason in rows[REJECTED] if reason is not None)
@@ -83,7 +89,7 @@ def score_records(
             writer.write(rows)
         return counts
     # Predictions are held as float64, which keeps their short decimal form.
-    schema = pa.schema(types | dict.fromkeys(reader.answers, pa.float64()))
+    schema = pa.schema(types | dict.fromkeys(prediction_columns(reader), pa.float64()))
     with TemporaryDirectory(prefix="trilith-") as folder:
         unscored, unsorted = Spill(Path(folder, "records")), Spill(Path(folder, "predictions"))
         for records, rows in score_chunks(regroup_by_slate(chunks, reader.slate_keys, unscored)):
@@ -100,7 +106,7 @@ def score_records(
 def _score_chunk(
     chunk: EventChunk,
     examples: ScoringExamples | None,
-    answers: Sequence[str],
+    reader: ExampleReader,
     scorer: Scorer,
     keep: Sequence[str],
 ) -> tuple[I64, dict[str, list[Any]]]:
@@ -116,7 +122,9 @@ def _score_chunk(
         ]
         found += [(offsets[row], row, None, why) for row, why in examples.without.items()]
         if len(examples.usable):
-            scores: F32 = scorer.score(examples).reshape(-1, len(answers))
+            scores: F32 = scorer.score(examples).reshape(-1, len(reader.answers))
+            if reader.value is not None:
+                scores = np.column_stack([scores, reader.value.expected(scores)])
             # Convert via strings, which use the fewest digits that identify each float32.
             written = scores.astype(str).tolist()
             predicted = dict(zip(examples.usable.tolist(), written, strict=True))
@@ -128,7 +136,7 @@ def _score_chunk(
         ITEM: [found[at][2] for at in order],
         REJECTED: [found[at][3] for at in order],
     }
-    for label, name in enumerate(answers):
+    for label, name in enumerate(prediction_columns(reader)):
         rows[name] = [float(predicted[at][label]) if at in predicted else None for at in order]
     for name in keep:
         texts = _column_as_strings(chunk, name) if examples is not None else []

@@ -12,7 +12,7 @@ SESSION = onnxruntime.InferenceSession(HERE / "model.onnx")
 
 
 def predict(examples):
-    """Return float32[examples, labels]. Each example maps columns to values. Raises ValueError for an unusable value."""
+    """Return float32[examples, predictions]. Each example maps columns to values. Raises ValueError for an unusable value."""
     if not all(isinstance(example, Mapping) for example in examples):
         raise ValueError("each example must be a JSON object that maps column names to values")
     feed = {"numbers": np.array([numbers_of(example) for example in examples], np.float32)}
