@@ -55,6 +55,8 @@ class GuardWindows:
         self._next_window = number
 
     def record(self, source: Hashable, observed: ObservedWindows) -> None:
+        if not observed.clock_us:
+            return  # a worker without examples must not make the windows that others skipped look empty
         known = self._sources.setdefault(source, _WorkerObservations())
         if (was_open := self.window_index_at(known.clock_us)) < observed.first:
             # The worker passed this window too quickly to report the rest of its examples.

@@ -35,7 +35,7 @@ from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import manifest_name
 from trilith.ps.store.serving_record import HeldModels, ServingRecord
-from trilith.worker.guard.observation import ObservedColumns
+from trilith.worker.guard.observation import ObservedColumns, ObservedWindows
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.guard.windows import GuardWindows
@@ -346,3 +346,13 @@ def test_webhook_buffers_the_latest_100_events_and_resumes_after_a_pause(schedul
         list(range(3, 104)),
         0,
     )
+
+
+def test_an_idle_worker_does_not_make_skipped_windows_look_empty() -> None:
+    windows = GuardWindows(ObservedColumns(("item",)), 1.0)
+    closed = []
+    for second in (10, 20, 30):  # a fast backfill observes none of its windows
+        windows.record("busy", ObservedWindows(second * 10**6, second + 1))
+        windows.record("idle", ObservedWindows(0, 0))
+        closed += windows.take_closed_windows({"busy", "idle"})
+    assert closed == []
