@@ -15,7 +15,7 @@ from trilith.ps.shard.alignment import Membership
 from trilith.ps.shard.handle import AligningShard
 from trilith.ps.stream import current_stream_stage, parse_stage_partition
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
-from trilith.worker.learning.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
+from trilith.worker.learning.alignment import Alignment, LeftBehindError
 from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class BatchLoop:
         settings: WorkerSettings,
         stages: StageTimer,
     ) -> None:
-        self.learners = LearnerFactory(model, layout, settings, stages)
+        self.learners = (settings.make_learners or LearnerFactory)(model, layout, settings, stages)
         # The IDs whose records the next train() skips.
         self.deletions = NO_DELETIONS
         self._open_stream = open_stream
@@ -212,14 +212,13 @@ class BatchLoop:
         ):
             return None
         settings, stage = self._settings, parse_stage_partition(own.partitions[0])
-        drift_s = MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
-        is_exact = settings.enrichers or self.learners.recommends or settings.waiting is not None
+        drift_s = self.learners.max_drift_s()
         membership = Membership(
             own.partitions,
             own.partitions_in_job,
             stage=int(stage is not None and stage[0] == "live"),
             batch_size=settings.batch_size if settings.shrinks_batches else None,
-            drift_ticks=None if is_exact else int(drift_s // TICK_S),
+            drift_ticks=None if drift_s is None else int(drift_s // TICK_S),
             timeout_s=settings.max_wait_s,
         )
         return Alignment(shard, own.generation, membership, self._stages.clock, is_over)

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.labeling.outliers import clip_outliers
-from trilith.model.models.recommender import RecommenderCore
-from trilith.worker.learning.alignment import MAX_WAIT_S, AlignedLearner, Alignment
-from trilith.worker.learning.enrichment import EnrichingLearner, LoggingLearner
+from trilith.worker.learning.alignment import MAX_DRIFT_S, MAX_WAIT_S, AlignedLearner, Alignment
+from trilith.worker.learning.enrichment import EnrichingLearner
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import Grain, trains_per_example
 from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
@@ -26,18 +25,17 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
-    from trilith.model.recommender.exposure import Exposure
-    from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.client import RoutingClient
     from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.learning.learners import Learner, Ready
-    from trilith.worker.learning.recommender_learner import RecommenderLearner
     from trilith.worker.learning.retrieval_sampler import Recommends
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.preparation import PreparedBatch
     from trilith.worker.stream.waiting_folder import WaitingFolder
+
+    MakeLearners = Callable[[Model, FeatureLayout, "WorkerSettings", StageTimer], "LearnerFactory"]
 
 _WHOLE_STREAM = Assignment(0, (), {})
 
@@ -52,7 +50,7 @@ class WorkerSettings:
     lateness_us: The event-time lag at which an example counts as late.
     max_unusable: The largest allowed fraction of rejected records.
     learns_once: Whether to drop duplicate events.
-    item, exposure: The recommended feature, if any, and the state of its selection rules.
+    make_learners: Builds the steps of the job's task. If None, batches only train the model.
     compensates: Whether to correct stale gradients (docs/design/parallel-training.md#delay).
     shrinks_batches: Whether a young model's batches are divided among the workers (docs/design/parallel-training.md#alignment).
     make_recommender: For the top-k metrics of a model with serve.recommend (docs/design/retrieval.md#metrics).
@@ -73,32 +71,27 @@ class WorkerSettings:
     guard: GuardSection | None = None
     learns_once: bool = False
     enrichers: Sequence[Enricher] = ()
-    logs: tuple[RetrievalLog, ...] = ()
-    item: str = ""
-    exposure: Exposure | None = None
     compensates: bool = False
     batch_size: int = 1
     shrinks_batches: bool = False
     max_drift_s: float | None = None
     max_wait_s: float = MAX_WAIT_S
+    make_learners: MakeLearners | None = None
     make_recommender: Callable[[], Recommends] | None = None
     waiting: WaitingFolder | None = None
     shards: Sequence[ShardSpec] = ()
 
 
 class LearnerFactory:
-    """The one place that chooses and assembles learners. The model must not be shared."""
+    """Chooses and assembles the steps of a batch. A task may supply a subclass. The model must not be shared."""
+
+    # Whether catalog updates give new items their embeddings.
+    _lists_items = False
 
     def __init__(
         self, model: Model, layout: FeatureLayout, settings: WorkerSettings, stages: StageTimer
     ) -> None:
         self._model, self._layout, self._settings, self._stages = model, layout, settings, stages
-        self.recommends = isinstance(model, RecommenderCore)
-        self._sampler = None
-        if settings.make_recommender is not None:
-            from trilith.worker.learning.retrieval_sampler import RetrievalSampler
-
-            self._sampler = RetrievalSampler(settings.make_recommender(), settings.metrics.ndcg_at)
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
 
@@ -109,25 +102,13 @@ class LearnerFactory:
         alignment: Alignment | None = None,
     ) -> Learner:
         """Return the learner for an assignment. Only one learner may be used at a time."""
-        inner, enrichers = self._build_base_learner(client, own), self._settings.enrichers
-        learner = inner if alignment is None else AlignedLearner(inner, alignment)
-        if self.recommends:
-            learner = cast("RecommenderLearner", inner).wrap_with_push_planning(learner)
-        if self._sampler is not None:
-            learner = self._sampler.wrap_learner(learner, client)
-        if self._settings.exposure is not None and not self.recommends:
-            from trilith.worker.learning.feed import ExposureLearner
-
-            learner = ExposureLearner(learner, client, self._settings.exposure, self._settings.item)
-        if self._settings.logs:
-            learner = LoggingLearner(learner, self._settings.logs)
+        learner, enrichers = self._build_steps(client, own, alignment), self._settings.enrichers
         delayed = None
         if (waiting := self._settings.waiting) is not None:
             from trilith.worker.learning.delayed_labels import DelayedLabels
 
             delayed = DelayedLabels(self._model, client, self._layout, enrichers, waiting)
-        lists_items = self._settings.item and not self.recommends
-        if enrichers or lists_items or self._settings.learns_once or delayed is not None:
+        if enrichers or self._lists_items or self._settings.learns_once or delayed is not None:
             learner = EnrichingLearner(learner, client, self._layout, enrichers, delayed)
         return learner
 
@@ -135,11 +116,18 @@ class LearnerFactory:
         self, batches: Iterable[PreparedBatch], learner: Learner
     ) -> Iterator[Ready]:
         """Yield the batches in the form that the learner takes."""
-        if self.recommends or any(enricher.id_columns for enricher in self._settings.enrichers):
-            # The IDs are not needed, or not known yet.
+        if any(enricher.id_columns for enricher in self._settings.enrichers):
+            # The IDs are not known yet.
             return batches_with_lookups(batches, self._layout, lookups=False)
         flat = self._is_by_example or not learner.needs_lookups
         return batches_with_lookups(batches, self._layout, lookups=learner.needs_lookups, flat=flat)
+
+    def max_drift_s(self) -> float | None:
+        """Return how far workers may drift apart in event time, or None if they must read state in exact order."""
+        settings = self._settings
+        if settings.enrichers or settings.waiting is not None:
+            return None
+        return MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
 
     def compute_loss(self, client: RoutingClient, batches: Iterable[PreparedBatch]) -> float:
         """Return the served model's log loss or squared error, or their geometric mean over several labels."""
@@ -164,14 +152,15 @@ class LearnerFactory:
             total = total + (losses.sum(axis=0) if counts is None else counts @ losses)
         return float(np.exp(np.log(total.clip(1e-30)).mean()))
 
+    def _build_steps(
+        self, client: RoutingClient, own: Assignment, alignment: Alignment | None
+    ) -> Learner:
+        """Return the steps that follow the enrichment. Those that read state must precede the alignment."""
+        learner = self._build_base_learner(client, own)
+        return learner if alignment is None else AlignedLearner(learner, alignment)
+
     def _build_base_learner(self, client: RoutingClient, own: Assignment) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
-        if isinstance(model, RecommenderCore):
-            from trilith.worker.learning.recommender_learner import RecommenderLearner
-
-            return RecommenderLearner(
-                model, client, own.generation, stages, settings.metrics.ndcg_at
-            )
         compensation, is_alone = None, len(own.partitions) >= own.partitions_in_job
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.feature_count)

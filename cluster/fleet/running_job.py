@@ -26,12 +26,11 @@ from trilith.cluster.status_page.health import MISCALIBRATED, find_problems
 from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.job.model_recipe import explained_decisions
-from trilith.job.training_setup import training_setup
+from trilith.job.training_setup import diagnose, training_setup
 from trilith.ps.status import TableStats
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.counters import TrainingCounters
-from trilith.worker.metrics.diagnosis import Underperformance, diagnose_underperformance
 from trilith.worker.metrics.loop_diagnosis import LoopProblem, diagnose_closed_loop
 from trilith.worker.metrics.progress import LABEL_METRICS, RunProgress
 from trilith.worker.metrics.worker_skew import WorkerSkew
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.server import StatusPage
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.ps.status import ShardStatus, TableStatus
+    from trilith.worker.metrics.diagnosis import Underperformance
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 # If a leader does not respond within this time, its previous table statistics are used.
@@ -238,7 +238,7 @@ class RunningJob:
         """Compare the model with the base-rate baseline. Until the metrics are final, a recent result is reused."""
         job, plan = self.coordinator.job, self.coordinator.plan
         now_s, (due_s, found) = job.clock.monotonic_s(), self._cached_underperformance
-        if plan.train.predicts and (final is not None or now_s >= due_s):
+        if final is not None or now_s >= due_s:
             metrics = final or restore_metrics(
                 job.members.cached_merged_state(), plan.train.metrics
             )
@@ -248,7 +248,7 @@ class RunningJob:
                 in_one_process=job.fleet.stops_at_checkpoints,
                 staleness=plan.cluster.staleness,
             )
-            found = diagnose_underperformance(metrics, WorkerSkew.from_shards(shards), setup)
+            found = diagnose(plan, metrics, WorkerSkew.from_shards(shards), setup)
             self._cached_underperformance = now_s + _COMPARE_S, found
         return found
 

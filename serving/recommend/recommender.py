@@ -17,8 +17,7 @@ from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import BadRequestError
-from trilith.serving.exploration.messages import decode_exploration
-from trilith.serving.exploration.policies import BEST_FIRST, SlateRequest
+from trilith.serving.exploration.policies import SlateRequest
 from trilith.serving.recommend.embedded import EmbeddingRetriever
 from trilith.serving.recommend.filters import filter_values, parse_filters
 from trilith.serving.recommend.keeper_thread import KeeperThread
@@ -56,10 +55,7 @@ def build_recommender(
 
 
 class Recommender:
-    """A thread-safe top-k recommender. A background thread maintains its catalog until it is closed or freed.
-
-    is_sourced: Whether the model is of the kind `recommender`, which scores no given candidates.
-    """
+    """A thread-safe top-k recommender. A background thread maintains its catalog until it is closed or freed."""
 
     def __init__(
         self,
@@ -77,7 +73,6 @@ class Recommender:
             feature for feature in spec.fid_features if feature.name == spec.recommended
         )
         model = predictor.make_model()
-        self.is_sourced = isinstance(model, RecommenderCore)
         self.retriever: Retriever = (
             SourcedRetriever(predictor, model, settings, clock)
             if isinstance(model, RecommenderCore)
@@ -181,18 +176,9 @@ class Recommender:
 
     def _slate_request(self, request: pb.RecommendRequest, k: int) -> SlateRequest | None:
         """Return the settings for choosing from the shortlist, or None if the best k are always returned."""
-        named = request.explore if request.HasField("explore") else None
-        default = self.retriever.default_policy
-        if self.is_sourced and default is None:
-            if named is not None:
-                raise BadRequestError(
-                    "a recommender without a label cannot explore; remove explore from the request, "
-                    "or add a label to the job"
-                )
+        explore = self.retriever.exploration(request, k, self._random_share)
+        if explore is None:
             return None
-        if request.similar_to or (named is None and default is None and self._random_share is None):
-            return None
-        explore = decode_exploration(named, k, default or BEST_FIRST)
         return SlateRequest(
             explore, request.request_id or secrets.token_hex(16), self._random_share
         )

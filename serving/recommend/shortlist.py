@@ -8,13 +8,16 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.serving.exploration.messages import decode_exploration
+from trilith.serving.exploration.policies import BEST_FIRST
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.recommender.exposure import Outcomes
     from trilith.serving import predict_pb2 as pb
-    from trilith.serving.exploration.policies import Policy, SlateRequest
+    from trilith.serving.exploration.policies import Explore, Policy, SlateRequest
     from trilith.serving.predict.query import Query
     from trilith.serving.recommend.filters import AttributeFilter
     from trilith.serving.recommend.keeper import CatalogKeeper
@@ -80,17 +83,33 @@ class Retriever(ABC):
     """Finds, filters and ranks the candidates of requests for one model. Thread-safe.
 
     keeper: The catalog of all items. needs_catalog: Whether every request needs it.
+    calls: The prediction calls that the model answers.
     before_scan: Called before a request reads the catalog, if only some requests do.
     """
 
     keeper: CatalogKeeper
     needs_catalog: bool
     before_scan: Callable[[], None]
+    calls: tuple[str, ...] = ("Predict", "Recommend")
 
     @property
     @abstractmethod
     def default_policy(self) -> Policy | None:
         """The policy of requests that name none, or None if they get the best k."""
+
+    def exploration(
+        self, request: pb.RecommendRequest, k: int, random_share: float | None
+    ) -> Explore | None:
+        """Return how a request explores, or None if it gets the best k. Raises BadRequestError."""
+        named = request.explore if request.HasField("explore") else None
+        default = self.default_policy
+        if request.similar_to or (named is None and default is None and random_share is None):
+            return None
+        return decode_exploration(named, k, default or BEST_FIRST)
+
+    def before_request(self) -> None:
+        """Load the catalog for a caller that has no thread to maintain it."""
+        self.before_scan()
 
     @abstractmethod
     def shortlists(self, search: Search) -> Iterator[Shortlist]:

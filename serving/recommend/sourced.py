@@ -27,6 +27,7 @@ from trilith.model.recommender.tables import (
 )
 from trilith.model.recommender.vector_source import NearVectors
 from trilith.ps.state.names import decode_names, filter_name_tables
+from trilith.serving.errors import BadRequestError
 from trilith.serving.exploration.policies import Optimistic
 from trilith.serving.prediction import Prediction
 from trilith.serving.recommend.factors import filterable_features
@@ -46,8 +47,9 @@ if TYPE_CHECKING:
     from trilith.model.models.recommender import RecommenderCore
     from trilith.model.recommender.candidates import CandidateSource
     from trilith.model.recommender.retrieval import Retrieval, RetrievedCandidates
+    from trilith.serving import predict_pb2 as pb
     from trilith.serving.config import RecommendSettings
-    from trilith.serving.exploration.policies import Policy
+    from trilith.serving.exploration.policies import Explore, Policy
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
     from trilith.serving.recommend.shortlist import Search
@@ -66,6 +68,8 @@ class SourcedRetriever(Retriever):
     It also keeps a catalog, which it scans if too few candidates are eligible, and searches by the items' vectors.
     It calls `before_scan` first. If items have no attributes, only the first scan loads the catalog.
     """
+
+    calls = ("Recommend",)
 
     def __init__(
         self,
@@ -93,6 +97,21 @@ class SourcedRetriever(Retriever):
     @property
     def default_policy(self) -> Policy | None:
         return None if self._retrieval.clicks is None else Optimistic()
+
+    def exploration(
+        self, request: pb.RecommendRequest, k: int, random_share: float | None
+    ) -> Explore | None:
+        if self._retrieval.clicks is not None:
+            return super().exploration(request, k, random_share)
+        if request.HasField("explore"):
+            raise BadRequestError(
+                "a recommender without a label cannot explore; remove explore from the request, "
+                "or add a label to the job"
+            )
+        return None
+
+    def before_request(self) -> None:
+        """Do nothing, because only a scan needs the catalog."""
 
     def warm_up(self) -> None:
         retrieval, pull = self._retrieval, self._predictor.pull

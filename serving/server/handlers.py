@@ -127,6 +127,7 @@ class ModelHandlers:
         self.recommender = build_recommender(
             predictor, recommend, clock, max_candidates, random_share
         )
+        self.calls = ("Predict",) if self.recommender is None else self.recommender.retriever.calls
 
     def start(self, *, wait: bool = False) -> None:
         """Start background work once the replica is ready. With `wait`, block until retrieval works."""
@@ -173,7 +174,7 @@ class ModelHandlers:
 
     def _logged_feature_names(self) -> set[str]:
         """Return the names of the stateful features that this model logs. A recommender logs none."""
-        if self.recommender is not None and self.recommender.is_sourced:
+        if "Predict" not in self.calls:
             return set()
         return {feature.name for own in self._predictor.spec.enrichers for feature in own.features}
 
@@ -396,7 +397,7 @@ class ModelHandlers:
         )
 
     def _check_can_predict(self, requested: str) -> None:
-        if self.recommender is not None and self.recommender.is_sourced:
+        if "Predict" not in self.calls:
             self._check_model(requested)
             raise BadRequestError(
                 f"model {self.name!r} is a recommender, which scores no given candidates; use Recommend"

@@ -69,7 +69,7 @@ class ModelRouter:
             chosen = live
             if models.split.shares:
                 chosen = models.by_name[models.split.choose(request.request_id, body)]
-            if chosen.recommender is not None and chosen.recommender.is_sourced:
+            if "Predict" not in chosen.calls:
                 chosen = self._own  # a recommender has a share of the Recommend requests only
             return chosen, request if chosen is live else chosen.decode(body)
         found = models.find(request.model)

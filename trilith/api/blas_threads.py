@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from threadpoolctl import ThreadpoolController
 
-from trilith.model.models.recommender import RecommenderCore
-
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -45,8 +43,8 @@ one_blas_thread = _SharedThreadLimit().single_threaded
 
 
 def limit_blas_threads(plan: ModelSpec) -> AbstractContextManager[None]:
-    """Limit a recommender, whose products are always small. Other jobs use the program's thread count."""
-    return one_blas_thread() if isinstance(plan.make_model(), RecommenderCore) else nullcontext()
+    """Apply the limit of a job's task. Without one, the job uses the program's thread count."""
+    return one_blas_thread() if plan.task.blas_threads == 1 else nullcontext()
 
 
 @cache

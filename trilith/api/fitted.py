@@ -32,7 +32,6 @@ from trilith.job.schema.document import url_or_path
 from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.packed import packed_column_name
 from trilith.model.labeling.labels import FROM_ONE
-from trilith.model.recommender.events import EventWeights
 from trilith.worker.metrics.verdict import OVERFITTED, unreliable_reason
 from trilith.worker.stream.replay import FIRST_REPLAY
 
@@ -169,9 +168,10 @@ class Fitted:
             require_compatible(self.job.document, "Model.learn_one", SpecError)
             self._check_settings("Model.learn_one", "DataFrame")
         label = (examples := self.engine.spec.examples).label
-        if isinstance(label, EventWeights) and label.click and self.label not in record:
+        events = self.engine.spec.task.outside_events
+        if events is not None and self.label not in record:
             unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
-            TableData([record], self._given, self.job.document.folder).check_label(label, unread)
+            TableData([record], self._given, self.job.document.folder).check_label(events, unread)
         fitted, records, guesses = self, self._first_records, self.guesses
         contradicted = guesses.contradicted_columns(record)
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS

@@ -9,10 +9,11 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.api.errors import warn
-from trilith.api.model_keys import IN_ORDER, as_section, is_recommender
+from trilith.api.model_keys import as_section, is_recommender
 from trilith.base.errors import SpecError
 from trilith.job.recipe.intercept import intercept_feature
 from trilith.job.schema.job_file import escape_ranges
+from trilith.job.tasks.task import IN_ORDER
 from trilith.model.columns.arrow import is_list, to_simplest_type
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers

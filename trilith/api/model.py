@@ -37,6 +37,7 @@ from trilith.ingest.errors import RecordsError
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.spec_builder import build_spec
+from trilith.job.tasks import task_type
 from trilith.ps.withdrawals import Withdrawals
 from trilith.worker.metrics.verdict import assess_job_quality
 
@@ -149,7 +150,7 @@ class Model:
             shuffle: See fit(). By default, only a bandit keeps the order, because a server trains it on feedback in the
                 order of arrival.
         """
-        shuffle = not self._given.get("bandit") if shuffle is None else shuffle
+        shuffle = task_type(self._given).shuffles_updates if shuffle is None else shuffle
         if self._fitted is None:
             return self.fit(data, y, shuffle=shuffle)
         self._fitted.train(self._open_data(data, y, self._job_keys, shuffle), is_first=False)
@@ -546,11 +547,12 @@ class Model:
         return self._fitted
 
     def _check_can_predict(self) -> None:
-        if is_recommender(self._given):  # reading the table for each record would be too slow
+        # Reading the compatibility table for each record would be too slow.
+        if "Predict" not in task_type(self._given).calls:
             require_keys(self._given, "Model.predict")
 
     def _check_label(self, y: Any) -> None:
-        if y is not None and is_recommender(self._given):
+        if y is not None and not (self._given.get("label") or self._given.get("labels")):
             require_keys(self._given, "argument y")
 
     def _build_report(self, wanted: str) -> ModelReport:

@@ -20,6 +20,7 @@ from trilith.job.schema.job_file import validate_job
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.settings import JobSettings
 from trilith.job.schema.train_section import TrainSection
+from trilith.job.tasks import task_type
 from trilith.model.models import MODELS
 
 if TYPE_CHECKING:
@@ -29,9 +30,6 @@ if TYPE_CHECKING:
 
 _LABEL_KEYS = tuple(name for name in LabelSection.model_fields if name != "column")
 _TRAIN_KEYS = [key.metadata.get("alias", key.name) for key in fields(TrainSection) if key.metadata]
-DEFAULT_LABEL = "label"
-# The event time of a recommender, of selection rules, or of a bandit with stored attributes, without `time`.
-IN_ORDER = {"records_per_s": 1}
 
 
 def to_json_types(value: Any) -> Any:
@@ -75,7 +73,7 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
     """Return the job keys for the arguments of Model. Features may still lack their kinds. Raises SpecError."""
     kind, label, time, features, others = to_json_types([kind, label, time, features, others])
     if kind is None:
-        kind = "logistic" if others.get("bandit") else "fm"
+        kind = task_type({**others, "model": None}).default_kind
     keys: Keys = {"job": "model", "source": {}, "model": as_section(kind, "kind")}
     if time is not None:
         keys["event_time"] = as_section(time, "column")
@@ -98,7 +96,8 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
         **dict.fromkeys(_LABEL_KEYS, "label"),
         **dict.fromkeys(JobSettings.model_fields),
     }
-    context = _feature_entries(others.pop("context", ())) if is_recommender(keys) else []
+    taken = task_type(others | keys).take_arguments(others)
+    listed = {name: _feature_entries(entries) for name, entries in taken.items()}
     for name, value in others.items():
         require_keys({name: True}, "Model")
         if name not in homes:
@@ -113,19 +112,7 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
             name, value = home, {name: value}
         both = isinstance(value, dict) and isinstance(keys.get(name), dict)
         keys[name] = keys[name] | value if both else value
-    if is_recommender(keys):
-        return _with_recommender_defaults(keys, context)
-    if ((keys.get("serve") or {}).get("recommend") or {}).get("selection") is not None:
-        keys.setdefault("event_time", dict(IN_ORDER))
-    if keys.get("bandit") and any(
-        feature.get("attribute_of") for feature in keys.get("features", ())
-    ):
-        keys.setdefault("event_time", dict(IN_ORDER))
-    explode, negatives = keys.get("explode") or {}, keys.get("negatives") or {}
-    is_made = negatives.get("draw") or {"positive_in", "positive_at", "label_after"} & {*explode}
-    if "label" in keys or not (is_made or keys.get("labels")):
-        keys["label"] = {"column": DEFAULT_LABEL, **keys.get("label", {})}
-    return keys
+    return task_type(keys).complete_keys(keys, listed)
 
 
 def model_kind(keys: Keys) -> str:
@@ -134,23 +121,6 @@ def model_kind(keys: Keys) -> str:
 
 def is_recommender(keys: Keys) -> bool:
     return model_kind(keys) == "recommender"
-
-
-def _with_recommender_defaults(keys: Keys, context: list[Keys]) -> Keys:
-    """Add the features of the user, item, guest and context, and make all other listed features attributes of the item."""
-    model = {"kind": "recommender", "user": "user", "item": "item", **keys["model"]}
-    entries = keys.get("features", [])
-    roles = ["user", "item", *(["guest"] if model.get("guest") else [])]
-    ids = list(dict.fromkeys(str(model[role]) for role in roles))
-    listed = [entry.get("name") for entry in entries]
-    defaults = [{"kind": "categorical"}, {"attribute_of": model["item"]}]
-    features = [
-        {"name": entry.get("name"), **defaults[entry.get("name") not in ids], **entry}
-        for entry in (*({"name": name} for name in ids if name not in listed), *entries)
-    ]
-    features += [{"kind": "categorical", **entry} for entry in context]
-    time = keys.get("event_time", IN_ORDER)
-    return {**keys, "model": model, "features": features, "event_time": dict(time)}
 
 
 def check_keys(keys: Keys, folder: Path) -> None:

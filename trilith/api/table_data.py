@@ -106,7 +106,9 @@ class TableData:
         """Return warnings about the first records of the table's source."""
         notes = collect_data_warnings(job, spec.examples, source, workers=spec.train.workers)
         if isinstance(source, MemorySource):  # a table has no preview
-            notes += slate_warnings(spec.examples, (x.columns for x in source.read("", 0)))
+            notes += slate_warnings(
+                spec.task, spec.examples, (x.columns for x in source.read("", 0))
+            )
         return notes
 
     def open_for_prediction(

@@ -205,8 +205,7 @@ class Engine:
 
     def progress(self) -> RunProgress:
         """Return the model's counts and metrics, as at the end of a job's run."""
-        from trilith.job.training_setup import training_setup
-        from trilith.worker.metrics.diagnosis import diagnose_underperformance
+        from trilith.job.training_setup import diagnose, training_setup
         from trilith.worker.metrics.progress import RunProgress
         from trilith.worker.metrics.worker_skew import WorkerSkew
 
@@ -230,8 +229,8 @@ class Engine:
             passes=ledger.passes.pass_count_summary() if ledger.passes else None,
             quarantined=ledger.quarantine.reasons,
             state="finished",
-            underperformance=diagnose_underperformance(
-                ledger.metrics, WorkerSkew(), training_setup(spec, in_one_process=True)
+            underperformance=diagnose(
+                spec, ledger.metrics, WorkerSkew(), training_setup(spec, in_one_process=True)
             ),
         )
 

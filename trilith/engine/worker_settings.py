@@ -6,23 +6,20 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.model.recommender.events import EventWeights
-from trilith.model.recommender.exposure import Exposure
-from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.stream.batching import batches_per_read
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from trilith.job.model_spec import ModelSpec
+    from trilith.serving.config import RecommendSettings
     from trilith.serving.recommend.in_training import TrainingRecommender
 
 
 def worker_settings(spec: ModelSpec) -> WorkerSettings:
     """Return the settings of a single worker on a finite stream."""
     train = spec.train
-    can_stop = train.early_stopping and train.passes > 1 and train.predicts
+    recommend = spec.recommend
+    can_stop = train.early_stopping and train.passes > 1
     # The number of prefetched batches is fixed, so it must also suit them after they have grown.
     at_once = batches_per_read(max(train.batch_size, train.full_batch_size // 4))
     return WorkerSettings(
@@ -36,27 +33,21 @@ def worker_settings(spec: ModelSpec) -> WorkerSettings:
         lateness_us=None if train.lateness_s is None else round(train.lateness_s * 1e6),
         learns_once=train.unique is not None,
         enrichers=spec.examples.features.enrichers,
-        logs=retrieval_logs(spec.examples.features),
-        item=spec.examples.features.recommended or "",
-        exposure=Exposure.from_spec(spec.examples.features),
         compensates=train.compensates,
         batch_size=train.batch_size,
         shrinks_batches=train.active_workers == "all",
         max_drift_s=train.max_drift_s,
         max_wait_s=train.max_wait_s,
-        make_recommender=_make_recommender(spec),
+        make_learners=spec.task.learners(spec.examples.features),
+        make_recommender=partial(_make_recommender, spec, recommend) if recommend else None,
         waiting=train.waiting,
         shards=spec.shards,
     )
 
 
-def _make_recommender(spec: ModelSpec) -> Callable[[], TrainingRecommender] | None:
-    """Return what computes the top-k metrics of a model that predicts labels, if the job recommends."""
-    settings, features = spec.recommend, spec.examples.features
-    if settings is None or isinstance(spec.examples.label, EventWeights):
-        return None
+def _make_recommender(spec: ModelSpec, settings: RecommendSettings) -> TrainingRecommender:
+    """Return what computes the top-k metrics of a model that retrieves by its embeddings."""
     from trilith.serving.recommend.in_training import TrainingRecommender
 
-    return partial(
-        TrainingRecommender, features, spec.make_model, spec.shards, settings, SystemClock()
-    )
+    features = spec.examples.features
+    return TrainingRecommender(features, spec.make_model, spec.shards, settings, SystemClock())

@@ -2,7 +2,8 @@
 
 Interface: `load_job` and `parse_job` validate a job file, and `resolve_plan` turns the result into a `plan.Plan`.
 `planner.resolve_job_config` opens no source, and `spec_builder.build_spec` builds only the `model_spec.ModelSpec`. The steps
-are `schema` (the keys), `recipe` (the model) and `opening` (data and services). `warmup` compiles a job's kernels.
+are `schema` (the keys), `tasks`, `recipe` (the model) and `opening` (data and services).
+`warmup` compiles a job's kernels.
 """
 
 from importlib import import_module

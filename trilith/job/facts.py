@@ -131,7 +131,7 @@ def describe_deduplication(plan: ModelSpec) -> str:
 def describe_model(plan: ModelSpec, model: ModelOptions) -> str:
     """Return the model type for `trilith job validate`, with a hint if another suits the features better."""
     features = plan.examples.features
-    if not model.predicts or model.has_layers or model.adds_evidence or features.pair_counts:
+    if model.has_layers or not model.by_example or features.pair_counts:
         return model.kind
     has_numbers = any(feature.reads == "number" for feature in features.dense)
     if features.statistics is None and not has_numbers:

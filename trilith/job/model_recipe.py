@@ -45,6 +45,10 @@ class Slates(Struct, frozen=True):
         return "one per record" if self.column is None else f"by {self.column}"
 
 
+NO_SLATES = Decision[Slates | None](None, "the model was defined without them", "slates")
+NO_FLOOR = Decision(False, "it needs gradient steps on the logistic loss")
+
+
 class SlateRoles(Struct, frozen=True):
     """The roles of ID features: `items` vary within a slate, and `shared` do not. `who` identifies the user."""
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 
 from trilith.job.model_recipe import ModelRecipe, TrainingMode
+from trilith.job.tasks.task import Task
 from trilith.model.features.vector import EncodedText
 from trilith.ps.shard.buckets import specs_by_shard
 from trilith.ps.store.description import ModelDescription, describe_model
@@ -65,6 +66,7 @@ class ModelSpec:
     make_model: Callable[[], Model]
     shards: tuple[ShardSpec, ...]
     train: TrainSection
+    task: Task = field(default_factory=Task)
     recommend: RecommendSettings | None = None
     recipe: ModelRecipe = field(default_factory=ModelRecipe)
     mode: TrainingMode | None = None

@@ -22,15 +22,12 @@ from trilith.job.recipe.examples import (
     resolve_availability,
     resolve_event_time,
     resolve_explode,
-    resolve_label,
 )
 from trilith.job.recipe.feature_slots import assign_slots
 from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.recipe.recommender import (
-    check_recommender,
-    impression_reader,
     with_item_attributes,
-    with_recommender_tables,
+    with_task_tables,
 )
 from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
 from trilith.job.recipe.shards import build_shard_specs
@@ -39,6 +36,7 @@ from trilith.job.recipe.state import with_enrichers, with_state_tables
 from trilith.job.recipe.training_mode import decide_training_mode
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import ErrorLocations
+from trilith.job.tasks import task_of
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.features.spec import FeatureSpec, describe_features
 from trilith.model.stages.platt import SCALING
@@ -107,7 +105,7 @@ class JobSpecBuilder:
     ) -> Self:
         """Check the keys that concern the model, and open its base model. Raises JobFileError."""
         errors = ErrorLocations(job.document)
-        check_recommender(job, errors)
+        task_of(job).check()
         resolve_join_spec(job, errors)
         if job.settings.stages is not None:
             from trilith.job.opening.stages import check_stages
@@ -131,6 +129,7 @@ class JobSpecBuilder:
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
         job, errors, bases = self.job, ErrorLocations(self.job.document), self.bases
+        task = task_of(job)
         own = None if learned is None else learned.description
         base = None if bases is None else bases.snapshots()[0].manifest.description
         given = RecipeInputs(
@@ -146,7 +145,7 @@ class JobSpecBuilder:
         slots = assign_slots(job.settings.features, stored)
         features = build_feature_spec(job, slots, errors, learned, stored)
         with errors.located_at("label"):
-            label = resolve_label(job, errors)
+            label = task.target()
         recipe, features = resolve_recipe(given, features, label)
         features = with_enrichers(job, features)
         defaults = Defaults(job, learned, recipe)
@@ -177,7 +176,7 @@ class JobSpecBuilder:
             resolve_negative_sampling(job),
             checks,
             served=self.served,
-            impressions=impression_reader(features, model),
+            impressions=task.impression_reader(model),
             encodings={} if job.settings.join else recipe.labels.value or {},  # a joiner writes 0/1
             availability=resolve_availability(job, features),
         )
@@ -186,6 +185,7 @@ class JobSpecBuilder:
         mode = decide_training_mode(given, recipe, features, shards, is_local=self.is_local)
         return ModelSpec(
             name=job.name,
+            task=task,
             examples=examples,
             make_model=make_model,
             shards=shards,
@@ -213,5 +213,5 @@ class _ShardFactory:
         if len(features.tables) > 1:
             require_compatible(self.defaults.job.document, "several tables")
         specs = build_shard_specs(self.defaults, features, model, shards)
-        specs = with_recommender_tables(specs, features, model)
+        specs = with_task_tables(task_of(self.defaults.job), specs, features, model)
         return with_state_tables(specs, features, self.unique, self.defaults.learned)

@@ -27,8 +27,6 @@ from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.models.mlp import warm_up_layers
 from trilith.model.pipeline import Pipeline
 from trilith.model.recommender.clicks import CLICKS
-from trilith.model.recommender.exposure import Exposure
-from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.model.stages.stacking import get_stacking
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push
@@ -39,7 +37,7 @@ from trilith.ps.shard.delay import warm_up_compensation
 from trilith.ps.shard.shard import Shard
 from trilith.ps.state.tables import ensure_embeddings
 from trilith.ps.stream import Span
-from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
+from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.learning.learners import Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -116,9 +114,6 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
         learns_once=True,
         shards=specs,
         enrichers=features.enrichers,
-        logs=retrieval_logs(features),
-        item=features.recommended or "",
-        exposure=Exposure.from_spec(features),
     )
     if features.recommended is not None and plan.examples.catalog_update_rule is not None:
         ensure_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
@@ -128,7 +123,7 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
         ahead = [Shard(spec) for spec in specs]
         ahead[0].push(Push((Span("warm-up", 0, 2 * _ROWS),), 0))
         groups = [shards, ahead] if is_alone else [ahead]
-    factory = LearnerFactory(model, layout, settings, StageTimer(ManualClock()))
+    factory = plan.task.learners(features)(model, layout, settings, StageTimer(ManualClock()))
     heads, numbers = len(plan.examples.label.loss.heads), len(features.averaged_columns)
     for group in groups:
         learner = factory.make_learner(RoutingClient(group))

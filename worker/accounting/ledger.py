@@ -12,7 +12,6 @@ import numpy as np
 from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import COUNTER
 from trilith.model.assembly.assemble import select_rows
-from trilith.model.recommender.impressions import CLICK, INPUTS
 from trilith.worker.accounting.state import PassProgress, WorkerState
 from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.counters import TrainingCounters
@@ -234,9 +233,9 @@ class Ledger:
         size, times_us = batch.size, batch.event_ts_us
         observer = self._observer
         is_update = (labels == 0) & (not self._metrics.spec.has_labels)
-        if batch.impressions is not None and batch.impressions.shape[1] > INPUTS:
-            # A feed predicts only its impressions, and its other records are events and catalog updates.
-            clicks, rows = batch.impressions[:, CLICK], np.flatnonzero(~np.isnan(at_training))
+        if learned.labels is not None:
+            # Only impressions are predicted. The other records are events and catalog updates.
+            clicks, rows = learned.labels, np.flatnonzero(~np.isnan(at_training))
             is_update, labels = (labels == 0) & np.isnan(clicks), clicks[rows]
             self._record_impressions(batch, clicks, unshrunk)
             observer = None

@@ -14,7 +14,6 @@ from trilith.model.batch import Batch
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
-from trilith.model.recommender.retrieval_logs import retrieval_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.worker.learning.learners import ForwardingLearner, Ready
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
     from trilith.model.batch import IdTexts
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
-    from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.merge_rules import MergeRule
     from trilith.worker.learning.delayed_labels import DelayedLabels
     from trilith.worker.learning.learners import BatchOutcome, Learner
@@ -176,21 +174,6 @@ class EnrichingLearner(ForwardingLearner):
                 new = later.rows[at[found]]
                 rows[found] = new if rule is None else rule.merge(rows[found], new)
         return pulled
-
-
-class LoggingLearner(ForwardingLearner):
-    """A Learner wrapper that adds each batch's positive examples to the state that top-k retrieval reads."""
-
-    def __init__(self, learner: Learner, logs: tuple[RetrievalLog, ...]) -> None:
-        super().__init__(learner)
-        self._logs = logs
-
-    def enqueue(self, ready: Ready) -> None:
-        updates = {
-            **ready.state.updates,
-            **retrieval_updates(self._logs, ready.prepared.without_replayed.batch),
-        }
-        self._learner.enqueue(ready._replace(state=ready.state._replace(updates=updates)))
 
 
 def _new_item_updates(

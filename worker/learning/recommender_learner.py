@@ -250,6 +250,8 @@ class RecommenderLearner(SynchronousLearner):
         step, updates, sample = self._planned.popleft()
         state = BatchState({**ready.state.updates, **updates}, ready.state.event_ts_us)
         result = replace(step.to_result(applied=True), retrieval=sample, gradients=None)
+        if (impressions := ready.prepared.batch.impressions) is not None:
+            result = replace(result, labels=impressions[:, CLICK])
         # Even if the call fails, it may have reached some shards.
         self._in_doubt = BatchOutcome(ready.prepared, result)
         with self._stages.measure("push"):

@@ -62,6 +62,7 @@ class BatchResult:
     retrieval: What the model would have recommended for some of the examples, if the job recommends.
     metrics_unit: The divisor of the example weights in metrics.
     unshrunk: The predictions before the floor (model.stages.floor), if they may differ.
+    labels: The predicted labels, if they are not Batch.labels. They are NaN for records that are no impressions.
     """
 
     probabilities: F32 | None
@@ -71,6 +72,7 @@ class BatchResult:
     retrieval: RetrievalSample | None = None
     metrics_unit: float = 1.0
     unshrunk: F32 | None = None
+    labels: F32 | None = None
 
     def truncate(self, count: int) -> BatchResult:
         """Return the result for the first `count` examples of the batch."""
@@ -85,6 +87,7 @@ class BatchResult:
             spoilers=None if spoilers is None else np.flatnonzero(np.isin(rows, spoilers)),
             retrieval=None if self.retrieval is None else self.retrieval.subset(rows),
             unshrunk=None if self.unshrunk is None else self.unshrunk[rows],
+            labels=None if self.labels is None else self.labels[rows],
         )
 
 

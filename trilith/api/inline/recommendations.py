@@ -9,8 +9,6 @@ import numpy as np
 
 from trilith.base.errors import SpecError
 from trilith.model.fids import IDENTITY_BITS
-from trilith.model.models.recommender import RecommenderCore
-from trilith.model.recommender.tables import ITEMS
 from trilith.ps.state.names import filter_name_tables
 from trilith.serving.predict.given_histories import user_history_features
 from trilith.serving.predict.query import build_query_rules
@@ -50,14 +48,13 @@ class InlineRecommender:
         found.retriever.before_scan = self._refresh_catalog
         found.items.original_values = engine.ids.strings
         self._rules = build_query_rules(self._spec, serve.max_candidates, serve.max_ids)
-        self._model = engine.spec.make_model()
         self._loaded_at: int | None = None
         self._counted_at: object = None
         self._listed_count = 0
 
     def user_column(self) -> str:
         """Return the column that identifies the user. Raises SpecError if that is ambiguous."""
-        spec, model = self._spec, self._model
+        spec = self._spec
         ids = {
             feature.name: feature.columns[0]
             for feature in spec.features
@@ -67,8 +64,8 @@ class InlineRecommender:
         users = [history.by for history in user_history_features(spec) if history.by in ids][
             :1
         ] or list(ids)
-        if isinstance(model, RecommenderCore):
-            users = [model.options.user]
+        if (user := self._engine.spec.task.user) is not None:
+            users = [user]
         elif spec.selection is not None and spec.selection.user is not None:
             users = [spec.selection.user]
         if len(users) != 1:
@@ -82,8 +79,7 @@ class InlineRecommender:
         """Return the response to a request. Raises BadRequestError."""
         engine, recommender = self._engine, self._recommender
         context = parse_context_query(request, self._rules, engine.clock.now_us())
-        if not recommender.is_sourced:
-            self._refresh_catalog()
+        recommender.retriever.before_request()
         best = recommender.recommend(request, context)
         if (
             self._served is not None
@@ -91,12 +87,8 @@ class InlineRecommender:
         ):
             self._served.add(best.prediction.request_id, best.items, inputs)
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
-        among = best.among
-        if isinstance(self._model, RecommenderCore) and self._model.options.catalog_only:
-            among = self._count_listed_items()
-        elif recommender.is_sourced:
-            # Count the items on the shards, as there is no replica. One row holds totals and is not an item.
-            among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
+        counted = engine.spec.task.count_items(engine.shards, self._count_listed_items)
+        among = best.among if counted is None else counted
         return build_recommendation(prediction, best.items, among, best.reasons, best.next_page)
 
     def get_items(self, items: FeatureValue) -> list[Item]:

@@ -12,10 +12,10 @@ from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.schema.document import ErrorLocations
+from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
-from trilith.model.recommender.events import EventWeights
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
 def check_label_leaks(poll: DataPreview) -> Iterator[str]:
     """Yield a warning for each feature that reads a label, directly or through a computed column."""
-    if isinstance(poll.examples.label, EventWeights):
-        return  # a recommender has no label that could leak
     spec, reported = poll.examples, _label_columns(poll.examples)
     computed = {column.name: tuple(column.of) for column in spec.features.computed}
     for feature in spec.features.features:
@@ -44,12 +42,12 @@ def check_label_leaks(poll: DataPreview) -> Iterator[str]:
 
 def check_feed_label(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if a feed's events lack the label's column, because that may have another name."""
-    label, settings = poll.examples.label, poll.job.settings
-    if not isinstance(label, EventWeights) or label.click is None:
+    label, settings = task_of(poll.job).outside_events, poll.job.settings
+    if label is None:
         return
     if settings.join or settings.stages or isinstance(poll.source, MemorySource):
         return
-    name, has_events = label.click.column, False
+    name, has_events = label.label_columns[0], False
     for head in poll.heads:
         columns, _ = poll.examples.features.with_computed_columns(head.columns)
         rows = InputRows(columns, np.empty(0, np.int64), poll.examples.features.missing)
@@ -93,7 +91,7 @@ def check_label_delays(poll: DataPreview) -> Iterator[str]:
 
 
 def _label_columns(spec: ExampleSpec) -> Mapping[str, str]:
-    found = dict.fromkeys(spec.label.columns, "the label")
+    found = dict.fromkeys(spec.label.label_columns, "the label")
     explode = spec.explode
     if explode is not None:
         items = next(iter(explode.lists.values()))

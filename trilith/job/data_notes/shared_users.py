@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import is_anonymous
-from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 def check_user_overlap(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if two partitions have events of the same user in the period that both previews cover."""
-    model = poll.job.settings.model
-    if not isinstance(model, RecommenderModel) or poll.workers < 2:
+    user = task_of(poll.job).user
+    if user is None or poll.workers < 2:
         return
-    for pair in combinations(_users_and_times(poll, model.user), 2):
+    for pair in combinations(_users_and_times(poll, user), 2):
         # Partitions that follow each other in time, such as daily files, are never read side by side.
         begin_us = max(times_us.min() for _, times_us in pair)
         end_us = min(times_us.max() for _, times_us in pair)
@@ -35,7 +35,7 @@ def check_user_overlap(poll: DataPreview) -> Iterator[str]:
             yield (
                 f"{poll.workers} workers read partitions that share users, so a worker misses the events "
                 "that a user has just had in other partitions, and recommendations get worse: partition "
-                f"the stream by {model.user}, or use one worker"
+                f"the stream by {user}, or use one worker"
             )
             return
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features.slates import is_in_slate, slate_keys
-from trilith.model.recommender.events import EventWeights
 from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.job.data_notes.preview import DataPreview
+    from trilith.job.tasks.task import Task
     from trilith.model.assembly.assemble import ExampleSpec
 
 # A column with fewer distinct values may be a device or country, which adjacent records share by chance.
@@ -27,14 +28,16 @@ _REPEATED = 0.4
 
 
 def check_undeclared_slates(poll: DataPreview) -> Iterator[str]:
-    return slate_warnings(poll.examples, poll.first_chunks())
+    return slate_warnings(task_of(poll.job), poll.examples, poll.first_chunks())
 
 
-def slate_warnings(examples: ExampleSpec, chunks: Iterator[pa.RecordBatch]) -> Iterator[str]:
+def slate_warnings(
+    task: Task, examples: ExampleSpec, chunks: Iterator[pa.RecordBatch]
+) -> Iterator[str]:
     """Warn if consecutive records look like one slate but the job names no slate column, which leaks labels."""
     features = examples.features
-    if isinstance(examples.label, EventWeights):
-        return  # a recommender has no slates
+    if task.presets.slates is not None:
+        return  # the job cannot choose them
     is_declared = examples.explode is not None or features.slate_columns
     if (
         is_declared

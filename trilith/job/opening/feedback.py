@@ -22,17 +22,11 @@ from trilith.job.recipe.examples import (
     join_bypass_rule,
     resolve_event_time,
 )
-from trilith.job.recipe.recommender import (
-    event_weights,
-    feed_event_reader,
-    has_selection_rules,
-    is_labeled_recommender,
-)
 from trilith.job.schema.columns import used_columns
 from trilith.job.schema.event_source import deduplication_column
 from trilith.job.schema.live_sources import EmbeddedLogSource
+from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations
@@ -151,17 +145,14 @@ def resolve_stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
 
 
 def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldRules:
-    settings, model = job.settings, job.settings.model
-    item = None if settings.serve.recommend is None else settings.serve.recommend.item
+    settings, task = job.settings, task_of(job)
+    item, events = task.item, task.events
     names = {*columns, TIME, settings.slate_column, deduplication_column(settings.source)}
-    events = None
-    if isinstance(model, RecommenderModel):
-        item, events = model.item, event_weights(job, model)
-        names.add(model.event)
     names.update(
         settings.train.metrics.group_by,
+        () if events is None else (events.event,),
         (label.known_at for label in (settings.label, *(settings.labels or ())) if label),
-        (REQUEST, POSITION) if has_selection_rules(job) else (),
+        (REQUEST, POSITION) if task.selection else (),
         () if settings.guard is None else settings.guard.columns,
         () if settings.events is None else settings.events.other_fields,
     )
@@ -186,9 +177,9 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
     features |= {name for column in (settings.computed or {}).values() for name in column.of}
     columns = {*used_columns(job), *features}
     if explode is None:
-        required = (
-            () if draws_negatives(job) or is_labeled_recommender(job) else _label_columns(job)
-        )
+        omissible = task_of(job).omissible_columns()
+        labels = () if draws_negatives(job) else _label_columns(job)
+        required = tuple(name for name in labels if name not in omissible)
     else:
         required = (next(iter(explode.lists.values())),)
         # The keys of explode.columns name columns of the examples, not of the records.
@@ -198,7 +189,9 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
     time = resolve_event_time(job, errors)
     spec = None if isinstance(time, OffsetClock) else time
     read = frozenset(columns if spec is None else {*columns, spec.column})
-    return SourceRules(stream, required, frozenset(features), read, spec, feed_event_reader(job))
+    return SourceRules(
+        stream, required, frozenset(features), read, spec, task_of(job).outside_events
+    )
 
 
 def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
@@ -212,7 +205,7 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
         frozenset(() if events is None else events.other_actions) - actions,
         None if impressions is None else "position" if impressions.item is None else "id",
         int(join.max_ahead * 1_000_000),
-        feed_event_reader(job),
+        task_of(job).outside_events,
     )
 
 

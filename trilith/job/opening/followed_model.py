@@ -16,6 +16,7 @@ from trilith.job.opening.runtime import resolve_store_section
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.job_file import parse_job
+from trilith.job.tasks import task_of
 from trilith.model.columns.computed import conflicting_source_path
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import find_incompatibilities
@@ -76,12 +77,12 @@ def describe_followed_model(
     if found := find_incompatibilities(manifest.description, describe_model(specs)):
         raise IncompatibleModelError(redact_url(url), found)
     if host is not None:
-        predicts, recommend = host.settings.model.predicts, host.settings.serve.recommend
+        task, recommend = task_of(host), host.settings.serve.recommend
         if recommend is not None and spec.examples.features.recommended is not None:
             availability_filters(
                 recommend, spec.examples.features
             )  # raises if it lacks the attribute
-        uses = {"host with Predict": predicts, "host with Recommend": recommend or not predicts}
+        uses = {"host with Predict": "Predict" in task.calls, "host with Recommend": task.item}
         for warning in setting_warnings(job.document, *filter(uses.get, uses)):
             logger.warning("%s: %s", job.name, warning)
     return FollowedModel(

@@ -16,11 +16,11 @@ from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
 from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import join_bypass_rule, resolve_event_time
-from trilith.job.recipe.recommender import feed_event_reader, is_labeled_recommender
 from trilith.job.recipe.state import counter_record_columns
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
+from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 
 if TYPE_CHECKING:
@@ -195,7 +195,7 @@ def open_join(
             partitioner=streams.partitioner,
             updates=join_bypass_rule(job),
             event_time=_logged_event_time(job, errors),
-            is_feed=is_labeled_recommender(job),
+            is_feed=task_of(job).outside_events is not None,
             before_append=streams.before_append,
             store=LazyStore(partial(open_location, url), consumer) if url else None,
         )
@@ -203,7 +203,7 @@ def open_join(
 
 def _partition_column(job: LoadedJob) -> str:
     """Return the column that keeps a slate's examples together, and in a feed all those of a user."""
-    if (label := feed_event_reader(job)) is not None:
+    if (label := task_of(job).outside_events) is not None:
         return label.user
     return job.settings.slate_column or REQUEST
 

@@ -14,19 +14,17 @@ from trilith.base.units import format_duration
 from trilith.job.opening.access import LAST_PORT, host_and_port, resolve_tls_and_tokens
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.examples import (
-    model_heads,
     resolve_deduplication,
     resolve_event_time,
-    resolve_label,
 )
-from trilith.job.recipe.recommender import is_labeled_recommender
 from trilith.job.recipe.slates import has_ranking_metrics
 from trilith.job.schema.columns import position_column
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.problems import did_you_mean
+from trilith.job.tasks import task_of
+from trilith.job.tasks.labels import model_heads
 from trilith.model.assembly.event_time import OffsetClock
-from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.worker.stream.replay import ReplaySpec
 
@@ -64,21 +62,19 @@ def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSectio
     train, loss = job.settings.train, Defaults(job).loss
     heads = tuple((head.name, head.loss.of_numbers) for head in model_heads(job))
     heads = heads or (("", loss.of_numbers),)
-    is_recommender = isinstance(job.settings.model, RecommenderModel)
+    task = task_of(job)
     with errors.located_at("train", "metrics"):
         metrics = replace(
             train.metrics,
-            impressions=has_ranking_metrics(job) and not is_recommender,
+            impressions=has_ranking_metrics(job),
             impression_column=job.settings.slate_column,
             # Durations are meaningless if time is only the record order.
             frozen_s=train.metrics.frozen_s
-            if timed and not is_recommender and not all(numbers for _, numbers in heads)
+            if timed and not all(numbers for _, numbers in heads)
             else None,
             of_numbers=loss.of_numbers,
-            has_labels=not is_recommender or job.settings.label is not None,
-            top_k=train.metrics.ndcg_at if is_recommender or job.settings.serve.recommend else None,
+            top_k=train.metrics.ndcg_at if task.item else None,
             heads=heads if loss.heads else (),
-            expects_repeats=job.settings.model.adds_evidence and not timed,
         )
     if train.max_wait_s < 1:
         errors.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
@@ -90,16 +86,15 @@ def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSectio
     share: Any = train.replay
     sources = {"history": stages and stages.history, "live": source}
     is_endless = not (stages or train.max_examples or getattr(source, "records", True))
-    return replace(
+    train = replace(
         train,
         early_stopping=train.early_stopping and not is_endless,
         padded=tuple(
             k for k, source in sources.items() if getattr(source, "payload", None) == "arrow"
         ),
-        predicts=job.settings.model.predicts,
-        compensates=job.settings.model.predicts and not job.settings.model.adds_evidence,
+        compensates=True,
         passes=train.passes if stages is None else stages.passes,
-        metrics=metrics,
+        metrics=task.metrics(metrics, is_timed=timed),
         # Time derived from record order cannot jump.
         max_jump_s=train.max_jump_s if timed else None,
         quarantine=train.quarantine and job.document.folder / train.quarantine,
@@ -107,6 +102,7 @@ def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSectio
         replay=None if share is None else ReplaySpec(share),
         unique=resolve_deduplication(job, errors),
     )
+    return task.train_settings(train)
 
 
 def resolve_serve_section(
@@ -160,12 +156,7 @@ def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
         return None
     section = replace(
         section,
-        item=section.item
-        or (
-            resolve_label(job, ErrorLocations(job.document)).columns[0]
-            if is_labeled_recommender(job)
-            else None
-        ),
+        item=section.item or task_of(job).logged_item_column(),
         has_random_share=job.settings.serve.random_share is not None,
         infers_slates=job.settings.slates is None,
         ignores_position=bool(position_column(job)),

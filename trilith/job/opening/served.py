@@ -8,8 +8,8 @@ from trilith.ingest.joiner.spec import SCORE
 from trilith.job.opening.feedback import reads_joined_examples
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import draws_negatives
-from trilith.job.recipe.recommender import is_labeled_recommender
 from trilith.job.schema.columns import position_column, used_columns
+from trilith.job.tasks import task_of
 from trilith.model.assembly.served_scores import ServedScores
 from trilith.worker.metrics.spec import LoopSpec
 
@@ -70,11 +70,7 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
         if feature.name == recommended
     )
     from_log = settings.stages is not None and not settings.stages.catalog
-    unlogged: tuple[str, ...] = ()
-    if logged is not None and is_labeled_recommender(job):
-        unlogged = tuple(
-            section.name for section in settings.features if section.to_feature().attribute_of
-        )
+    unlogged = () if logged is None else task_of(job).unlogged_features()
     return LoopSpec(
         name, pending_s, adds_late, names_items, logs_all, next(ttls, None), from_log, unlogged
     )

@@ -31,17 +31,16 @@ from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesR
 from trilith.ingest.stream.events import ACTION_DELAY, COUNTER, FINAL_LABEL
 from trilith.job.opening.events import events_address, resolve_events_section
 from trilith.job.opening.reader import make_job_reader, make_reader
-from trilith.job.recipe.examples import resolve_event_time, resolve_label
-from trilith.job.recipe.recommender import has_selection_rules
+from trilith.job.recipe.examples import resolve_event_time
 from trilith.job.schema.columns import attribute_columns, reject_missing_column, serving_columns
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
+from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import is_list
-from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -229,7 +228,7 @@ def _existing_columns(reader: Reader, files: Sequence[DataFile], names: Sequence
 def _optional_impression_columns(job: LoadedJob) -> list[str]:
     """Return the optional columns to read from every file. Without its label, an impression is a positive event."""
     label = job.settings.label
-    if not has_selection_rules(job):
+    if task_of(job).selection is None:
         return []
     return [POSITION] if label is None else [POSITION, label.column]
 
@@ -239,7 +238,7 @@ def _essential_columns(
 ) -> Sequence[str]:
     time = resolve_event_time(job, errors)
     names = {
-        *resolve_label(job, errors).columns,
+        *task_of(job).target().columns,
         *([time.column] if isinstance(time, EventTimeSpec) else []),
     }
     return [name for name in wanted if name in names] or wanted
@@ -326,12 +325,12 @@ def _check_columns(
     If the stream comes from logged impressions, feature columns are not checked, because clients may omit
     features. Attributes may come from the history alone, and a feed's impressions have no type or guest.
     """
-    settings, model = job.settings, job.settings.model
+    settings = job.settings
     columns_of = {
         feature.name: getattr(feature, "column", None) or feature.name
         for feature in settings.features
     }
-    sent: set[str | None] = set()
+    sent = task_of(job).omissible_columns()
     if settings.join is not None and settings.serve.impressions is not None:
         sent.update(columns_of.values())
         sent.update(name for column in (settings.computed or {}).values() for name in column.of)
@@ -341,8 +340,6 @@ def _check_columns(
             for feature in settings.features
             if getattr(feature, "attribute_of", None)
         )
-    if isinstance(model, RecommenderModel) and settings.label is not None:
-        sent |= {model.event, columns_of.get(model.guest or "")}
     missing = [
         name
         for name in columns

@@ -23,13 +23,12 @@ from trilith.job.recipe.examples import (
     resolve_event_time,
 )
 from trilith.job.recipe.feature_slots import assign_slots
-from trilith.job.recipe.recommender import event_weights
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.event_source import FilesSource
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
+from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.explode import LABEL
-from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -106,9 +105,7 @@ def open_staged_source(
             f"Unless you have done so, run: {shlex.join(['trilith', 'items', 'sync', job.document.file, path])}"
         )
         events = None if section.catalog else open_events()
-        model, weights = job.settings.model, None
-        if isinstance(model, RecommenderModel) and model.catalog_only:
-            weights = event_weights(job, model)
+        weights = task_of(job).unlisted_events
         return ItemListSource(
             items, rows, wanted, event_time, until_us - 1, if_changed, events, weights
         )

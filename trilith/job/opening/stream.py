@@ -260,8 +260,7 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
     examples, model = plan.examples, Pipeline.from_model(plan.make_model())
     assert examples.weight is not None  # noqa: S101  # the caller checks it
     source, stage = source_for_partitions(plan.source, request.partitions)
-    is_bandit = hasattr(model.core, "uncertainty")  # it filters each batch by example
-    is_stepwise = plan.train.grain != "example" and not is_bandit
+    is_stepwise = (plan.task.presets.grain or plan.train.grain) != "example"
     is_finite, is_fake = not isinstance(source, LiveSource), model.loss.name.startswith("fake")
     others = examples.explode, examples.sampling, examples.catalog_update_rule, plan.train.replay
     is_possible = _can_merge_batches(plan, stage) and not (

@@ -9,11 +9,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.job.model_recipe import LEGACY_VERSION, Decision, ModelRecipe
-from trilith.job.recipe.examples import model_heads, resolve_event_time
+from trilith.job.model_recipe import LEGACY_VERSION, NO_FLOOR, Decision, ModelRecipe
 from trilith.job.recipe.negatives import resolve_negative_sampling
-from trilith.job.schema.document import ErrorLocations
-from trilith.model.assembly.event_time import OffsetClock
+from trilith.job.tasks import task_of
+from trilith.job.tasks.labels import model_heads
 from trilith.model.features.statistic import VIEW
 from trilith.model.labeling.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
@@ -21,12 +20,11 @@ from trilith.model.models import MODELS
 from trilith.model.models.dcn import DcnModel
 from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.linear import LINEAR
-from trilith.model.models.recommender import RecommenderModel
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.floor import FLOOR
 from trilith.model.stages.stacking import STACKING, Stacking
 from trilith.model.stages.stage import PipelineSpec
-from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman, Sgd
+from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
@@ -34,6 +32,7 @@ if TYPE_CHECKING:
 
     from trilith.job.model_spec import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.tasks.task import Presets
     from trilith.model.features import FeatureLayout
     from trilith.model.features.statistics import Statistics
     from trilith.model.loss import Loss
@@ -78,18 +77,12 @@ class Defaults:
     recipe: ModelRecipe = field(default_factory=ModelRecipe)
 
     @property
+    def _presets(self) -> Presets:
+        return task_of(self.job).presets
+
+    @property
     def _model_options(self) -> ModelOptions:
-        model, stages = self.job.settings.model, self.job.settings.stages
-        if (
-            isinstance(model, RecommenderModel)
-            and stages is not None
-            and (stages.catalog or stages.items)
-        ):
-            model = replace(model, has_catalog=True)
-        if isinstance(model, RecommenderModel) and model.repeats:
-            time = resolve_event_time(self.job, ErrorLocations(self.job.document))
-            if isinstance(time, OffsetClock):  # only real times tell a reload from a later visit
-                model = replace(model, count_reloads=True)
+        model = task_of(self.job).model_options()
         return model.with_job_settings(self.job.code_folder, self.job.settings.train.seed)
 
     @property
@@ -104,12 +97,9 @@ class Defaults:
         return is_new if given is None else given
 
     def _with_decay(self, default: Optimizer) -> Optimizer:
-        if (
-            isinstance(default, AdaGrad)
-            and self._keeps_adapting
-            and not self._model_options.adds_evidence
-        ):
-            return replace(default, decay=_DECAY)
+        if isinstance(default, AdaGrad) and self._keeps_adapting:
+            decay = self._presets.decay
+            return replace(default, decay=_DECAY if decay is None else decay)
         return default
 
     @property
@@ -122,22 +112,21 @@ class Defaults:
         if self.job.settings.base is not None:
             # Start at the base model's prediction, which assumes that no negatives are dropped.
             return Decision(-self._sampling_logit_shift)
-        if self._model_options.adds_evidence:
-            # A moving offset would invalidate the evidence of earlier examples.
-            return Decision(0.0)
         if (given := self.job.settings.train.initial_bias) is not None:
             return Decision(given, "the job sets it", "train.initial_bias")
+        if self._presets.initial_bias is not None:
+            return self._presets.initial_bias
         was_fixed = stored is not None and stored.initial_bias.value is not None
-        has_base_rate = self._model_options.predicts and self.loss.variable == BASE_RATE
+        has_base_rate = self.loss.variable == BASE_RATE
         return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)
 
     def shrinks_to_base_rate(self, stored: ModelRecipe | None) -> Decision[bool]:
         """Return whether predictions shrink toward the base rate while the model loses to it (docs/design/optimizers.md#floor)."""
         settings, key = self.job.settings, "train.floor"
-        if self._model_options.adds_evidence or not (
-            self._model_options.predicts and self.loss.logistic_labels
-        ):
-            return Decision(False, "it needs gradient steps on the logistic loss")
+        if self._presets.floor is not None:
+            return self._presets.floor
+        if not self.loss.logistic_labels:
+            return NO_FLOOR
         if settings.train.floor is not None:
             return Decision(settings.train.floor, "the job sets it", key)
         if stored is not None:
@@ -172,8 +161,6 @@ class Defaults:
         self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
     ) -> ModelFactory:
         """Return the factory for the job's model. `stages` has each stage's settings, or None."""
-        if not self._model_options.predicts:
-            return ModelFactory(self._model_options, layout, self.loss.heads)
         options = {name: stage for name, stage in stages.items() if stage is not None}
         if self.recipe.stacking.value:
             required = (
@@ -191,7 +178,9 @@ class Defaults:
         spec = PipelineSpec(
             layout, self.loss, bias, self._sampling_logit_shift, options, full, precision
         )
-        return ModelFactory(self._model_options, layout, self.loss.heads, spec)
+        return ModelFactory(
+            self._model_options, layout, self.loss.heads, task_of(self.job).pipeline(spec)
+        )
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:
         """Return the statistics that a user's module gets without stacking, because its code may name them."""
@@ -237,8 +226,8 @@ class Defaults:
         return default if is_bias else self._with_decay(default)
 
     def _default_dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
-        if not self._model_options.predicts:
-            return Sgd(learning_rate=1.0)
+        if self._presets.dense_optimizer is not None:
+            return self._presets.dense_optimizer
         if self.recipe.initial_bias == _EARLY_BIAS:
             return FtrlProximal(alpha=0.1) if self._model_options.is_linear else AdaGrad()
         if variable.rpartition(".")[2] != LINEAR:
@@ -262,8 +251,8 @@ class Defaults:
         return Initializer("normal", 0.01, leading_zeros)
 
     def _model_default_optimizer(self) -> Optimizer:
-        if not self._model_options.predicts or self._model_options.adds_evidence:
-            return Sgd(learning_rate=1.0)
+        if self._presets.row_optimizer is not None:
+            return self._presets.row_optimizer
         return Kalman() if self.supports_per_example else AdaGrad()
 
     def _stored_optimizer(self, table: str) -> Optimizer | None:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.job.recipe.examples import resolve_event_time, resolve_label
-from trilith.job.recipe.recommender import is_labeled_recommender
+from trilith.job.recipe.examples import resolve_event_time
 from trilith.job.recipe.slates import configured_slates
 from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from trilith.job.model_recipe import ModelRecipe
@@ -44,12 +43,12 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
     time = resolve_event_time(job, errors)
     if isinstance(time, EventTimeSpec):
         found["event_time"] = {"column": time.column, "unit": time.format}
-    if settings.labels is None and not isinstance(settings.model, RecommenderModel):
-        found["label"] = {"column": resolve_label(job, errors).columns[0]}
+    task = task_of(job)
+    found |= task.implied_keys()
     found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
     train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}
-    slates = (configured_slates(job) if recipe is None else recipe.slates).value
-    if slates is not None and slates.column is not None and not is_labeled_recommender(job):
+    slates = (task.presets.slates or (recipe.slates if recipe else configured_slates(job))).value
+    if slates is not None and slates.column is not None:
         train["metrics"] = {**train.get("metrics", {}), "impression": slates.column}
     if train:
         found["train"] = train

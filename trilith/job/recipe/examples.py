@@ -8,23 +8,20 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 
 from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.ingest.sources.passes import strip_pass_suffix
-from trilith.job.recipe.recommender import event_weights, feed_event_reader, selection_rules
+from trilith.job.recipe.recommender import selection_rules
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
+from trilith.job.tasks import task_of
+from trilith.job.tasks.labels import model_heads
 from trilith.model.assembly.catalog_updates import UpdateRule
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
-from trilith.model.assembly.explode import LABEL
 from trilith.model.columns.computed import ComputedColumn, import_function
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.features import FeatureSpec, ValueFeature
 from trilith.model.features.history import History
 from trilith.model.features.numeric import STANDARDIZED, Numeric
 from trilith.model.features.vector import EncodedText
-from trilith.model.labeling.heads import Head, HeadLabels
-from trilith.model.labeling.labels import LabelSpec
-from trilith.model.loss import LOSSES
-from trilith.model.models.recommender import RecommenderModel
 from trilith.worker.stream.event_keys import UniqueEvents
 
 if TYPE_CHECKING:
@@ -42,13 +39,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# The default label column by source format. Ratings have none, because the job must define positives.
-_LABELS: Mapping[str, str] = {
-    "criteo": "label",
-    "avazu": "click",
-    "synthetic": "click",
-    "synthetic-wide": "click",
-}
 _WITHOUT_LISTS = ("csv", "tsv")
 
 
@@ -172,10 +162,10 @@ def _with_default_pooling(
 
 def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
     """Return the name of the feature that identifies a request's candidates, or None if it is not known."""
-    serve, bandit = job.settings.serve, job.settings.bandit
+    serve, task = job.settings.serve, task_of(job)
     ids = {feature.name: feature.columns[0] for feature in features if feature.reads == "id"}
-    named = (ids.get(section.item) for section in (bandit, serve.recommend) if section)
-    columns = (serve.impressions and serve.impressions.item, *named, "item", "item_id")
+    named = ids.get(task.candidate or "")
+    columns = (serve.impressions and serve.impressions.item, named, "item", "item_id")
     return next((name for column in columns for name in ids if ids[name] == column), None)
 
 
@@ -187,10 +177,10 @@ def _recommended_feature_name(
     """
     settings, path = job.settings, ("serve", "recommend")
     _check_availability_key(job, features, errors)
-    if isinstance(settings.model, RecommenderModel):
-        return settings.model.item
-    if settings.serve.recommend is None:
-        return None
+    item = task_of(job).item
+    # The task checks an item that the model's own section names.
+    if item is None or item == job.document.value_at(("model", "item")):
+        return item
     held = {
         feature.name
         for feature in settings.features
@@ -204,7 +194,6 @@ def _recommended_feature_name(
         and feature.name not in held
         and feature.columns[0] not in (settings.computed or {})
     ]
-    item = settings.serve.recommend.item
     if item not in allowed:
         errors.reject(
             (*path, "item"),
@@ -264,21 +253,16 @@ def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | N
         return None
     computed = {name: column.of for name, column in (settings.computed or {}).items()}
     missing = USUAL_MISSING if settings.missing is None else MissingStrings(settings.missing, ())
-    model, item = (
-        settings.model,
-        None if settings.serve.recommend is None else settings.serve.recommend.item,
-    )
-    item = model.item if isinstance(model, RecommenderModel) else item
     features = [section.to_feature() for section in settings.features]
     # With drawn negatives, an item alone is an anonymous click.
     return UpdateRule.from_features(
-        features, labels, computed, missing, None if draws_negatives(job) else item
+        features, labels, computed, missing, None if draws_negatives(job) else task_of(job).item
     )
 
 
 def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
     """Return the test for the actions that go straight to the examples: catalog updates, and a feed's events."""
-    rule, label = catalog_update_rule(job, (REQUEST, ACTION)), feed_event_reader(job)
+    rule, label = catalog_update_rule(job, (REQUEST, ACTION)), task_of(job).outside_events
     if rule is None or label is None:
         return rule
     users = filter(None, [label.user, label.guest])
@@ -321,35 +305,6 @@ def draws_negatives(job: LoadedJob) -> bool:
     return job.settings.negatives is not None and job.settings.negatives.draw is not None
 
 
-def model_heads(job: LoadedJob) -> tuple[Head, ...]:
-    """Return the heads of a multi-label model, or () for a single label. Raises JobFileError."""
-    sections, errors = job.settings.labels or (), ErrorLocations(job.document)
-    names = [section.name or section.column for section in sections]
-    binary = [name for at, name in enumerate(names) if not LOSSES[sections[at].loss].of_numbers]
-    heads = []
-    for place, section in enumerate(sections):
-        if names.index(names[place]) < place:
-            problem = f"found {names[place]} twice; give every label a name of its own"
-            errors.reject(("labels", place, "name"), problem)
-        chain = [place]
-        while (given := sections[chain[-1]].given) is not None:
-            path = ("labels", chain[-1], "given")
-            if given not in binary:
-                hint = f"{did_you_mean(given, binary)}; allowed: {', '.join(binary) or 'none'}"
-                errors.reject(path, f"found {given}, which is not a binary label{hint}")
-            if names.index(given) in chain:
-                cycle = " given ".join([*(names[at] for at in chain), given])
-                errors.reject(path, f"the conditions form a cycle ({cycle}); remove one of them")
-            chain.append(names.index(given))
-        heads.append(Head(names[place], LOSSES[section.loss], section.weight, tuple(chain[1:])))
-    if heads and heads[0].conditions:
-        root = names[heads[0].conditions[-1]]
-        errors.reject(
-            ("labels", 0, "given"), f"the first label cannot have a condition; list {root} first"
-        )
-    return tuple(heads)
-
-
 def resolve_value(job: LoadedJob) -> ValueFormula | None:
     """Return the value by which the job ranks items, or None if its first label ranks. Raises JobFileError."""
     serve, errors = job.settings.serve, ErrorLocations(job.document)
@@ -376,37 +331,6 @@ def resolve_value(job: LoadedJob) -> ValueFormula | None:
     return ValueFormula(
         tuple(weights.get(name, 0.0) for name in conditions), (*conditions.values(),)
     )
-
-
-def resolve_label(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
-    """Return the labels set by the job or implied by its source format. Raises JobFileError if none."""
-    if isinstance(job.settings.model, RecommenderModel):
-        return event_weights(job, job.settings.model)
-    if job.settings.labels is not None:
-        return _head_labels(job, errors)
-    section, explode = job.settings.label, job.settings.explode
-    makers = ("positive_in", "positive_at", "label_after")
-    if section is not None:
-        return LabelSpec(section.column, section.positive_if, LOSSES[section.loss])
-    if any(getattr(explode, name, None) for name in makers) or draws_negatives(job):
-        return LabelSpec(LABEL)
-    column = _LABELS.get(job.settings.source.format)
-    if column is None:
-        errors.reject(
-            ("label",),
-            "is missing; name a column that holds 0 and 1 (label: {column: clicked}), or a numeric "
-            'column and a rule (label: {column: rating, positive_if: ">= 4"})',
-        )
-    return LabelSpec(column)
-
-
-def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
-    settings, heads = job.settings, model_heads(job)
-    specs = []
-    for place, section in enumerate(settings.labels or ()):
-        with errors.located_at("labels", place):
-            specs.append(LabelSpec(section.column, section.positive_if, heads[place].loss))
-    return HeadLabels(heads, specs)
 
 
 def resolve_explode(

@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import (
     LEGACY_VERSION,
+    NO_SLATES,
     Decision,
     ModelRecipe,
     SlateRoles,
     StatisticsSet,
 )
-from trilith.job.recipe.slates import NO_SLATES, configured_slates
+from trilith.job.recipe.slates import configured_slates
 from trilith.model.features.statistic import Statistic
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.optimizers import BASE_RATE

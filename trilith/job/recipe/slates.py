@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST
-from trilith.job.model_recipe import LEGACY_VERSION, Decision, Slates
+from trilith.job.model_recipe import LEGACY_VERSION, NO_SLATES, Decision, Slates
 from trilith.job.recipe.examples import draws_negatives
-from trilith.job.recipe.recommender import is_labeled_recommender
+from trilith.job.tasks import task_of
 from trilith.model.features.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_slate, slate_keys
 
 if TYPE_CHECKING:
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from trilith.model.columns.missing import MissingStrings
 
 _KEY = "slates"
-NO_SLATES = Decision[Slates | None](None, "the model was defined without them", _KEY)
 # Stored recipes are compared with this decision, so its reason must keep its wording.
 _SINGLE_ROWS = Decision[Slates | None](None, "most of the first slates have one record", _KEY)
 # Fewer records may be alone in their slates by chance.
@@ -28,8 +27,8 @@ _LEAST_RECORDS = 16
 def decide_slates(given: RecipeInputs, missing: MissingStrings) -> Decision[Slates | None]:
     """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
     settings, own = given.job.settings, configured_slates(given.job)
-    if is_labeled_recommender(given.job):
-        return NO_SLATES  # it compares no items, although its batches keep each request whole
+    if (preset := task_of(given.job).presets.slates) is not None:
+        return preset
     is_new = given.version > LEGACY_VERSION
     trained = given.stored or (given.base if is_new else None)
     kept = trained.slates if trained and trained.statistics.value else None
@@ -62,7 +61,7 @@ def configured_slates(job: LoadedJob) -> Decision[Slates | None]:
     settings = job.settings
     named = settings.slate_column
     column = named or (
-        REQUEST if (settings.join or is_labeled_recommender(job)) and not settings.explode else None
+        REQUEST if settings.join and not settings.explode else task_of(job).presets.slate_column
     )
     keys = tuple(filter(None, [column, DRAWN_SLATE if draws_negatives(job) else None]))
     if settings.explode:
@@ -88,7 +87,7 @@ def _ranks_candidates(job: LoadedJob) -> bool:
     settings, logged = job.settings, job.settings.serve.impressions
     if settings.slates is not None:
         return settings.slates != "off"
-    if settings.bandit or settings.serve.recommend or (logged and logged.top):
+    if task_of(job).candidate or (logged and logged.top):
         return True
     item = ITEM if logged is None else logged.item
     return any({item, POSITION} & {*section.to_feature().columns} for section in settings.features)

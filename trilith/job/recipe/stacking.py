@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import Decision
 from trilith.job.recipe.defaults import Defaults
+from trilith.job.tasks import task_of
 
 if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
@@ -16,8 +17,8 @@ _KEY = "statistics.stacking"
 def decide_stacking(given: RecipeInputs) -> Decision[bool]:
     """Return whether a job with statistics or pair counts has a stacked regression."""
     settings, loss = given.job.settings, Defaults(given.job).loss
-    if settings.model.adds_evidence or not settings.model.predicts:
-        return Decision(False, f"a {settings.model.kind} model does not support it", "model.kind")
+    if (preset := task_of(given.job).presets.stacking) is not None:
+        return preset
     if settings.pairs is not None and loss.stacked_labels:
         return Decision(True, "a regression on the counts corrects the model", "pairs")
     if not loss.logistic_labels:

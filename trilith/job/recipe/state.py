@@ -6,11 +6,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST, SCORE
-from trilith.job.recipe.recommender import has_selection_rules
 from trilith.job.schema.columns import used_columns
+from trilith.job.tasks import task_of
 from trilith.model.features import ENRICHERS
 from trilith.model.features.pair_counts import PairCounts
-from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.state.tables import state_table_spec
@@ -64,7 +63,11 @@ def with_state_tables(
         tables.append(features.statistics.table_spec(slots))
     # If several tables have a slot, the TTL of the last one applies.
     ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
-    stateful: list[Enricher | RetrievalLog] = [*features.enrichers, *retrieval_logs(features)]
+    stateful: list[Enricher | RetrievalLog] = [*features.enrichers]
+    if features.recommended is not None:
+        from trilith.model.recommender.retrieval_logs import retrieval_logs
+
+        stateful += retrieval_logs(features)
     for enricher in stateful:
         if isinstance(enricher, PairCounts):
             tables.append(enricher.table_spec(ttl_s, len(shards)))
@@ -89,7 +92,7 @@ def counter_record_columns(job: LoadedJob) -> frozenset[str] | None:
     Count-only records update count and history features before the labeled example is ready. They require
     serve.impressions, and cannot be used with statistics.mean.
     """
-    settings, has_rules = job.settings, has_selection_rules(job)
+    settings, has_rules = job.settings, task_of(job).selection is not None
     if settings.join is None or settings.serve.impressions is None:
         return None
     if settings.statistics is None:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, SlateRoles, StatisticsSet
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.examples import model_heads
 from trilith.job.recipe.slate_roles import decide_slate_roles
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.slates import SlatesSection
+from trilith.job.tasks.labels import model_heads
 from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.features.statistics import (
     VIEWS,

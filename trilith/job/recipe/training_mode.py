@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, TrainingMode
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.delay import resolve_delay
-from trilith.job.recipe.examples import model_heads
 from trilith.job.recipe.negatives import resolve_negative_sampling
+from trilith.job.tasks import task_of
+from trilith.job.tasks.labels import model_heads
 from trilith.model.loss import LOGISTIC
-from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.admission import AdmitAll
 from trilith.ps.optimizers import Kalman
 from trilith.worker.learning.grain import trains_per_example
@@ -37,10 +37,6 @@ _HEADS_EXAMPLES = 32
 # The step size with statistics. They already describe new IDs, so larger steps lose little quality. Under a
 # stacked regression, a model with per-example updates needs no smaller steps than one without layers.
 _COUNTED_EXAMPLES = 512
-# Larger batches of a recommender are faster, but train its ranker on fewer requests.
-_RECOMMENDER_EVENTS = 256
-# A bandit's prior variances take one step per batch.
-_BANDIT_EXAMPLES = 256
 # Each example changes an older model less. So the batches of layers double after 2**10 batches, up to 2**12 examples.
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
 # For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (docs/design/tables.md#row-cache).
@@ -117,12 +113,8 @@ def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
     """Return the batch size at the start of the stream."""
     settings, defaults = job.settings, Defaults(job)
     train, model = settings.train, settings.model
-    if train.batch_size:
-        return train.batch_size
-    if isinstance(model, RecommenderModel):
-        return _RECOMMENDER_EVENTS
-    if model.adds_evidence:
-        return _BANDIT_EXAMPLES
+    if size := train.batch_size or task_of(job).presets.batch_size:
+        return size
     if defaults.loss.heads:
         return _HEADS_EXAMPLES
     if model.has_layers and settings.statistics is not None:

@@ -23,8 +23,6 @@ class TrainSection:
     growth: BatchSizeGrowth | None = None
     # The stages ("history", "live") whose source reserves a range of offsets for each message.
     padded: tuple[str, ...] = ()
-    # False for the exactness probe, which only counts: it needs no delay compensation and has no real loss.
-    predicts: bool = False
     # Whether shards correct stale gradients (docs/design/parallel-training.md#delay).
     compensates: bool = False
     # How to recognize duplicate events. None means that the stream has no duplicates.

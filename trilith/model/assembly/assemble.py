@@ -18,8 +18,6 @@ from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import DRAWN_SLATE
 from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
-from trilith.model.recommender.events import EventWeights
-from trilith.model.recommender.logged import SOURCE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -105,13 +103,14 @@ class ExampleSpec:
     @property
     def id_columns(self) -> frozenset[str]:
         """The raw columns whose only use is to become the feature IDs of categorical features."""
-        if self.explode or self.features.computed or isinstance(self.label, EventWeights):
+        if self.explode or self.features.computed:
             return frozenset()
         uses = [*self._required_column_uses, *self.optional_columns]
         for feature in self.features.features:
             if type(feature) is not Categorical or feature.attribute_of or feature in self.named:
                 uses += feature.columns
-        return frozenset(name for name in self.features.columns if uses.count(name) == 1)
+        hashable = self.label.hashable_columns(self.features.columns)
+        return frozenset(name for name in hashable if uses.count(name) == 1)
 
     @property
     def _required_column_uses(self) -> list[str]:
@@ -124,9 +123,8 @@ class ExampleSpec:
         else:
             named = [*self.explode.columns]
         statistics = self.features.statistics
-        reads_slates = self.features.is_stateful and not isinstance(self.label, EventWeights)
-        if statistics.has_slate_statistics if statistics else reads_slates:
-            named += self._slate_columns
+        if statistics.has_slate_statistics if statistics else self.features.is_stateful:
+            named += self.label.required_slate_columns(self._slate_columns)
         if not isinstance(self.event_time, OffsetClock):
             named.append(self.event_time.column)
         return named
@@ -136,8 +134,7 @@ class ExampleSpec:
         """The names of the raw columns that are read if the source has them."""
         served = () if self.served is None else self.served.columns
         shown = () if self.impressions is None else self.impressions.columns
-        if isinstance(self.label, EventWeights):
-            shown += (SOURCE,) if self.label.click is None else self.label.click.columns
+        shown += self.label.optional_columns
         if self.features.recommended and any(f.attribute_of for f in self.features.features):
             shown += (CLEARED,)
         return (*self.features.logged_column_names, *self._slate_columns, *served, *shown)
@@ -172,14 +169,12 @@ class ExampleSpec:
             numbers = statistics.read_averaged_columns(rows)
         extracted = self.features.extract(columns, event_ts_us)
         ids = extracted.columns
-        clicks: F32 | np.float32 = np.float32(0)
-        if isinstance(self.label, EventWeights):
-            clicks = self.label.clicks(rows)
-            ids = self._mark_cleared_lists(ids, rows, (labels == 0) & np.isnan(clicks))
+        clicks = self.label.clicks(rows)
+        if (updates := self.label.update_mask(labels, clicks)) is not None:
+            ids = self._mark_cleared_lists(ids, rows, updates)
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
         rejections, spec = {**extracted.rejections}, self.features
-        is_recommender = isinstance(self.label, EventWeights)
-        if rejections and spec.computed and is_recommender and (rule := self.unskipped_rule):
+        if rejections and spec.computed and updates is not None and (rule := self.unskipped_rule):
             # A catalog update lacks the inputs of other features, whose functions may raise.
             own = (f for f in spec.features if spec.recommended in (f.name, f.attribute_of))
             is_update = rule.matches(raw)
@@ -207,29 +202,21 @@ class ExampleSpec:
     @property
     def catalog_update_rule(self) -> UpdateRule | None:
         """The test for catalog updates, or None if the job can have none."""
-        spec = self.features
-        is_recommender = isinstance(self.label, EventWeights)  # it reads its updates as events
-        if self.explode is not None or not (
-            spec.is_stateful or (spec.recommended and not is_recommender)
-        ):
-            return None
-        computed = {column.name: column.of for column in spec.computed}
-        item = None if is_recommender else spec.recommended
-        return UpdateRule.from_features(
-            spec.input_features, self.label.columns, computed, spec.missing, item
+        return self._update_rule(
+            self.label.columns, self.label.update_key(self.features.recommended)
         )
 
     @property
     def unskipped_rule(self) -> UpdateRule | None:
         """The test for the records that a rollback never skips: the catalog updates of any kind of model."""
-        spec, label = self.features, self.label
-        if not isinstance(label, EventWeights):
-            return self.catalog_update_rule
+        return self._update_rule(self.label.label_columns, self.features.recommended)
+
+    def _update_rule(self, labels: Sequence[str], item: str | None) -> UpdateRule | None:
+        spec = self.features
+        if self.explode is not None or not (spec.is_stateful or item):
+            return None
         computed = {column.name: column.of for column in spec.computed}
-        labels = () if label.click is None else label.click.columns
-        return UpdateRule.from_features(
-            spec.input_features, labels, computed, spec.missing, spec.recommended
-        )
+        return UpdateRule.from_features(spec.input_features, labels, computed, spec.missing, item)
 
     def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> AssembledBatch:
         """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""

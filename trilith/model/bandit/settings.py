@@ -14,7 +14,6 @@ class BanditSettings(ModelOptions):
     """The keys of the `bandit` section, and what the job derives from them."""
 
     is_linear = True
-    adds_evidence = True
 
     item: Name = key("Categorical feature whose IDs are the items to choose from.", "article")
     attributes: tuple[Name, ...] = key(

@@ -13,6 +13,7 @@ import numpy as np
 
 from trilith.model.errors import ModelError
 from trilith.model.graph import concat_tensors
+from trilith.model.labeling.target import Target
 from trilith.model.loss import LOGISTIC, Loss
 from trilith.model.model import DenseShape
 from trilith.ps.optimizers import RunningMean
@@ -141,14 +142,17 @@ class SingleHeadView:
         return logits[:, self._head_index] if self._is_multi_head else logits
 
 
-class HeadLabels:
+class HeadLabels(Target):
     """The label specifications of a multi-task model, usable in place of a single LabelSpec."""
 
     def __init__(self, heads: Sequence[Head], labels: Sequence[LabelSpec]) -> None:
         self.loss: Loss = HeadsLoss(heads)
-        self.columns = tuple(dict.fromkeys(label.column for label in labels))
         self._labels = tuple(labels)
         self._conditions = tuple(head.conditions for head in heads)
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(label.column for label in self._labels))
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, HeadLabels) and vars(other) == vars(self)

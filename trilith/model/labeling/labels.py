@@ -18,6 +18,7 @@ from trilith.model.columns.values import as_strings
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import MISSING, InputRows
 from trilith.model.fids import MISSING_IDENTITY, column_fids
+from trilith.model.labeling.target import Target
 from trilith.model.loss import LOGISTIC
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ class _Rule(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class LabelSpec:
+class LabelSpec(Target):
     """The label column, and the rule that decides which of its values are positive.
 
     positive_if: A numeric comparison such as ">= 4", or "== purchase", "!= view", "in [cart, purchase]" or

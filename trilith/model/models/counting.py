@@ -57,7 +57,6 @@ class CountingModel(ModelOptions):
 
     is_linear = True
     needs_ids = False
-    predicts = False
 
     kind: Literal["counting"] = kind_option()
 

@@ -51,8 +51,6 @@ class ModelOptions:
     by_example, has_layers: It can train per example; it has dense layers that always train per batch.
     has_heads, pools: It supports several labels; it supports attention pooling and vector projections.
     needs_ids, is_linear: It needs a categorical feature; each ID has only one weight, initially zero.
-    predicts: False for test models.
-    adds_evidence: Its pushes are changes to sums, which shards must add unchanged.
     """
 
     __slots__ = ()
@@ -62,9 +60,7 @@ class ModelOptions:
     has_heads: ClassVar[bool] = False
     needs_ids: ClassVar[bool] = True
     is_linear: ClassVar[bool] = False
-    predicts: ClassVar[bool] = True
     pools: ClassVar[bool] = False
-    adds_evidence: ClassVar[bool] = False
 
     if TYPE_CHECKING:
 

@@ -5,29 +5,34 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
+import numpy as np
+
 from trilith.base.section import Name, Text, bounded, key, section
-from trilith.model.models.counting import Counting
+from trilith.model.batch import Gradients
 from trilith.model.models.options import ModelOptions, kind_option
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.model import DenseShape, Model
     from trilith.model.recommender.tables import RecommenderState
 
 
-class RecommenderCore(Counting):
+class RecommenderCore:
     """A recommender's sources and ranker. The embedding table only counts the events of each user and item.
 
     That gives users and items the admission, expiry, capacity and stored names of any other model.
     """
 
+    row_width = leading_zeros = 1
+
     def __init__(self, layout: FeatureLayout, options: RecommenderModel) -> None:
         from trilith.model.recommender.retrieval import Retrieval
 
-        super().__init__(layout)
         self.options, self.table = options, next(iter(layout.tables))
         self.retrieval = Retrieval(options.state(layout))
 
@@ -41,6 +46,14 @@ class RecommenderCore(Counting):
         )
         return shapes if clicks is None else shapes | {CLICKS: clicks.dense_shape()}
 
+    def forward(self, inputs: Inputs) -> F32:
+        """Return logits of 0. The sources and the ranker score only the candidates that they retrieve."""
+        return np.zeros(inputs.batch.size, np.float32)
+
+    def backward(self, dlogits: F32) -> Gradients:
+        del dlogits
+        return Gradients({}, {})
+
 
 @section
 class RecommenderModel(ModelOptions):
@@ -53,7 +66,6 @@ class RecommenderModel(ModelOptions):
 
     is_linear = True
     has_layers = True
-    predicts = False
 
     user: Name = key("Categorical feature that identifies the user or the session.", "user")
     item: Name = key("Categorical feature that identifies the item.", "item")

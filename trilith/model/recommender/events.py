@@ -14,6 +14,8 @@ from trilith.model.recommender.impressions import POSITION_COLUMN
 from trilith.model.recommender.logged import SOURCE
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.arrays import F32, U64, Bool
     from trilith.model.features.rows import InputRows
 
@@ -38,6 +40,29 @@ class EventWeights(LabelSpec):
     @property
     def columns(self) -> tuple[str, ...]:
         return (self.column, self.user, *filter(None, [self.guest, self.event]))
+
+    @property
+    def optional_columns(self) -> tuple[str, ...]:
+        return self.label_columns or (SOURCE,)
+
+    @property
+    def label_columns(self) -> tuple[str, ...]:
+        return () if self.click is None else self.click.columns
+
+    def required_slate_columns(self, columns: Sequence[str]) -> Sequence[str]:
+        del columns  # an event belongs to no slate
+        return ()
+
+    def hashable_columns(self, columns: Sequence[str]) -> Sequence[str]:
+        del columns
+        return ()
+
+    def update_key(self, item: str | None) -> None:
+        del item  # the updates of items are read as events
+
+    def update_mask(self, labels: F32, clicks: F32 | np.float32) -> Bool:
+        is_update: Bool = (labels == 0) & np.isnan(clicks)
+        return is_update
 
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without an item or with an unknown type are rejected."""

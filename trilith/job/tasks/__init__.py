@@ -1,0 +1,39 @@
+"""One object for each task, which makes all decisions that depend on it (docs/design/models.md#tasks).
+
+Interface: `task_of` and `task_type` choose a `task.Task`. `labels` resolves a job's labels.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from trilith.job.tasks.task import Task
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.job.schema.job_file import LoadedJob
+
+
+def task_of(job: LoadedJob) -> Task:
+    """Return the task of a job. A stored model gets its task from its definition, which is a job too."""
+    return task_type(job.document.root)(job)
+
+
+def task_type(keys: Mapping[str, Any]) -> type[Task]:
+    """Return the task that a job's keys describe, even if they are still incomplete."""
+    kind = (keys.get("model") or {}).get("kind")
+    if keys.get("bandit"):
+        from trilith.job.tasks.bandit import Bandit
+
+        return Bandit
+    if kind == "recommender":
+        from trilith.job.tasks.feed import Feed
+        from trilith.job.tasks.next_item import NextItem
+
+        return NextItem if keys.get("label") is None else Feed
+    if kind == "counting":
+        from trilith.job.tasks.counting import CountingProbe
+
+        return CountingProbe
+    return Task

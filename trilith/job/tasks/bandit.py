@@ -1,0 +1,52 @@
+"""The task of a job with a `bandit` section."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.job.model_recipe import NO_FLOOR, Decision
+from trilith.job.tasks.task import IN_ORDER, Keys, Presets, Task
+from trilith.ps.optimizers import Sgd
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.worker.metrics.spec import MetricsSpec
+
+
+class Bandit(Task):
+    """Choose among given items. The pushes are changes to sums, which shards must add unchanged."""
+
+    default_kind = "logistic"
+    shuffles_updates = False  # a server trains on feedback in the order of arrival
+
+    @classmethod
+    def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
+        if any(feature.get("attribute_of") for feature in keys.get("features", ())):
+            keys.setdefault("event_time", dict(IN_ORDER))
+        return super().complete_keys(keys, listed)
+
+    @property
+    def candidate(self) -> str:
+        return str(self.job.document.value_at(("bandit", "item")))
+
+    @property
+    def presets(self) -> Presets:
+        return Presets(
+            stacking=Decision(False, "a bandit model does not support it", "model.kind"),
+            floor=NO_FLOOR,
+            # A moving offset would invalidate the evidence of earlier examples.
+            initial_bias=Decision(0.0),
+            row_optimizer=Sgd(learning_rate=1.0),
+            decay=0.0,
+            batch_size=256,  # the prior variances take one step per batch
+            grain="example",
+        )
+
+    def train_settings(self, train: TrainSection) -> TrainSection:
+        return replace(train, compensates=False)
+
+    def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
+        return replace(spec, expects_repeats=not is_timed)

@@ -1,0 +1,191 @@
+"""The task of a recommender without a label."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING, cast
+
+from trilith.job.model_recipe import NO_SLATES
+from trilith.job.schema.compatibility import has_traits
+from trilith.job.schema.problems import did_you_mean
+from trilith.job.tasks.task import IN_ORDER, Keys, Presets, Task
+from trilith.model.recommender.events import EventWeights
+from trilith.model.recommender.tables import ITEMS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.model.features import FeatureSpec
+    from trilith.model.model import Model
+    from trilith.model.models.recommender import RecommenderCore, RecommenderModel
+    from trilith.model.stages.stage import PipelineSpec
+    from trilith.ps.shard.shard import Shard
+    from trilith.ps.table.spec import TableSpec
+    from trilith.worker.learner_factory import MakeLearners
+    from trilith.worker.metrics.spec import MetricsSpec
+
+
+class NextItem(Task):
+    """Recommend each user's next item, from positive events alone."""
+
+    calls = ("Recommend",)
+    blas_threads = 1  # its matrix products are always small
+
+    @classmethod
+    def take_arguments(cls, arguments: Keys) -> Keys:
+        return {"context": arguments.pop("context", ())}
+
+    @classmethod
+    def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
+        """Add the features of the user, item, guest and context, and make all other listed features attributes of the item."""
+        model = {"kind": "recommender", "user": "user", "item": "item", **keys["model"]}
+        entries = keys.get("features", [])
+        roles = ["user", "item", *(["guest"] if model.get("guest") else [])]
+        ids = list(dict.fromkeys(str(model[role]) for role in roles))
+        names = [entry.get("name") for entry in entries]
+        defaults = [{"kind": "categorical"}, {"attribute_of": model["item"]}]
+        features = [
+            {"name": entry.get("name"), **defaults[entry.get("name") not in ids], **entry}
+            for entry in (*({"name": name} for name in ids if name not in names), *entries)
+        ]
+        features += [{"kind": "categorical", **entry} for entry in listed.get("context", ())]
+        time = keys.get("event_time", IN_ORDER)
+        return {**keys, "model": model, "features": features, "event_time": dict(time)}
+
+    @property
+    def _options(self) -> RecommenderModel:
+        return cast("RecommenderModel", self.job.settings.model)
+
+    def check(self) -> None:
+        settings, model, errors = self.job.settings, self._options, self.errors
+        if (model.event is None) != (model.weights is None):
+            errors.reject(("model",), "event and weights belong together; set both, or neither")
+        if model.weights is not None and max(model.weights.values()) <= 0:
+            errors.reject(
+                ("model", "weights"), "no event would count; give a type a weight above 0"
+            )
+        if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
+            errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")
+        self._check_features()
+
+    def _check_features(self) -> None:
+        model, errors = self._options, self.errors
+        features = self.job.settings.features
+        plain = [
+            feature.name
+            for feature in features
+            if feature.kind == "categorical" and getattr(feature, "attribute_of", None) is None
+        ]
+        ids = {"user": model.user, "item": model.item} | (
+            {"guest": model.guest} if model.guest else {}
+        )
+        for key, name in ids.items():
+            if name not in plain:
+                errors.reject(
+                    ("model", key),
+                    f"found {name}, which is not a categorical feature{did_you_mean(name, plain)}; add "
+                    f"{{name: {name}, kind: categorical}} to features",
+                )
+        if model.user == model.item:
+            errors.reject(("model", "item"), "user and item must be different features")
+        if model.guest in (model.user, model.item):
+            errors.reject(
+                ("model", "guest"), "guest must be a different feature than user and item"
+            )
+        for place, feature in enumerate(features):
+            if (
+                feature.name not in ids.values()
+                and getattr(feature, "attribute_of", None) != model.item
+            ):
+                self._check_context(place, plain)
+            if feature.name != model.item and getattr(feature, "admission", None) is not None:
+                reason = "in a recommender, admission applies only to items"
+                errors.reject(
+                    ("features", place, "admission"), f"{reason}; use ttl to limit the state"
+                )
+
+    def _check_context(self, place: int, plain: Sequence[str]) -> None:
+        """Check a feature that is no ID and no attribute of the item. `plain` lists the possible owners."""
+        model, name = self._options, self.job.settings.features[place].name
+        ids = ", ".join(filter(None, [model.user, model.item, model.guest]))
+        self.errors.reject(
+            ("features", place),
+            f"a recommender uses only {ids} and the item's attributes; set "
+            f"attribute_of: {model.item}, add a label to use it as context, or leave {name} out",
+        )
+
+    def implied_keys(self) -> Keys:
+        return {}
+
+    def target(self) -> EventWeights:
+        model = self._options
+        columns = {
+            feature.name: getattr(feature, "column", None) or feature.name
+            for feature in self.job.settings.features
+        }
+        return EventWeights(
+            columns.get(model.item, model.item),
+            user=columns.get(model.user, model.user),
+            guest=columns.get(model.guest or ""),
+            event=model.event,
+            weights=tuple((model.weights or {}).items()),
+        )
+
+    @property
+    def user(self) -> str:
+        return self._options.user
+
+    @property
+    def item(self) -> str:
+        return self._options.item
+
+    @cached_property
+    def events(self) -> EventWeights:
+        return self.target()
+
+    @property
+    def unlisted_events(self) -> EventWeights | None:
+        return self.events if self._options.catalog_only else None
+
+    @property
+    def presets(self) -> Presets:
+        # Larger batches are faster, but train the ranker on fewer requests.
+        return replace(Presets.for_counts("recommender"), slates=NO_SLATES, batch_size=256)
+
+    def model_options(self) -> RecommenderModel:
+        model, stages = self._options, self.job.settings.stages
+        if stages is not None and (stages.catalog or stages.items):
+            model = replace(model, has_catalog=True)
+        # Only real times tell a reload from a later visit.
+        if model.repeats and not has_traits(self.job.document, "timestamps"):
+            model = replace(model, count_reloads=True)
+        return model
+
+    def pipeline(self, spec: PipelineSpec) -> PipelineSpec | None:
+        return None
+
+    def state_tables(
+        self, features: FeatureSpec, model: Model, ttl_s: Mapping[int, int | None]
+    ) -> list[TableSpec]:
+        retrieval = cast("RecommenderCore", model).retrieval
+        shown = [] if retrieval.exposure is None else retrieval.exposure.table_specs(ttl_s)
+        return [*retrieval.state.table_specs(ttl_s), *shown]
+
+    def count_items(self, shards: Sequence[Shard], count_listed: Callable[[], int]) -> int:
+        if self._options.catalog_only:
+            return count_listed()
+        # One row holds totals and is not an item.
+        return max(sum(len(shard.table(ITEMS)) for shard in shards) - 1, 0)
+
+    def train_settings(self, train: TrainSection) -> TrainSection:
+        return replace(train, compensates=False)
+
+    def learners(self, features: FeatureSpec) -> MakeLearners:
+        from trilith.worker.retrieval_learners import RecommenderLearners
+
+        return RecommenderLearners
+
+    def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
+        return replace(spec, impressions=False, frozen_s=None, has_labels=False)

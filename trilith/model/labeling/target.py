@@ -1,0 +1,54 @@
+"""The base class of the readers of what a model trains on."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32, Bool
+    from trilith.model.features.rows import InputRows
+
+
+class Target:
+    """What the assembly of a batch needs besides extract(). The defaults suit records that all have labels."""
+
+    __slots__ = ()
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The columns that every source must have."""
+        raise NotImplementedError
+
+    @property
+    def optional_columns(self) -> tuple[str, ...]:
+        """The columns that are read if the source has them."""
+        return ()
+
+    @property
+    def label_columns(self) -> tuple[str, ...]:
+        """The columns whose values are unknown at request time."""
+        return self.columns
+
+    def required_slate_columns(self, columns: Sequence[str]) -> Sequence[str]:
+        """Return those of the slates' columns that every record must have."""
+        return columns
+
+    def hashable_columns(self, columns: Sequence[str]) -> Sequence[str]:
+        """Return those of the features' columns that a reader may replace with their hashes."""
+        return columns
+
+    def update_key(self, item: str | None) -> str | None:
+        """Return the feature whose ID alone makes a rejected record a catalog update."""
+        return item
+
+    def clicks(self, rows: InputRows) -> F32 | np.float32:
+        """Return the column CLICK of Batch.impressions."""
+        return np.float32(0)
+
+    def update_mask(self, labels: F32, clicks: F32 | np.float32) -> Bool | None:
+        """Return which rows are catalog updates, or None if extract() rejects such rows."""
+        return None
