@@ -131,6 +131,7 @@ def plan_of(job: Job) -> Plan:
             batch_size=job.batch_size,
             grain=job.grain,
             passes=job.passes,
+            early_stopping=False,
             max_examples=job.max_examples,
             metrics=MetricsSpec(window_s=10.0, frozen_s=None),
             max_jump_s=3_600.0,
