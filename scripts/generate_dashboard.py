@@ -67,6 +67,7 @@ STATS = (
 )
 ROWS: dict[str, tuple[Graph, ...]] = {
     "What the closed loop earns": (
+        Graph("Value per request", "none", {"{{over}}": "trilith_loop_value_per_request{}"}),
         Graph("Clicks per request", "none", {"{{over}}": "trilith_loop_clicks_per_request{}"}),
         Graph(
             "Concentration in the first position",

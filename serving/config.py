@@ -283,6 +283,13 @@ class ServingConfig:
         {"click": 1, "purchase": 20},
         default=None,
     )
+    split_by: Text | tuple[Text, ...] = key(
+        "Request column, such as the user's ID, whose value assigns a request to a model in an A/B test. "
+        "Of several columns, the first with a value counts. Without a value, the request ID does.",
+        "user",
+        ["user", "visitor"],
+        default=(),
+    )
 
     def __post_init__(self) -> None:
         for name in (
@@ -319,6 +326,10 @@ class ServingConfig:
                 "authentication; add tokens or tls.client_ca, set anonymous if a proxy authenticates "
                 "clients, or listen on 127.0.0.1"
             )
+
+    @property
+    def split_columns(self) -> tuple[str, ...]:
+        return (self.split_by,) if isinstance(self.split_by, str) else self.split_by
 
     @property
     def is_multiprocess(self) -> bool:

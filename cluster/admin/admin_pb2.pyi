@@ -1679,6 +1679,7 @@ class ServedModel(google.protobuf.message.Message):
     FAULT_FIELD_NUMBER: builtins.int
     SCORE_FIELD_NUMBER: builtins.int
     TRAINER_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
     name: builtins.str
     label: builtins.str
     """"live", or "candidate" for a challenger."""
@@ -1700,6 +1701,10 @@ class ServedModel(google.protobuf.message.Message):
 
     @property
     def trainer(self) -> Global___Trainer: ...
+    @property
+    def value(self) -> Global___ModelValue:
+        """Absent unless the model has shared the traffic of a closed loop with the live model."""
+
     def __init__(
         self,
         *,
@@ -1714,9 +1719,10 @@ class ServedModel(google.protobuf.message.Message):
         fault: builtins.str | None = ...,
         score: Global___ModelScore | None = ...,
         trainer: Global___Trainer | None = ...,
+        value: Global___ModelValue | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "age_s", b"age_s", "behind_s", b"behind_s", "fault", b"fault", "score", b"score", "trainer", b"trainer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "age_s", b"age_s", "answers", b"answers", "behind_s", b"behind_s", "fault", b"fault", "label", b"label", "name", b"name", "ready", b"ready", "replicas", b"replicas", "score", b"score", "share", b"share", "trainer", b"trainer"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "age_s", b"age_s", "behind_s", b"behind_s", "fault", b"fault", "score", b"score", "trainer", b"trainer", "value", b"value"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "age_s", b"age_s", "answers", b"answers", "behind_s", b"behind_s", "fault", b"fault", "label", b"label", "name", b"name", "ready", b"ready", "replicas", b"replicas", "score", b"score", "share", b"share", "trainer", b"trainer", "value", b"value"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_age_s", b"_age_s"]) -> typing.Literal["age_s"] | None: ...
     @typing.overload
@@ -1725,6 +1731,57 @@ class ServedModel(google.protobuf.message.Message):
     def WhichOneof(self, oneof_group: typing.Literal["_fault", b"_fault"]) -> typing.Literal["fault"] | None: ...
 
 Global___ServedModel: typing_extensions.TypeAlias = ServedModel
+
+@typing.final
+class ModelValue(google.protobuf.message.Message):
+    """The value that a model has earned, by the weights of the serving job. Without weights, it is the first label."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class LabelsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.float
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.float = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    REQUESTS_FIELD_NUMBER: builtins.int
+    PER_REQUEST_FIELD_NUMBER: builtins.int
+    DIFFERENCE_FIELD_NUMBER: builtins.int
+    MARGIN_FIELD_NUMBER: builtins.int
+    LABELS_FIELD_NUMBER: builtins.int
+    requests: builtins.int
+    per_request: builtins.float
+    difference: builtins.float
+    """The model's value per request minus the live model's, and the half-width of its 95 % confidence interval."""
+    margin: builtins.float
+    @property
+    def labels(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.float]:
+        """The sum of each label per request."""
+
+    def __init__(
+        self,
+        *,
+        requests: builtins.int = ...,
+        per_request: builtins.float = ...,
+        difference: builtins.float = ...,
+        margin: builtins.float | None = ...,
+        labels: collections.abc.Mapping[builtins.str, builtins.float] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_margin", b"_margin", "margin", b"margin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_margin", b"_margin", "difference", b"difference", "labels", b"labels", "margin", b"margin", "per_request", b"per_request", "requests", b"requests"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_margin", b"_margin"]) -> typing.Literal["margin"] | None: ...
+
+Global___ModelValue: typing_extensions.TypeAlias = ModelValue
 
 @typing.final
 class Trainer(google.protobuf.message.Message):

@@ -189,6 +189,7 @@ class HoldManager:
             with self._lock:
                 state.others = {name: at for name, at in state.others.items() if name in names}
         followed = [model for name in names if (model := self._models.followed_model(name))]
+        followed = [model for model in followed if not model.shares_replica]
         self._stores |= {model.store for model in followed}
         at, hold = state.checkpoint, state.hold
         if not state.is_paused and hold is not None and hold.checkpoint == at:

@@ -109,6 +109,11 @@ class ServedModelSet:
         """Return a served model that another job trains, or None for an unreadable or local model."""
         return self._followed.get(name)
 
+    def is_trained_here(self, name: str) -> bool:
+        """Return whether a served model is the job's own, with its own value or another."""
+        model = self._followed.get(name)
+        return name == self._job.plan.name if model is None else model.shares_replica
+
     def read(self, source: ModelSource) -> FollowedModel:
         """Describe a model from its job file and store. Raises job-file errors and StoreError."""
         follow = self._job.plan.follow_model
@@ -165,7 +170,9 @@ class ServedModelSet:
             shares=dict(self.record.shares),
             followed=tuple(self._followed.values()),
         )
-        self.trainers.monitor(self._followed.values())
+        self.trainers.monitor(
+            model for model in self._followed.values() if not model.shares_replica
+        )
 
     def _reload_failed_models(self) -> bool:
         """Retry loading the models that were unreadable, and return whether any attempt succeeded."""

@@ -1,13 +1,14 @@
-"""Compare served models by progressive validation, over the windows in which they saw the same examples."""
+"""Compare served models by progressive validation, and by the value that they earn in a closed loop."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.base.errors import PsError
-from trilith.cluster.coordinator.reports import ModelScore
+from trilith.cluster.coordinator.reports import ModelScore, ModelValue
 from trilith.cluster.coordinator.stream_state import restore_metrics
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
@@ -40,13 +41,39 @@ def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
     for name in choice.names:
         followed = choice.followed_model(name)
         if followed is not None:
-            windows[name] = _read_stored_windows(followed)
+            windows[name] = (
+                windows[job.plan.name]
+                if followed.shares_replica
+                else _read_stored_windows(followed)
+            )
     live = windows.get(choice.live_model, {})
     return {
         name: score
         for name, found in windows.items()
         if (score := compare_with_live(found, live)) is not None
     }
+
+
+def model_values(coordinator: Coordinator) -> dict[str, ModelValue]:
+    """Compare each served model with the live model by the serving job's value, since both were added."""
+    choice, job = coordinator.models, coordinator.job
+    earnings = restore_metrics(job.members.merged_state(), job.plan.train.metrics).earnings
+    if earnings is None:
+        return {}
+    added, values = {source.name: source.added for source in choice.record.sources}, {}
+    for name in choice.names:
+        first = max(
+            added.get(model, min(added.values(), default=0)) for model in (name, choice.live_model)
+        )
+        versions = range(first, choice.record.version + 1)
+        compare = partial(earnings.arms.compare, name, choice.live_model, versions=versions)
+        if (outcome := compare(earnings.spec.value_weights)) is not None:
+            alone = {
+                label.name: compare({label.name: 1.0}) for label in earnings.spec.summed_labels
+            }
+            labels = {label: result[1] for label, result in alone.items() if result is not None}
+            values[name] = ModelValue(*outcome, labels)
+    return values
 
 
 def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:

@@ -278,6 +278,22 @@ class ModelScore:
     margin: float | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class ModelValue:
+    """The value that a model has earned in a closed loop while it shared the traffic with the live model.
+
+    difference: Its value per request minus the live model's. Positive is better.
+    margin: Half the width of its 95 % confidence interval, or None if there is too little traffic.
+    labels: The sum of each label per request.
+    """
+
+    requests: int
+    per_request: float
+    difference: float
+    margin: float | None
+    labels: Mapping[str, float]
+
+
 TrainerState = Literal["alive", "silent", "replacing", "ended", "vanished", "unknown"]
 
 
@@ -325,6 +341,7 @@ class ServedModel:
     fault: str | None = None
     score: ModelScore | None = None
     trainer: Trainer | None = None
+    value: ModelValue | None = None
 
 
 def summarize_checkpoint(point: CheckpointInfo, name: str | None = None) -> Checkpoint:

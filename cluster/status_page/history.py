@@ -31,7 +31,7 @@ class Sample(NamedTuple):
         weights if no updates arrive. Unknown while another job's model is live.
     auc, log_loss, rmse, calibration: For the latest closed window, or for all examples until one closes.
     hit_rate, popular_hit_rate: The same for HR@k, of the model and of recently popular items.
-    clicks_per_request, top_item_share: For the recent requests of a closed loop. lift*: For all its requests.
+    *_per_request, top_item_share: For the recent requests of a closed loop. lift*: For all its requests.
     """
 
     examples_per_s: float
@@ -51,6 +51,7 @@ class Sample(NamedTuple):
     lift: float
     lift_low: float
     lift_high: float
+    value_per_request: float
 
 
 _UNKNOWN = Sample(*[float("nan")] * len(Sample._fields))
@@ -182,6 +183,7 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
         lift=_none_to_nan(metrics.get("loop_lift")),
         lift_low=_none_to_nan(metrics.get("loop_lift_low")),
         lift_high=_none_to_nan(metrics.get("loop_lift_high")),
+        value_per_request=_none_to_nan(metrics.get("loop_recent_value_per_request")),
     )
 
 

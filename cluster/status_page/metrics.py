@@ -153,6 +153,7 @@ def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric
         text = f"The closed loop's {name}, counted when training reads their examples."
         yield _counter(f"loop_{name}", text, [({}, metrics.get(f"loop_{name}"))])
     for name, text in (
+        ("value_per_request", "Realized value per request, if the job ranks by value."),
         ("clicks_per_request", "Clicks per request of the closed loop."),
         ("top_item_share", "Share of the most frequent item in the first position."),
         ("effective_items", "Effective number of items in the first position."),

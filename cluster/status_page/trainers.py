@@ -20,13 +20,17 @@ def trainer_problems(job: JobSnapshot) -> Iterator[Problem]:
         if model.name == job.status.job or (model.label != "live" and not model.share):
             continue
         yield from _serving_problems(job.status, model)
-        if model.trainer is not None:
+        if model.trainer is not None and not _is_trained_by(model, job.status.job):
             yield from _trainer_problems(job.status, model, model.trainer)
 
 
 def is_own_model_live(status: JobStatus) -> bool:
-    """Return whether the job's own model, rather than a promoted challenger, is the live model."""
-    return not status.models or status.models[0].name == status.job
+    """Return whether the job's own model, rather than that of another job, is the live model."""
+    return not status.models or _is_trained_by(status.models[0], status.job)
+
+
+def _is_trained_by(model: ServedModel, job: str) -> bool:
+    return model.name == job or (model.trainer is not None and model.trainer.job == job)
 
 
 def _serving_problems(status: JobStatus, model: ServedModel) -> Iterator[Problem]:

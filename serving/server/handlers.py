@@ -6,9 +6,10 @@ import logging
 import threading
 import uuid
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from trilith.base.rpc.undecodable import parse_message
+from trilith.base.section import NO_KEYS
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import (
     BadRequestError,
@@ -34,7 +35,7 @@ from trilith.serving.recommend.recommender import build_recommender
 from trilith.serving.recommend.request_rules import parse_context_query
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
     from prometheus_client import Counter
 
@@ -235,17 +236,24 @@ class ModelHandlers:
             return parse_message(pb.PredictRequest, body)
         return self._fast_path.decode(body)
 
-    def predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
+    def predict(
+        self,
+        request: WireRequest | pb.PredictRequest,
+        caller: Caller,
+        assignment: Mapping[str, Any] = NO_KEYS,
+    ) -> bytes:
         """Score the candidates of a request from decode(), and return a serialized PredictResponse."""
-        return self._run_with_metrics("Predict", self._predict, request, caller)
+        return self._run_with_metrics("Predict", self._predict, request, caller, assignment)
 
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         """Return each feature's contribution to the logit of the request's candidate."""
         return self._run_with_metrics("Explain", self._explain, request, caller)
 
-    def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+    def recommend(
+        self, request: pb.RecommendRequest, caller: Caller, assignment: Mapping[str, Any] = NO_KEYS
+    ) -> pb.RecommendResponse:
         """Return the top-k items for the request's context."""
-        return self._run_with_metrics("Recommend", self._recommend, request, caller)
+        return self._run_with_metrics("Recommend", self._recommend, request, caller, assignment)
 
     def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
         """Describe or list the model's items."""
@@ -259,7 +267,12 @@ class ModelHandlers:
         """Describe the served model. If `requested` is not empty, it must name this model."""
         return self._run_with_metrics("GetModel", self._describe_model, requested)
 
-    def _predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
+    def _predict(
+        self,
+        request: WireRequest | pb.PredictRequest,
+        caller: Caller,
+        assignment: Mapping[str, Any],
+    ) -> bytes:
         request_id = request.request_id
         self._check_can_predict(request.model)
         self._acquire_compute_lock(request.model, caller, self.turns)
@@ -288,6 +301,7 @@ class ModelHandlers:
                     request_id,
                     caller,
                     will_report=request.will_report,
+                    more={name: [value] * query.size for name, value in assignment.items()},
                     others=self._other_model_features(query),
                 )
         finally:
@@ -312,7 +326,9 @@ class ModelHandlers:
         message = request.to_protobuf() if isinstance(request, WireRequest) else request
         return read_query(message, self._rules, now_us)
 
-    def _recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+    def _recommend(
+        self, request: pb.RecommendRequest, caller: Caller, assignment: Mapping[str, Any]
+    ) -> pb.RecommendResponse:
         self._check_model(request.model)
         if self.recommender is None:
             raise BadRequestError(
@@ -335,7 +351,10 @@ class ModelHandlers:
                 request_id,
                 caller,
                 will_report=request.will_report,
-                more=best.logged,
+                more={
+                    **best.logged,
+                    **{name: [value] * len(best.items) for name, value in assignment.items()},
+                },
                 others=self._other_model_features(best.query),
             )
         if self._response_counter is not None and not request.dry_run:

@@ -69,7 +69,7 @@ class ModelSet:
             live = self._followed.get(self._desired_models.live)
             if live is None or live.answers or self._awaited_until_s is None:
                 return False
-            is_faulty = live.fault or live.replication is None or live.replication.fault
+            is_faulty = live.fault or (live.replication is not None and live.replication.fault)
             return not is_faulty and self._clock.monotonic_s() < self._awaited_until_s
 
     def set_desired_models(self, wanted: ServedModels) -> None:
@@ -78,7 +78,8 @@ class ModelSet:
             if wanted.deletions.version > self._desired_models.deletions.version:
                 self._desired_models = replace(self._desired_models, deletions=wanted.deletions)
                 for model in self._followed.values():
-                    model.predictor.replica.forget(model.wanted.features, wanted.deletions)
+                    if not model.wanted.shares_replica:
+                        model.predictor.replica.forget(model.wanted.features, wanted.deletions)
             if (wanted.version, wanted.held) == (
                 self._desired_models.version,
                 self._desired_models.held,
@@ -130,6 +131,8 @@ class ModelSet:
                 model.replication.stop()
 
     def _follow_model(self, model: FollowedModel) -> _FollowedModelState:
+        if model.shares_replica:
+            return self._share_own_replica(model)
         replica = build_replica(model.specs, self._clock, make_model=model.make_model)
         replica.forget(model.features, self._desired_models.deletions)
         predictor = Predictor(
@@ -149,6 +152,17 @@ class ModelSet:
         followed.replication.start()
         return followed
 
+    def _share_own_replica(self, model: FollowedModel) -> _FollowedModelState:
+        own = self._own
+        features = replace(own.spec, value=model.features.value)
+        predictor = Predictor(features, own.make_model, own.replica, self._clock, name=model.name)
+        predictor.withdrawals = own.withdrawals
+        followed = _FollowedModelState(model, predictor)
+        # The warm-up loads a catalog, which must delay neither heartbeats nor model updates.
+        warm_up = threading.Thread(target=self._warm_up_and_serve, args=(followed,), daemon=True)
+        own.replica.when_ready(warm_up.start)
+        return followed
+
     def _apply_pinned_checkpoint(self, model: _FollowedModelState) -> None:
         held = self._desired_models.held
         if model.replication is not None:
@@ -156,7 +170,7 @@ class ModelSet:
             model.replication.set_publishing(publishing=held is None, checkpoint=checkpoint)
 
     def _warm_up_and_serve(self, model: _FollowedModelState) -> None:
-        """Warm up a fully loaded model and start serving it. Runs in the model's replication thread."""
+        """Warm up a fully loaded model and start serving it. Runs in a thread of that model."""
         answers = None
         try:
             answers = self._server.prepare(model.predictor)
@@ -181,7 +195,7 @@ class ModelSet:
             for name, share in wanted.shares.items()
             if share > 0.0 and name in names and name != live
         }
-        self._split = TrafficSplit(live, shares)
+        self._split = TrafficSplit(live, shares, wanted.version)
         self._server.serve(ready, self._split)
 
 

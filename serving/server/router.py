@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trilith.serving.predict.cells import WireRequest
-from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit
+from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit, split_key
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
+    from trilith.model.columns.missing import MissingStrings
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.server.caller import Caller
     from trilith.serving.server.handlers import ModelHandlers
 
     Request = WireRequest | pb.PredictRequest
     # A routed request: the model that handles it, and the request as that model decoded it.
-    Routed = tuple[ModelHandlers, Request]
+    Routed = tuple["ModelHandlers | _AssignedModel", Request]
+
+
+class _AssignedModel(NamedTuple):
+    """The model that an A/B test chose for a request, and the columns that log this choice."""
+
+    model: ModelHandlers
+    assignment: Mapping[str, Any]
+
+    def predict(self, request: Request, caller: Caller) -> bytes:
+        return self.model.predict(request, caller, self.assignment)
 
 
 class _RoutingState(NamedTuple):
@@ -44,7 +55,11 @@ class ModelRouter:
     never_waits: True if no model calls other servers or user functions, or predicts in parallel.
     """
 
-    def __init__(self, own: ModelHandlers) -> None:
+    def __init__(
+        self, own: ModelHandlers, split_by: Sequence[str], missing: MissingStrings
+    ) -> None:
+        self._split_by = split_by
+        self._missing = missing
         self._own = own
         self._models = _RoutingState(own, {own.name: own}, TrafficSplit(own.name))
         self.never_waits = own.never_waits
@@ -66,12 +81,16 @@ class ModelRouter:
         live = models.live
         request = live.decode(body)
         if not request.model:
-            chosen = live
+            chosen, assignment = live, None
             if models.split.shares:
-                chosen = models.by_name[models.split.choose(request.request_id, body)]
+                key = self._split_key(request)
+                chosen = models.by_name[models.split.choose(key, body)]
+                assignment = models.split.logged_assignment(key, body, "predict")
             if "Predict" not in chosen.calls:
                 chosen = self._own  # a recommender has a share of the Recommend requests only
-            return chosen, request if chosen is live else chosen.decode(body)
+                assignment = None
+            request = request if chosen is live else chosen.decode(body)
+            return chosen if assignment is None else _AssignedModel(chosen, assignment), request
         found = models.find(request.model)
         if found is None:
             return live, request  # the live model rejects the unknown name
@@ -91,12 +110,23 @@ class ModelRouter:
         models = self._models
         if not request.model:
             body = request.SerializeToString(deterministic=True)
-            chosen = models.by_name[models.split.choose(request.request_id, body)]
-            return (self._own if chosen.recommender is None else chosen).recommend(request, caller)
+            key = self._split_key(request)
+            chosen = models.by_name[models.split.choose(key, body)]
+            if chosen.recommender is None:
+                return self._own.recommend(request, caller)
+            return chosen.recommend(
+                request, caller, models.split.logged_assignment(key, body, "recommend")
+            )
         found = models.find(request.model)
         if found is not None:
             request.model = ""
         return (found or models.live).recommend(request, caller)
+
+    def _split_key(self, request: Request | pb.RecommendRequest) -> str:
+        if not self._split_by:
+            return request.request_id
+        message = request.to_protobuf() if isinstance(request, WireRequest) else request
+        return split_key(message, self._split_by, self._missing)
 
     def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
         """Describe or list the items of the live model, or of the job's own if that has none."""

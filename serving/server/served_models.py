@@ -23,6 +23,7 @@ class FollowedModel:
 
     name: The job's name. store: Its URL. features, make_model, specs: As recorded in the store.
     added: The ServedModels version that added it, which distinguishes a re-added model.
+    shares_replica: Whether it is the serving job's own model with another value, which needs no store.
     """
 
     name: str
@@ -31,6 +32,7 @@ class FollowedModel:
     make_model: Callable[[], Model]
     specs: tuple[ShardSpec, ...]
     added: int = 0
+    shares_replica: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,7 +63,9 @@ class PredictServer(ModelServer):
         )
         self._clock = clock
         self._own_handlers = self._build_handlers(predictor)
-        router = self.router = ModelRouter(self._own_handlers)
+        router = self.router = ModelRouter(
+            self._own_handlers, self.config.split_columns, predictor.spec.missing
+        )
         self._server = GrpcServer(
             SERVICE,
             GrpcSettings(

@@ -3,37 +3,84 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import xxhash
 
+from trilith.model.columns.canonical import as_string, canonical_text
+from trilith.model.columns.missing import PLACEHOLDERS
+from trilith.model.recommender.logged import AB_ARM, AB_GROUP
+from trilith.serving import predict_pb2 as pb
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
+
+    from trilith.model.columns.missing import MissingStrings
 
 # Aliases by which requests can select a model.
 LIVE, CANDIDATE = "live", "candidate"
 # Impression sampling also hashes the request ID. With the same seed, a sample could contain one model only.
 _SEED = 1
+# A multiple of the number of groups in worker.metrics.traffic.
+_GROUPS = 100
 
 
 @dataclass(frozen=True, slots=True)
 class TrafficSplit:
-    """The shares of traffic by model name, which sum to at most 1. The `live` model gets the rest."""
+    """The shares of traffic by model name, which sum to at most 1. The `live` model gets the rest.
+
+    version: That of the ServedModels from which the shares come.
+    """
 
     live: str
     shares: Mapping[str, float] = field(default_factory=dict)
+    version: int = 0
 
-    def choose(self, request_id: str, body: bytes) -> str:
-        """Return the model for a request, by the xxh3_64 hash of its ID, or of its body if it has no ID.
+    def choose(self, key: str, body: bytes) -> str:
+        """Return the model for a request, by the xxh3_64 hash of its user or ID, or else of its body.
 
         The hash is a point in [0, 1). The shares are consecutive intervals from 0, and the live model gets
         the rest. A retry therefore reaches the same model, and changing a share only moves the requests
         between its old and new bounds.
         """
-        point = xxhash.xxh3_64_intdigest(request_id.encode() or body, _SEED) / 2.0**64
+        point = xxhash.xxh3_64_intdigest(key.encode() or body, _SEED) / 2.0**64
         end = 0.0
         for name, share in self.shares.items():
             end += share
             if point < end:
                 return name
         return self.live
+
+    def logged_assignment(self, key: str, body: bytes, method: str) -> dict[str, Any]:
+        """Return the impression columns by which outcomes are compared, for a request that choose() assigned."""
+        if not self.shares:
+            return {}
+        group = xxhash.xxh3_64_intdigest(key.encode() or body, _SEED) % _GROUPS
+        return {AB_ARM: f"{self.version}/{method}/{self.choose(key, body)}", AB_GROUP: group}
+
+
+def split_key(
+    request: pb.PredictRequest | pb.RecommendRequest,
+    columns: Sequence[str],
+    missing: MissingStrings,
+) -> str:
+    """Return the canonical string of the first of `columns` that identifies a user, or else the request ID."""
+    for column in columns:
+        text = canonical_text(as_string(_first_value(request, column)) or "")
+        if text and text not in PLACEHOLDERS and text not in missing.texts:
+            return text
+    return request.request_id
+
+
+def _first_value(request: pb.PredictRequest | pb.RecommendRequest, column: str) -> object:
+    """Return a column's value in the context or the first candidate, or None."""
+    sent: list[Any] = [request.context.get(column)]
+    if isinstance(request, pb.PredictRequest):
+        sent += [candidate.features.get(column) for candidate in request.candidates[:1]]
+        packed = (*request.packed.context, *request.packed.candidates)
+        sent += [values for values in packed if values.name == column]
+    for message in filter(None, sent):
+        if kind := message.WhichOneof("kind" if isinstance(message, pb.Value) else "values"):
+            value = getattr(message, kind)
+            return value if isinstance(value, str | int | float) else next(iter(value.values), None)
+    return None

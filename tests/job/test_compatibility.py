@@ -101,6 +101,7 @@ features.*.admission: {features: {item: {admission: {after: 2}}}}
 serve.recommend.selection.user|repeats: {serve: {recommend: {item: item, selection: {repeats: true}}}}
 labels: &two {labels: [{column: label}, {column: z}], label: null, model: {kind: deepfm}}
 different delays: {labels: [{column: label, delay: 1h}, {column: z}]}
+labels.*.given: {<<: *two, labels: [{column: label}, {column: z, given: label}]}
 two known_at: {<<: *two, labels: [{column: label, known_at: a}, {column: z, known_at: b}]}
 fake negatives in labels: {<<: *two, labels: [{column: label, loss: fake_negative_weighted}, {column: z}]}
 only non-logistic labels: {<<: *two, labels: [{column: label, loss: poisson}, {column: z, loss: squared}]}

@@ -44,6 +44,12 @@ def test_a_label_counts_only_if_all_its_conditions_are_positive():
     labels = spec_of(FUNNEL).examples.label.extract(rows)
     np.testing.assert_equal(labels[:4], [[1, 9, 1], [1, nan, 0], [0, nan, nan], [1, nan, nan]])
     assert list(rows.rejections) == [4]
+    # Statistics count each action from a record of its own, in which the click is 0.
+    assert spec_of(FUNNEL).examples.label.without_conditions().extract(rows)[2].tolist() == [
+        0,
+        9,
+        1,
+    ]
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,8 @@ def list_(session: Session) -> None:
 
     Metrics come from progressive validation, over the time windows in which a model saw the same examples as
     the live model. The column "difference" is the model's log loss minus the live model's, with a 95 %
-    confidence interval. Negative values are better.
+    confidence interval. Negative values are better. In a closed loop, "gain" is the same difference for the
+    realized value per request, and positive values are better.
 
     \b
     Examples:
@@ -207,6 +208,9 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
     has_scores = any(model.score is not None for model in models)
     if has_scores:
         columns += ["log loss", "difference", "AUC", "calibration"]
+    has_values = any(model.value is not None for model in models)
+    if has_values:
+        columns += ["value/request", "gain"]
     has_faults = any(model.fault for model in models)
     # Show the trainer column only if there are challengers.
     has_others = len(models) > 1
@@ -224,12 +228,25 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
         ]
         if has_scores:
             row += _score_cells(model)
+        if has_values:
+            row += _value_cells(model)
         table.add_row(
             *row,
             *([model.fault or ""] if has_faults else []),
             *([describe_trainer(model.trainer)] if has_others else []),
         )
     return table
+
+
+def _value_cells(model: ServedModel) -> list[str]:
+    from trilith.base.formatting import UNKNOWN
+
+    value = model.value
+    if value is None:
+        return [UNKNOWN] * 2
+    margin = "" if value.margin is None else f" ± {value.margin:,.3g}"
+    gain = UNKNOWN if model.label == "live" else f"{value.difference:+,.3g}{margin}"
+    return [f"{value.per_request:,.4g}", gain]
 
 
 def _score_cells(model: ServedModel) -> list[str]:

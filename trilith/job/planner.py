@@ -132,13 +132,14 @@ def open_for_training(
     from trilith.job.opening.source import open_source
     from trilith.job.opening.stages import open_staged_source
     from trilith.job.recipe.shuffle import shuffle_rule
-    from trilith.worker.metrics.earnings import loop_traffic_columns
 
     examples, train, shuffle = spec.examples, spec.train, shuffle_rule(job, spec)
     needed, errors = source_columns(examples, train), ErrorLocations(job.document)
-    optional = dict.fromkeys(
-        [*examples.optional_columns, *loop_traffic_columns(train.metrics.loop)]
-    )
+    optional = dict.fromkeys(examples.optional_columns)
+    if train.metrics.loop is not None:
+        from trilith.worker.metrics.earnings import loop_traffic_columns
+
+        optional |= dict.fromkeys(loop_traffic_columns(train.metrics.loop))
     also = [name for name in optional if name not in needed]
     opened = open_staged_source
     if parses_ids:
@@ -198,7 +199,9 @@ def _build_job_config(
         if settings.join is None
         else partial(open_join, job, workers=workers, store_url=store.url if store else None),
         open_topic=impressions_producer_factory(job, errors),
-        follow_model=partial(_describe_followed_model, host=job),
+        follow_model=partial(
+            _describe_followed_model, host=job, store=None if store is None else store.url
+        ),
     )
 
 
@@ -216,7 +219,9 @@ def _validate_config(
     return config
 
 
-def _describe_followed_model(source: ModelSource, host: LoadedJob) -> FollowedModel:
+def _describe_followed_model(
+    source: ModelSource, host: LoadedJob, store: str | None
+) -> FollowedModel:
     from trilith.job.opening.followed_model import describe_followed_model
 
-    return describe_followed_model(source, build_spec, host)
+    return describe_followed_model(source, build_spec, host, store)

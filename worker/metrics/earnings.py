@@ -11,13 +11,14 @@ from trilith.ingest.arrow import arrow_array, concat_batches, filter_rows
 from trilith.ingest.joiner.keys import hash_column
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import CORRECTS, ITEM, REQUEST, TIME
-from trilith.ingest.stream.events import count_only_mask
+from trilith.ingest.stream.events import FINAL_LABEL, LABELED, count_only_mask, counting_mode_mask
 from trilith.model.columns.arrow import dictionary_encode
 from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids
-from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
+from trilith.model.recommender.logged import AB_ARM, AB_GROUP, CATALOG, SOURCE, WAIT
 from trilith.worker.metrics import traffic
 from trilith.worker.metrics.distinct import DistinctCount
+from trilith.worker.metrics.outcomes import ArmOutcomes, realized_labels
 from trilith.worker.metrics.reach import Reach, numeric_column
 from trilith.worker.metrics.traffic import GROUPS, SHAPE, Traffic, combine_traffic
 
@@ -41,8 +42,11 @@ _REMEMBERED, _SAVED = 4_096, 32
 
 def loop_traffic_columns(spec: LoopSpec | None) -> tuple[str, ...]:
     """Return the columns that Earnings reads if the records have them. Streams add `tally` themselves."""
-    logged = (*_LOGGED, SOURCE, WAIT, CATALOG)
-    return () if spec is None else (spec.label, REQUEST, ITEM, TIME, CORRECTS, *logged)
+    if spec is None:
+        return ()
+    logged = (*_LOGGED, SOURCE, WAIT, CATALOG, AB_ARM, AB_GROUP)
+    labels = (*(label.column for label in spec.labels), FINAL_LABEL) if spec.labels else ()
+    return (spec.label, REQUEST, ITEM, TIME, CORRECTS, *logged, *labels)
 
 
 class Earnings:
@@ -55,6 +59,7 @@ class Earnings:
     def __init__(self, spec: LoopSpec) -> None:
         self.spec = spec
         self.catalog, self.reach = DistinctCount(), Reach()
+        self.arms = ArmOutcomes()
         self._periods: dict[int, Traffic] = {}  # by first second, ascending
         self._seen_keys = self._saved_keys = np.zeros(0, np.uint64)
 
@@ -62,7 +67,7 @@ class Earnings:
         """Count records of the examples stream, including any that are not trained on."""
         records = concat_batches(batches)
         if (is_counter := count_only_mask(records)) is not None:
-            records = filter_rows(records, ~is_counter)
+            records = filter_rows(records, ~is_counter | counting_mode_mask(records, LABELED))
         hashes, has_request = hash_column(records, REQUEST)
         shown_us, is_timed = event_times(records, AFTER_ALL - 1)
         if not (is_usable := has_request & is_timed).any():
@@ -81,9 +86,12 @@ class Earnings:
     def _count_traffic(self, records: pa.RecordBatch, keys: U64, period: I64) -> list[Traffic]:
         """Return the traffic of each period. `keys` and `period` give each record's request and period."""
         position, propensity, greedy, randomly = (numeric_column(records, name) for name in _LOGGED)
-        is_impression = numeric_column(records, CORRECTS) != 1
+        is_correction = numeric_column(records, CORRECTS) == 1
+        is_late = count_only_mask(records)
+        is_impression = ~is_correction if is_late is None else ~(is_correction | is_late)
         clicks = numeric_column(records, self.spec.label)
-        clicks = np.where(np.isfinite(clicks) & (is_impression | self.spec.adds_late), clicks, 0)
+        has_clicks = is_impression | (is_correction & self.spec.adds_late)
+        clicks = np.where(np.isfinite(clicks) & has_clicks, clicks, 0)
         self.reach.update(records, is_impression, clicks, self.spec)
         is_first = self._first_impression_mask(keys, position, is_impression)
         is_ranked = is_first & (randomly != 1)
@@ -102,16 +110,26 @@ class Earnings:
             rows = np.flatnonzero(weights)
             cells = period[rows] * sums[0].size + (part * SHAPE[1] + kind) * GROUPS + column[rows]
             sums += np.bincount(cells, weights[rows], sums.size).reshape(sums.shape)
+        labels: list[dict[str, F64]] = [{} for _ in sums]
+        if self.spec.labels or AB_ARM in records.schema.names:
+            realized = realized_labels(
+                records, self.spec.summed_labels, is_impression, is_correction
+            )
+            self.arms.update(records, is_first, realized)
+            for label in self.spec.labels:
+                pairs = [np.bincount(period, is_first), np.bincount(period, realized[label.name])]
+                for by_name, pair in zip(labels, np.stack(pairs, axis=1), strict=True):
+                    by_name[label.name] = pair
         if not self.spec.names_items or ITEM not in records.schema.names:
-            return [Traffic(totals) for totals in sums]
+            return [Traffic(totals, labels=labels[at]) for at, totals in enumerate(sums)]
         items = column_fids(np.uint64(0), to_identifiers(records[ITEM])[0])
         self.catalog.add(items)
         is_ranked &= records[ITEM].is_valid().to_numpy(zero_copy_only=False)
         items, period = items[is_ranked], period[is_ranked]
         firsts = [items[period == number] for number in range(len(sums))]
         return [
-            combine_traffic([Traffic(totals, own, np.ones(len(own)))], _MOST_ITEMS)
-            for totals, own in zip(sums, firsts, strict=True)
+            combine_traffic([Traffic(totals, own, np.ones(len(own)), by_name)], _MOST_ITEMS)
+            for totals, own, by_name in zip(sums, firsts, labels, strict=True)
         ]
 
     def _first_impression_mask(self, keys: U64, position: F64, is_impression: Bool) -> Bool:
@@ -158,16 +176,23 @@ class Earnings:
         complete: Leave out the periods that may still get clicks, unless they have most of the requests.
             Otherwise, a young loop would be judged by its cold start.
         """
+        return self._settled_periods(self.spec.pending_s if complete else 0.0)
+
+    def _settled_periods(self, pending_s: float) -> list[tuple[int, Traffic]]:
         found = list(self._periods.items())
-        if not complete or not self.spec.pending_s:
+        if not pending_s:
             return found
-        ended = sum(start <= found[-1][0] - self.spec.pending_s for start, _ in found[1:])
+        ended = sum(start <= found[-1][0] - pending_s for start, _ in found[1:])
         requests = [period.requests for _, period in found]
         return found[:ended] if sum(requests[:ended]) > sum(requests[ended:]) else found
 
     def recent(self, *, complete: bool = False, clicks: float = -np.inf) -> Traffic:
         """Return the traffic of the latest periods, going back until it has this many clicks."""
-        periods, requests, found = self.periods(complete=complete), 0, []
+        return self._latest_traffic(self.periods(complete=complete), clicks)
+
+    @staticmethod
+    def _latest_traffic(periods: list[tuple[int, Traffic]], clicks: float = -np.inf) -> Traffic:
+        requests, found = 0, []
         for start, period in reversed(periods):
             if requests >= _RECENT_REQUESTS and clicks <= 0 and start < periods[-1][0] - _RECENT_S:
                 break
@@ -191,13 +216,29 @@ class Earnings:
             if total.ranked_requests < total.requests:
                 names = (f"{prefix}_lift{end}" for end in ("", "_low", "_high"))
                 found.update(zip(names, clicked.lift or (None,) * 3, strict=True))
-        found |= self.reach.metrics()
+        found |= self.reach.metrics() | self._value_metrics()
         return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
+
+    def _value_metrics(self) -> dict[str, float | None]:
+        """Return the value per request, if the job has one. Each label leaves out the requests that still await it."""
+        values: dict[str, float] = defaultdict(float)
+        for label in self.spec.labels:
+            if label.weight:
+                periods = self._settled_periods(label.pending_s)
+                for prefix, counted in (
+                    ("loop", combine_traffic(period for _, period in periods)),
+                    ("loop_recent", self._latest_traffic(periods)),
+                ):
+                    values[f"{prefix}_value_per_request"] += label.weight * counted.per_request(
+                        label.name
+                    )
+        return {name: None if np.isnan(value) else value for name, value in values.items()}
 
     def merge(self, other: Earnings) -> None:
         self._add_periods(other._periods.items())
         self.catalog = self.catalog.union(other.catalog)
         self.reach.merge(other.reach)
+        self.arms.add_state(other.arms.to_dict())
         self._seen_keys = self._saved_keys = np.append(self._saved_keys, other._saved_keys)[
             -_REMEMBERED:
         ]
@@ -205,11 +246,21 @@ class Earnings:
     def to_dict(self) -> dict[str, Any]:
         """Return the entries that the state of ProgressiveMetrics has for a closed loop."""
         periods = {
-            str(at): [part.tobytes() for part in period] for at, period in self._periods.items()
+            str(at): [part.tobytes() for part in period[:3]] for at, period in self._periods.items()
         }
         own = {"label": self.spec.label, "catalog": self.catalog.to_bytes(), "periods": periods}
-        reach = {"reach": self.reach.to_dict()} if self.reach else {}
-        return {"earnings": {**own, **reach}, "latest_requests": self._saved_keys.tobytes()}
+        labels = {
+            str(at): {name: pair.tobytes() for name, pair in period.labels.items()}
+            for at, period in self._periods.items()
+            if period.labels
+        }
+        more = {
+            "reach": self.reach and self.reach.to_dict(),
+            "labels": labels,
+            "arms": self.arms.to_dict(),
+        }
+        more = {name: state for name, state in more.items() if state}
+        return {"earnings": {**own, **more}, "latest_requests": self._saved_keys.tobytes()}
 
     def reset_after(self, state: Mapping[str, Any]) -> None:
         """Remember the latest requests of a saved state, so that they are not counted again."""
@@ -224,9 +275,14 @@ class Earnings:
         )
         for start, (sums, items, firsts) in state["earnings"]["periods"].items():
             ids = np.frombuffer(items, np.uint64)
+            labels = state["earnings"].get("labels", {}).get(start, {})
             self._periods[int(start)] = Traffic(
-                np.frombuffer(sums).reshape(SHAPE), ids, np.frombuffer(firsts).reshape(ids.shape)
+                np.frombuffer(sums).reshape(SHAPE),
+                ids,
+                np.frombuffer(firsts).reshape(ids.shape),
+                {name: np.frombuffer(pair).reshape(2) for name, pair in labels.items()},
             )
         self._periods = dict(sorted(self._periods.items()))
+        self.arms.add_state(state["earnings"].get("arms", {}))
         if "reach" in state["earnings"]:
             self.reach.load(state["earnings"]["reach"])

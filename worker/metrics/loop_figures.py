@@ -16,6 +16,7 @@ def format_loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, 
     """Format a closed loop's metrics as (name, value, note). Other jobs have none."""
     found = []
     for name, style in (
+        ("value_per_request", ",.4g"),
         ("clicks_per_request", "#.3g"),
         ("top_item_share", ".0%"),
         ("effective_items", ",.1f"),

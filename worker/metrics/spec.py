@@ -8,6 +8,24 @@ from trilith.base.section import Duration, Text, key, section
 from trilith.worker.errors import MetricsError
 
 
+class LoopLabel(NamedTuple):
+    """A label whose realized values a closed loop sums.
+
+    weight, conditions: As in ValueFormula. least, most: The range of valid values.
+    pending_s, adds_late: As in LoopSpec.
+    """
+
+    name: str
+    column: str
+    weight: float = 1.0
+    conditions: tuple[int, ...] = ()
+    positive_if: str | None = None
+    least: float = -1e15
+    most: float = 1e15
+    pending_s: float = 0.0
+    adds_late: bool = True
+
+
 class LoopSpec(NamedTuple):
     """The settings for measuring what a closed loop earns (worker.metrics.earnings).
 
@@ -19,6 +37,7 @@ class LoopSpec(NamedTuple):
     item_ttl_s: How long a recommended item stays in the catalog without an event, or None for ever.
     starts_from_log: Whether the job first trains on past events, whose items are not new.
     unlogged: The attributes that only the impressions of other models have, because a feed logs none.
+    labels: The labels of a job that has several. All weights are 0 unless it sets a value.
     """
 
     label: str
@@ -29,6 +48,17 @@ class LoopSpec(NamedTuple):
     item_ttl_s: float | None = None
     starts_from_log: bool = False
     unlogged: tuple[str, ...] = ()
+    labels: tuple[LoopLabel, ...] = ()
+
+    @property
+    def summed_labels(self) -> tuple[LoopLabel, ...]:
+        return self.labels or (LoopLabel(self.label, self.label, adds_late=self.adds_late),)
+
+    @property
+    def value_weights(self) -> dict[str, float]:
+        """The weights by which A/B tests are judged. Without a value, only the first label counts."""
+        weights = {label.name: label.weight for label in self.labels if label.weight}
+        return weights or {self.summed_labels[0].name: 1.0}
 
 
 @section

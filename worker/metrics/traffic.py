@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from trilith.base.arrays import F64, U64
 
@@ -41,11 +41,18 @@ class Traffic(NamedTuple):
 
     sums: float64[SHAPE], with the counts in sums[0] and their clicks in sums[1].
     items, firsts: The IDs of the items that the policy ranked first, and how often. Rare items may be missing.
+    labels: If the job has several labels, the requests for which each was counted and its sum, as float64[2].
     """
 
     sums: F64 = np.zeros(SHAPE)
     items: U64 = np.zeros(0, np.uint64)
     firsts: F64 = np.zeros(0)
+    labels: Mapping[str, F64] = {}
+
+    def per_request(self, label: str) -> float:
+        """Return a label's sum per request, or NaN without requests."""
+        requests, total = self.labels.get(label, (0, 0))
+        return float(total / requests) if requests else math.nan
 
     @property
     def requests(self) -> int:
@@ -94,8 +101,11 @@ class Traffic(NamedTuple):
 
 def combine_traffic(parts: Iterable[Traffic], most_items: int | None = None) -> Traffic:
     """Add up traffic, and keep the counts of the `most_items` most frequent items."""
-    sums, items, firsts = zip(Traffic(), *parts, strict=True)
+    sums, items, firsts, labels = zip(Traffic(), *parts, strict=True)
+    totals: dict[str, F64] = {}
+    for part in labels:
+        totals |= {name: totals.get(name, 0.0) + pair for name, pair in part.items()}
     distinct, codes = np.unique(np.concatenate(items), return_inverse=True)
     counts = np.bincount(codes, np.concatenate(firsts)).astype(np.float64)
     kept = np.argsort(-counts, kind="stable")[:most_items]
-    return Traffic(np.sum(sums, axis=0), distinct[kept], counts[kept])
+    return Traffic(np.sum(sums, axis=0), distinct[kept], counts[kept], totals)

@@ -169,6 +169,8 @@ class PublishingGuard:
             for replica in job.members.replica_heartbeats(HEARD_WITHIN_S)
             for model in replica.models.models
             if replica.status.ready and model.name in (job.plan.name, replica.models.live)
+            # A model that only has another value shares the embeddings of the job's own.
+            if model.name in wanted or not self._coordinator.models.is_trained_here(model.name)
         ]
         return at.epoch if at is not None and obeyed and all(obeyed) else 0
 

@@ -11,7 +11,7 @@ from trilith.base.errors import JobBusyError, SpecError
 from trilith.base.redaction import redact_url
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.model_choice import check_multi_model_support
-from trilith.cluster.coordinator.model_scores import model_scores
+from trilith.cluster.coordinator.model_scores import model_scores, model_values
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
 from trilith.serving.predict.inputs import input_fields
@@ -34,6 +34,7 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
     choice = coordinator.models
     reports = _replica_reports(coordinator)
     scores = model_scores(coordinator) if scored else {}
+    values = model_values(coordinator) if scored else {}
     found = []
     for name in sorted(choice.names, key=lambda name: name != choice.live_model):
         statuses = [model for report in reports for model in report.models if model.name == name]
@@ -55,8 +56,9 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
                 answers=sum(status.answers for status in statuses),
                 fault=next((fault for fault in faults if fault is not None), None),
                 score=scores.get(name),
+                value=values.get(name),
                 trainer=_own_trainer_status(coordinator)
-                if name == coordinator.plan.name
+                if choice.is_trained_here(name)
                 else choice.trainers.trainer_of(name),
             )
         )
@@ -98,9 +100,13 @@ def add_model(
             f"a model named {model.name} is already served; rename the other job (`job:` in its file), "
             "or remove that model first"
         )
-    if job.plan.store is not None and model.store == job.plan.store.url:
+    has_other_value = (
+        model.shares_replica and model.features.value != job.plan.examples.features.value
+    )
+    if job.plan.store is not None and model.store == job.plan.store.url and not has_other_value:
         raise SpecError(
-            f"store {redact_url(model.store)} belongs to this job; give the other job a separate store"
+            f"store {redact_url(model.store)} belongs to this job; give the other job a separate store, "
+            "or another value"
         )
     _check_request_columns(coordinator, model, new_columns=new_columns)
 

@@ -32,6 +32,10 @@
      worst: samples that share a point show their maximum instead of their mean. */
   const CARDS = [
     {
+      title: "Value per request", kind: "number", lines: [["value_per_request", "value per request", 0]],
+      note: ({metrics}) => `recently; ${shown(metrics.loop_value_per_request, "number")} overall`,
+    },
+    {
       title: "Clicks per request", kind: "number", from_zero: true, lines: [["clicks_per_request", "clicks per request", 2]],
       note: ({metrics}) => `recently; ${shown(metrics.loop_clicks_per_request, "number")} over all ${plural(metrics.loop_requests, "request")}`,
     },

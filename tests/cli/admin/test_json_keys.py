@@ -38,7 +38,7 @@ from trilith.ps.status import (
 KEYS: dict[type, str] = {
     JobStatus: "job model version pid host started_us now_us state paused generation epoch examples "
     "examples_per_s event_ts_us metrics quarantined skips shards replicas store models",
-    ServedModel: "name label share ready replicas behind_s age_s answers fault score trainer",
+    ServedModel: "name label share ready replicas behind_s age_s answers fault score trainer value",
     Trainer: "job store state host pid silent_s ended_us",
     ShardStatus: "shard generation epoch event_ts_us positions rows allocated_bytes pushes_applied "
     "pushes_repeated standby_epoch",

@@ -115,7 +115,11 @@ def make_holds(job, held=None, other=None):
     )
     job.store.require_store = lambda _: store
     followed = (
-        {"other": SimpleNamespace(name="other", store="url", specs=job.layout.specs)}
+        {
+            "other": SimpleNamespace(
+                name="other", store="url", specs=job.layout.specs, shares_replica=False
+            )
+        }
         if other
         else {}
     )

@@ -238,7 +238,7 @@ def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location
     choice = SimpleNamespace(
         names=["job", "unread", "other"],
         live_model="job",
-        followed_model={"other": SimpleNamespace(store=location.url)}.get,
+        followed_model={"other": SimpleNamespace(store=location.url, shares_replica=False)}.get,
     )
     scores = model_scores.model_scores(SimpleNamespace(models=choice, job=job))
     assert {name: score.difference for name, score in scores.items()} == pytest.approx(
@@ -307,7 +307,9 @@ def test_challenger_needs_its_own_store_and_no_new_required_columns(
         names=["job", "served"],
         followed_model={"served": SimpleNamespace(features={"served": False})}.get,
     )
-    choice.read.return_value = SimpleNamespace(name="new", store=store, features=columns)
+    choice.read.return_value = SimpleNamespace(
+        name="new", store=store, features=columns, shares_replica=False
+    )
     coordinator = SimpleNamespace(job=job, plan=job.plan, models=choice)
     with pytest.raises(SpecError, match=why) if why else nullcontext():
         models.add_model(coordinator, None, 0.0, new_columns=new_columns)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import IncompatibleModelError, NoCheckpointError, NoStoreError, SpecError
 from trilith.base.redaction import redact_url
@@ -13,6 +13,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.opening.base import read_base_model_source
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.job.opening.runtime import resolve_store_section
+from trilith.job.recipe.definition import model_definition
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.job_file import parse_job
@@ -36,13 +37,17 @@ logger = logging.getLogger(__name__)
 
 
 def describe_followed_model(
-    source: ModelSource, build_spec: Callable[..., ModelSpec], host: LoadedJob | None = None
+    source: ModelSource,
+    build_spec: Callable[..., ModelSpec],
+    host: LoadedJob | None = None,
+    host_store: str | None = None,
 ) -> FollowedModel:
     """Describe another job's newest checkpoint, so that the job `host` can serve it as a challenger.
 
     The challenger's job file is untrusted, and must not read the host's secrets or run arbitrary code. Its
     environment variables count as unset, and its computed columns are rejected. Its modules and encoders must
-    be listed by the host, and load from the host's folder.
+    be listed by the host, and load from the host's folder. A job file with the store `host_store` describes
+    the host's own model with another value.
 
     Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
@@ -65,6 +70,15 @@ def describe_followed_model(
             )
     if store is None:
         raise NoStoreError(f"serving model {job.name}")
+    if host is not None and store.url == host_store:
+        keys, host_keys = _serving_keys(job), _serving_keys(host)
+        if changed := [key for key in keys | host_keys if keys.get(key) != host_keys.get(key)]:
+            raise SpecError(
+                f"store {redact_url(store.url)} belongs to this job, from which {job.name} differs in "
+                f"{', '.join(changed)}; change only its name and its value, or give it a separate store"
+            )
+        model = spec.examples.features, spec.make_model, spec.shards
+        return FollowedModel(job.name, store.url, *model, source.added, shares_replica=True)
     url, location = store.url, open_location(store.url)
     manifest = CheckpointCatalog(location).newest_intact()
     if manifest is None or not manifest.has_trained_model:
@@ -94,6 +108,16 @@ def describe_followed_model(
         specs=tuple(replace(shard, model=manifest.model) for shard in specs),
         added=source.added,
     )
+
+
+def _serving_keys(job: LoadedJob) -> dict[str, Any]:
+    """Return the keys of a job that decide how its model responds, except the value."""
+    keys = model_definition(job)
+    selection = (keys.get("serve", {}).get("recommend") or {}).get("selection")
+    keys["serve.recommend.selection"] = selection
+    return {
+        key: keys[key] for key in keys if key not in ("job", "serve", "source", "train", "guard")
+    }
 
 
 def _imported_code_names(job: LoadedJob) -> tuple[str, ...]:

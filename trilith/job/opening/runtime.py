@@ -128,6 +128,7 @@ def resolve_serve_section(
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
                 "choose a lower one, or 0 for any free ones",
             )
+    _check_split_columns(job, errors)
     reached = resolve_tls_and_tokens(job, errors, "serve", serve)
     with errors.located_at("serve"):
         found = replace(
@@ -147,6 +148,21 @@ def resolve_serve_section(
         )
     _check_impressions(job, errors)
     return found
+
+
+def _check_split_columns(job: LoadedJob, errors: ErrorLocations) -> None:
+    """Raise JobFileError unless serve.split_by names only columns with IDs that requests carry."""
+    settings = job.settings
+    for column in settings.serve.split_columns:
+        features = (section.to_feature() for section in settings.features)
+        ids = {f.columns[0] for f in features if f.kind == "categorical" and not f.attribute_of}
+        allowed = sorted(ids.difference(settings.computed or ()))
+        if column not in allowed:
+            errors.reject(
+                ("serve", "split_by"),
+                f"found {column}, which is not the column of a categorical feature that requests "
+                f"carry{did_you_mean(column, allowed)}; allowed: {', '.join(allowed) or 'none'}",
+            )
 
 
 def impression_settings(job: LoadedJob) -> ImpressionSettings | None:

@@ -6,12 +6,15 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import SCORE
 from trilith.job.opening.feedback import reads_joined_examples
+from trilith.job.opening.join import resolve_join_spec
 from trilith.job.opening.runtime import impression_settings
-from trilith.job.recipe.examples import draws_negatives
+from trilith.job.recipe.examples import draws_negatives, resolve_value
 from trilith.job.schema.columns import position_column, used_columns
+from trilith.job.schema.document import ErrorLocations
 from trilith.job.tasks import task_of
+from trilith.job.tasks.labels import model_heads
 from trilith.model.assembly.served_scores import ServedScores
-from trilith.worker.metrics.spec import LoopSpec
+from trilith.worker.metrics.spec import LoopLabel, LoopSpec
 
 if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
@@ -56,12 +59,7 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
         label.column for label in (settings.label, *(settings.labels or ())) if label is not None
     ]
     name = next(name for name in (*trained, *join.labels) if name in join.labels)
-    label, first_s, pending_s = join.labels[name], join.first_window or 0.0, 0.0
-    adds_late = label.value in ("occurred", "ignored", "first")
-    if join.policy == "fake_negatives":
-        pending_s = label.window
-    elif join.policy == "two_windows" and label.window > first_s and adds_late:
-        pending_s = max(label.window for label in join.labels.values()) - first_s
+    pending_s, adds_late = _late_arrival(job, name)
     names_items = logged is None or logged.item is not None
     logs_all = logged is not None and logged.top is None
     ttls = (
@@ -72,5 +70,45 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
     from_log = settings.stages is not None and not settings.stages.catalog
     unlogged = () if logged is None else task_of(job).unlogged_features()
     return LoopSpec(
-        name, pending_s, adds_late, names_items, logs_all, next(ttls, None), from_log, unlogged
+        name,
+        pending_s,
+        adds_late,
+        names_items,
+        logs_all,
+        next(ttls, None),
+        from_log,
+        unlogged,
+        _loop_labels(job),
     )
+
+
+def _loop_labels(job: LoadedJob) -> tuple[LoopLabel, ...]:
+    value, sections = resolve_value(job), job.settings.labels or ()
+    return tuple(
+        LoopLabel(
+            head.name,
+            sections[at].column,
+            0.0 if value is None else value.weights[at],
+            head.conditions,
+            sections[at].positive_if,
+            -head.loss.largest_label if head.loss.link == "identity" else 0.0,
+            head.loss.largest_label,
+            *_late_arrival(job, sections[at].column),
+        )
+        for at, head in enumerate(model_heads(job))
+    )
+
+
+def _late_arrival(job: LoadedJob, column: str) -> tuple[float, bool]:
+    """Return `pending_s` and `adds_late` of a label (see LoopSpec)."""
+    join = resolve_join_spec(job, ErrorLocations(job.document))
+    if join is None or column not in (names := [label.name for label in join.labels]):
+        return 0.0, False
+    number, written_us = names.index(column), join.write_delay_us or 0
+    label, final_us = join.labels[number], join.deferred_delays_us.get(number, written_us)
+    adds_late = label.keep in ("occurred", "first")
+    if join.policy == "fake_negatives":
+        final_us = label.window_us
+    elif join.policy == "two_windows" and label.window_us > written_us and adds_late:
+        final_us = join.longest_window_us
+    return (final_us - written_us) / 1e6, adds_late

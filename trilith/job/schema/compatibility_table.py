@@ -198,6 +198,10 @@ REJECTED = {
     "negatives.draw, explode.positive_in|positive_at|label_after": {
         "own label column": "negatives.draw or explode gives the column label; leave label out",
     },
+    "labels.*.given": {
+        "join.policy: fake_negatives|two_windows": "a follow-up example does not show whether a label's condition "
+        "was met; use the policy wait or drop",
+    },
     "two known_at": {"label delay": "labels are trained together; give them one known_at column"},
     "no timestamps": {
         "stages, label delay, features.*.kind: hour_of_day|day_of_week, "

@@ -1,4 +1,4 @@
-"""The names of the columns that servers with selection rules log with each impression."""
+"""The names of the columns that servers log with each impression for selection rules and A/B tests."""
 
 # String: the candidate source to which the item is credited, such as "popular" or "trial".
 SOURCE = "@source"
@@ -7,3 +7,5 @@ SOURCE = "@source"
 WAIT = "@wait_s"
 # Integer: the number of items in the server's catalog.
 CATALOG = "@catalog_items"
+# Any model logs these if an A/B test assigned the request: its arm, and a random group of its user or request ID.
+AB_ARM, AB_GROUP = "ab_arm", "ab_group"

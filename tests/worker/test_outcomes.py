@@ -1,0 +1,98 @@
+"""A closed loop reports its realized value, and compares it between the models of an A/B test."""
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from tests.worker.test_earnings import START
+from tests.worker.test_served import plan_of
+from trilith.cluster.status_page.metrics import _closed_loop_metrics
+from trilith.job.errors import JobFileError
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.serving.requests import compact_request, row_wise_request
+from trilith.serving.server.traffic_split import TrafficSplit, split_key
+from trilith.worker.metrics.earnings import Earnings
+from trilith.worker.metrics.loop_figures import format_loop_metrics
+from trilith.worker.metrics.outcomes import ArmOutcomes
+from trilith.worker.metrics.spec import LoopSpec
+
+LABELS = [{"column": "click"}, {"column": "buy", "loss": "poisson", "given": "click"}]
+
+
+def test_value_counts_late_labels_once_and_follows_new_weights(tmp_path):
+    def earnings_for(**value):
+        keys = {"label": None, "labels": LABELS, "model": {"kind": "deepfm"}}
+        return Earnings(plan_of(tmp_path, serve={"value": value}, **keys).train.metrics.loop)
+
+    rows = [
+        (0, 1, 3, "not", None),
+        (1, 0, 9, "not", None),  # its condition is not met
+        (2, 1, -9, "not", None),  # invalid
+        (3, 1, None, "not", None),
+        (3, 1, 5, "acted", None),
+        (3, 1, 5, "labeled", "like"),
+        (3, 1, 5, "labeled", "buy"),
+    ]
+    names = "request_id", "click", "buy", "tally", "tally_label"
+    log = pa.RecordBatch.from_pylist(
+        [dict(zip(names, row, strict=True), event_ts_us=START) for row in rows]
+    )
+    merged = Earnings(LoopSpec("click"))  # workers' states are merged without the job's labels
+    for part in (log.slice(0, 4), log.slice(4)):
+        worker = earnings_for(click=1)
+        worker.update([part])
+        merged.merge(worker)
+    restarted = earnings_for(click=-1, buy=10)
+    restarted.load(merged.to_dict())
+    metrics = restarted.metrics()
+    assert (metrics["loop_requests"], metrics["loop_clicks"]) == (4, 3)
+    assert format_loop_metrics(metrics)[0] == (
+        "value per request",
+        "19.25",
+        "recently; 19.25 overall",
+    )
+    gauges = {metric.name: metric.samples for metric in _closed_loop_metrics(metrics)}
+    assert [sample.value for sample in gauges["trilith_loop_value_per_request"]] == [19.25] * 2
+
+
+def test_the_interval_covers_the_gain_despite_returning_users_and_a_growing_share():
+    """Users differ far more than their requests do, and everyone earns 5 more once the share has grown."""
+    rng, errors, margins = np.random.default_rng(0), [], []
+    for trial in range(200):
+        arms, habits = ArmOutcomes(), rng.normal(size=400)
+        for version, share in enumerate((0.2, 0.6)):
+            split = TrafficSplit("old", {"new": share}, version)
+            logged = [
+                split.logged_assignment(f"{trial} {user}", b"", "predict") for user in range(400)
+            ]
+            values = habits + 5 * version + [row["ab_arm"].endswith("new") for row in logged]
+            users = rng.integers(0, 400, 4_000)
+            arms.update(
+                pa.RecordBatch.from_pylist(logged).take(users), users >= 0, {"buy": values[users]}
+            )
+        _, _, difference, margin = arms.compare("new", "old", {"buy": 1}, range(2))
+        errors.append(difference - 1)
+        margins.append(margin)
+    assert 0.9 <= np.mean(np.abs(errors) < margins) < 1
+    assert np.mean(margins) == pytest.approx(2.09 * np.std(errors), rel=0.2)
+    assert arms.compare("new", "old", {"buy": 1}, range(2, 3)) is None
+
+
+@pytest.mark.parametrize("build", [row_wise_request, compact_request])
+@pytest.mark.parametrize(
+    ("ids", "key"),
+    [
+        *(({"user": user, "visitor": "v"}, "0") for user in (0, "0", 0.0)),
+        ({"user": "undefined", "visitor": "v"}, "v"),
+        ({}, "r1"),
+    ],
+)
+def test_a_user_has_one_key_in_every_form_of_request(build, ids, key):
+    for request in (build(ids, [{"item": 1}] * 20), build({}, [ids | {"item": 1}] * 20)):
+        request.request_id = "r1"
+        assert split_key(request, ["user", "visitor"], USUAL_MISSING) == key
+
+
+def test_traffic_cannot_be_split_by_an_unknown_column(tmp_path):
+    with pytest.raises(JobFileError, match="found user, which is not the column"):
+        plan_of(tmp_path, serve={"split_by": "user"})

@@ -1,0 +1,148 @@
+"""Read the realized labels of a closed loop, and compare them between the models of an A/B test."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.ingest.stream.events import final_label_mask
+from trilith.model.columns.arrow import dictionary_encode, to_simplest_type
+from trilith.model.columns.values import as_strings
+from trilith.model.labeling.labels import binary_labels
+from trilith.model.recommender.logged import AB_ARM, AB_GROUP
+from trilith.worker.metrics.jackknife import leave_one_out_sums, student_t_quantile
+from trilith.worker.metrics.reach import numeric_column
+from trilith.worker.metrics.traffic import GROUPS
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import F64, Bool
+    from trilith.worker.metrics.spec import LoopLabel
+
+# Every change of the served models or their shares starts new arms. The oldest are dropped.
+_MOST_ARMS = 128
+# An interval needs requests in most groups of both models, and some value in this many.
+_LEAST_GROUPS, _LEAST_EARNING_GROUPS = 15, 5
+
+
+def realized_labels(
+    records: pa.RecordBatch, labels: Sequence[LoopLabel], is_example: Bool, is_correction: Bool
+) -> dict[str, F64]:
+    """Return what each record adds to each label: 0 if it is missing or invalid, or if its condition is not met."""
+    columns, realized = [], {}
+    for label in labels:
+        if label.positive_if is not None and label.column in records.schema.names:
+            numbers = binary_labels(records[label.column], label.positive_if)[0]
+        else:
+            numbers = numeric_column(records, label.column)
+        columns.append(np.where((numbers >= label.least) & (numbers <= label.most), numbers, 0))
+    for label, numbers in zip(labels, columns, strict=True):
+        counts = (
+            is_example | (is_correction & label.adds_late) | final_label_mask(records, label.column)
+        )
+        for condition in label.conditions:
+            counts &= columns[condition] == 1
+        realized[label.name] = numbers * counts
+    return realized
+
+
+class ArmOutcomes:
+    """The requests and label sums of each arm of the A/B tests, by random group. Not thread-safe.
+
+    An arm is "VERSION/METHOD/MODEL" (serving.server.traffic_split). Models are compared only within one version
+    of the split and one method, so that a change of shares cannot turn a trend over time into a difference. All
+    requests of a user are in one group if traffic is split by user, so the interval covers their correlation.
+    """
+
+    def __init__(self) -> None:
+        # float64[GROUPS, 2] by arm and label: the requests, and the label's sum.
+        self._sums: dict[str, dict[str, F64]] = {}
+
+    def update(self, records: pa.RecordBatch, is_first: Bool, realized: Mapping[str, F64]) -> None:
+        """Count the records that the traffic split assigned. `is_first` marks one record of each request."""
+        if AB_ARM not in records.schema.names:
+            return
+        arms, codes = dictionary_encode(
+            as_strings(to_simplest_type(records[AB_ARM]))[0].fill_null("")
+        )
+        groups = numeric_column(records, AB_GROUP)
+        for code, arm in enumerate(map(str, arms.to_pylist())):
+            if _split_version(arm) < 0:
+                continue
+            rows = np.flatnonzero((codes == code) & np.isfinite(groups))
+            group = groups[rows].astype(int) % GROUPS
+            for label, numbers in realized.items():
+                sums = [np.bincount(group, column[rows], GROUPS) for column in (is_first, numbers)]
+                self._add(arm, label, np.stack(sums, axis=1))
+
+    def compare(
+        self, model: str, live: str, weights: Mapping[str, float], versions: range
+    ) -> tuple[int, float, float, float | None] | None:
+        """Return a model's requests, its value per request, the difference from `live`, and its 95% margin.
+
+        The versions get Mantel-Haenszel weights, and the margin is a jackknife over the groups. Returns None
+        if the two models have never shared the traffic.
+        """
+        pairs = []
+        for arm in self._sums:
+            *stratum, name = arm.split("/", 2)
+            if name == model and _split_version(arm) in versions:
+                pairs.append(
+                    [self._values(key, weights) for key in (arm, "/".join([*stratum, live]))]
+                )
+        pairs = [pair for pair in pairs if pair[0][:, 0].any() and pair[1][:, 0].any()]
+        if not pairs:
+            return None
+        sums = np.transpose(pairs, (2, 0, 1, 3))  # by group, version and model
+        requests, values = np.moveaxis(leave_one_out_sums(sums), -1, 0)
+        shares = (requests.prod(axis=2) / np.maximum(requests.sum(axis=2), 1))[:, :, None]
+        means = (shares * values / np.maximum(requests, 1)).sum(axis=1) / np.maximum(
+            shares.sum(axis=1), 0.5
+        )
+        differences = means[:, 0] - means[:, 1]
+        margin = None
+        if (
+            np.count_nonzero(sums.sum(axis=1), axis=0) >= [_LEAST_GROUPS, _LEAST_EARNING_GROUPS]
+        ).all():
+            error = float(np.sqrt((GROUPS - 1) * differences[1:].var()))
+            margin = student_t_quantile(0.95, GROUPS - 1) * error
+        return int(requests[0, :, 0].sum()), float(means[0, 0]), float(differences[0]), margin
+
+    def to_dict(self) -> dict[str, Any]:
+        return {
+            arm: {label: sums.tobytes() for label, sums in labels.items()}
+            for arm, labels in self._sums.items()
+        }
+
+    def add_state(self, state: Mapping[str, Any]) -> None:
+        """Add a result of to_dict(). Raises TypeError or ValueError."""
+        for arm, labels in state.items():
+            for label, sums in labels.items():
+                self._add(arm, label, np.frombuffer(sums).reshape(GROUPS, 2))
+
+    def _add(self, arm: str, label: str, sums: F64) -> None:
+        labels = self._sums.setdefault(arm, {})
+        labels[label] = labels.get(label, 0.0) + sums
+        if len(self._sums) > _MOST_ARMS:
+            del self._sums[min(self._sums, key=_split_version)]
+
+    def _values(self, arm: str, weights: Mapping[str, float]) -> F64:
+        """Return an arm's requests and value by group, or zeros if it lacks a label."""
+        labels = self._sums.get(arm, {})
+        if not weights.keys() <= labels.keys():
+            return np.zeros((GROUPS, 2))
+        # A label that was added during the test has fewer requests than the others.
+        sums = np.array([labels[label] for label in weights])
+        requests = sums[:, :, 0].min(axis=0)
+        rates = np.array([*weights.values()]) @ (sums[:, :, 1] / np.maximum(sums[:, :, 0], 1))
+        return np.stack([requests, requests * rates], axis=1)
+
+
+def _split_version(arm: str) -> int:
+    """Return the version of an arm's traffic split, or -1 if the string is no arm."""
+    version = arm[:18].partition("/")[0]
+    return int(version) if version.isdecimal() else -1
