@@ -157,7 +157,7 @@ def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric
         ("clicks_per_request", "Clicks per request of the closed loop."),
         ("top_item_share", "Share of the most frequent item in the first position."),
         ("effective_items", "Effective number of items in the first position."),
-        ("lift", "Relative gain in clicks per request over random slates. 0 is no gain."),
+        ("lift", "Relative gain in value or clicks per request over random slates. 0 is no gain."),
         ("lift_low", "Lower end of the 95% interval of the lift."),
         ("lift_high", "Upper end of the 95% interval of the lift."),
     ):

@@ -4,7 +4,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.worker.test_earnings import START
+from tests.worker.test_earnings import START, N, earnings_of, log_of, slates
 from tests.worker.test_served import plan_of
 from trilith.cluster.status_page.metrics import _closed_loop_metrics
 from trilith.job.errors import JobFileError
@@ -12,9 +12,10 @@ from trilith.model.columns.missing import USUAL_MISSING
 from trilith.serving.requests import compact_request, row_wise_request
 from trilith.serving.server.traffic_split import TrafficSplit, split_key
 from trilith.worker.metrics.earnings import Earnings
+from trilith.worker.metrics.loop_diagnosis import assess_closed_loop
 from trilith.worker.metrics.loop_figures import format_loop_metrics
 from trilith.worker.metrics.outcomes import ArmOutcomes
-from trilith.worker.metrics.spec import LoopSpec
+from trilith.worker.metrics.spec import LoopLabel, LoopSpec
 
 LABELS = [{"column": "click"}, {"column": "buy", "loss": "poisson", "given": "click"}]
 
@@ -53,6 +54,19 @@ def test_value_counts_late_labels_once_and_follows_new_weights(tmp_path):
     )
     gauges = {metric.name: metric.samples for metric in _closed_loop_metrics(metrics)}
     assert [sample.value for sample in gauges["trilith_loop_value_per_request"]] == [19.25] * 2
+
+
+@pytest.mark.parametrize(("click", "buy", "lift"), [(1, 1, 1), (-2, 1, 5), (1, 0, -1)])
+def test_a_loop_that_trades_clicks_for_value_is_judged_by_value(click, buy, lift):
+    is_random = np.arange(N) % 2
+    log = log_of(
+        slates(7, 0.2), is_random[:, None], served_randomly=is_random, buy=4 - 3 * is_random
+    )
+    earnings = earnings_of(
+        log, labels=(LoopLabel("click", "click", click), LoopLabel("buy", "buy", buy))
+    )
+    assert earnings.metrics()["loop_lift"] == pytest.approx(lift)
+    assert assess_closed_loop(earnings)[0] == (lift > 0)
 
 
 def test_the_interval_covers_the_gain_despite_returning_users_and_a_growing_share():

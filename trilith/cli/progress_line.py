@@ -57,6 +57,8 @@ def progress_line(progress: RunProgress, width: int = formatting.LINE_COLUMNS) -
 
 def _quality_fields(progress: RunProgress) -> Iterator[str]:
     """Yield the model's metrics, starting with those that are closest to the job's purpose."""
+    if (value := progress.loop.get("loop_recent_value_per_request")) is not None:
+        yield f"value/request {value:,.4g}"
     if (clicks := progress.loop.get("loop_recent_clicks_per_request")) is not None:
         yield f"clicks/request {clicks:#.3g}"
     if (lift := progress.loop.get("loop_lift")) is not None:

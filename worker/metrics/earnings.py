@@ -20,7 +20,7 @@ from trilith.worker.metrics import traffic
 from trilith.worker.metrics.distinct import DistinctCount
 from trilith.worker.metrics.outcomes import ArmOutcomes, realized_labels
 from trilith.worker.metrics.reach import Reach, numeric_column
-from trilith.worker.metrics.traffic import GROUPS, SHAPE, Traffic, combine_traffic
+from trilith.worker.metrics.traffic import GROUPS, SHAPE, Lift, Traffic, combine_traffic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -38,6 +38,7 @@ _RECENT_REQUESTS, _RECENT_S = 1_000, 10
 _LEAST_PERIODS, _MOST_ITEMS = 24, 128
 # The impressions of a request may span two updates or a restart, so the latest request IDs are remembered.
 _REMEMBERED, _SAVED = 4_096, 32
+_LABEL_SHAPE = (2, traffic.EXPLORED, GROUPS)
 
 
 def loop_traffic_columns(spec: LoopSpec | None) -> tuple[str, ...]:
@@ -117,8 +118,10 @@ class Earnings:
             )
             self.arms.update(records, is_first, realized)
             for label in self.spec.labels:
-                pairs = [np.bincount(period, is_first), np.bincount(period, realized[label.name])]
-                for by_name, pair in zip(labels, np.stack(pairs, axis=1), strict=True):
+                counts = np.zeros((len(sums), *_LABEL_SHAPE))
+                for part, numbers in enumerate((is_first, realized[label.name])):
+                    np.add.at(counts[:, part], (period, arm, group), numbers)
+                for by_name, pair in zip(labels, counts, strict=True):
                     by_name[label.name] = pair
         if not self.spec.names_items or ITEM not in records.schema.names:
             return [Traffic(totals, labels=labels[at]) for at, totals in enumerate(sums)]
@@ -200,6 +203,16 @@ class Earnings:
             requests, clicks = requests + period.requests, clicks - period.clicks
         return combine_traffic(found)
 
+    def lift(self, *, is_recent: bool) -> Lift | None:
+        """Return the lift in value if the job ranks by it, because that may cost clicks, and else in clicks."""
+        pending_s = [label.pending_s for label in self.spec.labels if label.weight]
+        if not pending_s:
+            return (self.recent(complete=True) if is_recent else self.total()).lift
+        until_s = max(self._periods, default=0) - max(pending_s)
+        periods = [(start, period) for start, period in self._periods.items() if start <= until_s]
+        counted = self._latest_traffic(periods, -np.inf if is_recent else np.inf)
+        return counted.value_lift(self.spec.value_weights)
+
     def metrics(self) -> dict[str, float | None]:
         """Return the metrics of all traffic as loop_NAME, and those of recent traffic as loop_recent_NAME."""
         total, items = self.total(), float(round(self.catalog.estimate()))
@@ -215,7 +228,9 @@ class Earnings:
             )
             if total.ranked_requests < total.requests:
                 names = (f"{prefix}_lift{end}" for end in ("", "_low", "_high"))
-                found.update(zip(names, clicked.lift or (None,) * 3, strict=True))
+                found.update(
+                    zip(names, self.lift(is_recent=prefix != "loop") or (None,) * 3, strict=True)
+                )
         found |= self.reach.metrics() | self._value_metrics()
         return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
 
@@ -280,7 +295,7 @@ class Earnings:
                 np.frombuffer(sums).reshape(SHAPE),
                 ids,
                 np.frombuffer(firsts).reshape(ids.shape),
-                {name: np.frombuffer(pair).reshape(2) for name, pair in labels.items()},
+                {name: np.frombuffer(pair).reshape(_LABEL_SHAPE) for name, pair in labels.items()},
             )
         self._periods = dict(sorted(self._periods.items()))
         self.arms.add_state(state["earnings"].get("arms", {}))

@@ -79,7 +79,7 @@ def diagnose_closed_loop(earnings: Earnings | None) -> LoopProblem | None:
 
 def current_lift(earnings: Earnings) -> Lift | None:
     """Return the lift over all traffic, or that of recent traffic if their intervals do not overlap."""
-    total, recent = earnings.total().lift, earnings.recent(complete=True).lift
+    total, recent = earnings.lift(is_recent=False), earnings.lift(is_recent=True)
     has_changed = total and recent and (recent.high < total.low or recent.low > total.high)
     return recent if has_changed else total
 
@@ -112,6 +112,8 @@ def assess_closed_loop(earnings: Earnings) -> tuple[bool | None, str]:
     """Return whether a loop is good, and why. Only a measured lift makes it good."""
     recent, lift = earnings.recent(complete=True), current_lift(earnings)
     text = f"The loop earns {recent.clicks_per_request or 0:#.3g} clicks per request."
+    if (value := earnings.metrics().get("loop_recent_value_per_request")) is not None:
+        text = f"The loop earns a value of {value:,.4g} per request."
     if (problem := diagnose_closed_loop(earnings)) is not None:
         return False, f"{text} {problem}."
     if lift is None:

@@ -13,7 +13,7 @@ from trilith.model.labeling.labels import binary_labels
 from trilith.model.recommender.logged import AB_ARM, AB_GROUP
 from trilith.worker.metrics.jackknife import leave_one_out_sums, student_t_quantile
 from trilith.worker.metrics.reach import numeric_column
-from trilith.worker.metrics.traffic import GROUPS
+from trilith.worker.metrics.traffic import GROUPS, weighted_sums
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -59,7 +59,7 @@ class ArmOutcomes:
     """
 
     def __init__(self) -> None:
-        # float64[GROUPS, 2] by arm and label: the requests, and the label's sum.
+        # float64[2, GROUPS] by arm and label: the requests, and the label's sum.
         self._sums: dict[str, dict[str, F64]] = {}
 
     def update(self, records: pa.RecordBatch, is_first: Bool, realized: Mapping[str, F64]) -> None:
@@ -77,7 +77,7 @@ class ArmOutcomes:
             group = groups[rows].astype(int) % GROUPS
             for label, numbers in realized.items():
                 sums = [np.bincount(group, column[rows], GROUPS) for column in (is_first, numbers)]
-                self._add(arm, label, np.stack(sums, axis=1))
+                self._add(arm, label, np.stack(sums))
 
     def compare(
         self, model: str, live: str, weights: Mapping[str, float], versions: range
@@ -122,7 +122,7 @@ class ArmOutcomes:
         """Add a result of to_dict(). Raises TypeError or ValueError."""
         for arm, labels in state.items():
             for label, sums in labels.items():
-                self._add(arm, label, np.frombuffer(sums).reshape(GROUPS, 2))
+                self._add(arm, label, np.frombuffer(sums).reshape(2, GROUPS))
 
     def _add(self, arm: str, label: str, sums: F64) -> None:
         labels = self._sums.setdefault(arm, {})
@@ -135,11 +135,7 @@ class ArmOutcomes:
         labels = self._sums.get(arm, {})
         if not weights.keys() <= labels.keys():
             return np.zeros((GROUPS, 2))
-        # A label that was added during the test has fewer requests than the others.
-        sums = np.array([labels[label] for label in weights])
-        requests = sums[:, :, 0].min(axis=0)
-        rates = np.array([*weights.values()]) @ (sums[:, :, 1] / np.maximum(sums[:, :, 0], 1))
-        return np.stack([requests, requests * rates], axis=1)
+        return weighted_sums(labels, weights).T
 
 
 def _split_version(arm: str) -> int:

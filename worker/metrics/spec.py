@@ -89,6 +89,8 @@ class MetricsSpec:
     loop: LoopSpec | None = None
     # Whether equal rows are expected: a bandit without event times repeats its choices for returning visitors.
     expects_repeats: bool = False
+    # Whether recommendations are ranked by value, so that their hit rate on clicks does not judge them.
+    ranks_by_value: bool = False
 
     window_s: Duration | None = key(
         "Length of the event-time windows that get their own metrics. null: no windows.",
@@ -163,7 +165,8 @@ class MetricsSpec:
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as numbers, strings and lists, for from_dict()."""
         found = asdict(self)
-        del found["expects_repeats"]  # only the verdict reads it, from the job's own spec
+        # Only the verdict reads these, from the job's own spec.
+        del found["expects_repeats"], found["ranks_by_value"]
         # Leave out defaults that older releases do not know.
         for name, default in (
             *(("of_numbers", False), ("heads", ()), ("shown", None)),

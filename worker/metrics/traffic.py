@@ -29,7 +29,7 @@ _LEAST_REQUESTS = 40
 
 
 class Lift(NamedTuple):
-    """The policy's relative gain in clicks per request over random slates, with its 95% interval."""
+    """The policy's relative gain in clicks or value per request over random slates, with its 95% interval."""
 
     value: float
     low: float
@@ -41,7 +41,7 @@ class Traffic(NamedTuple):
 
     sums: float64[SHAPE], with the counts in sums[0] and their clicks in sums[1].
     items, firsts: The IDs of the items that the policy ranked first, and how often. Rare items may be missing.
-    labels: If the job has several labels, the requests for which each was counted and its sum, as float64[2].
+    labels: If the job has several labels, each one's requests and sums, in the layout of sums[:, :EXPLORED].
     """
 
     sums: F64 = np.zeros(SHAPE)
@@ -51,7 +51,7 @@ class Traffic(NamedTuple):
 
     def per_request(self, label: str) -> float:
         """Return a label's sum per request, or NaN without requests."""
-        requests, total = self.labels.get(label, (0, 0))
+        requests, total = self.labels[label].sum(axis=(1, 2)) if label in self.labels else (0, 0)
         return float(total / requests) if requests else math.nan
 
     @property
@@ -97,6 +97,33 @@ class Traffic(NamedTuple):
         factor = math.exp(min(_T * math.sqrt((errors**2).sum() * GROUPS / (GROUPS - 1)), 20))
         ratio = float(rates[POLICY] / rates[RANDOM])
         return Lift(ratio - 1, ratio / factor - 1, ratio * factor - 1)
+
+    def value_lift(self, weights: Mapping[str, float]) -> Lift | None:
+        """Return the lift of the weighted labels. A value can be negative, so the gain is relative to its size."""
+        if not weights.keys() <= self.labels.keys():
+            return None
+        requests, values = weighted_sums(self.labels, weights)[:, :UNASSIGNED]
+        n, total = requests.sum(axis=1), values.sum(axis=1)
+        if (
+            n.min() < _LEAST_REQUESTS
+            or np.count_nonzero(values[RANDOM]) < GROUPS / 4
+            or not total[RANDOM]
+        ):
+            return None
+        rates = total / n
+        errors = (values - rates[:, None] * requests) / n[:, None]
+        errors[RANDOM] *= max(abs(rates[POLICY] / rates[RANDOM]), 1)  # it is the denominator too
+        margin = _T * math.sqrt((errors**2).sum() * GROUPS / (GROUPS - 1))
+        gains = rates[POLICY] - rates[RANDOM] + np.array([0, -margin, margin])
+        return Lift(*(gains / abs(rates[RANDOM])).tolist())
+
+
+def weighted_sums(labels: Mapping[str, F64], weights: Mapping[str, float]) -> F64:
+    """Return requests and their value as float64[2, ...], given each label's requests and sums in that shape."""
+    # A label that was added later has fewer requests than the others.
+    requests, sums = np.stack([labels[name] for name in weights], axis=-1)
+    rates = sums / np.maximum(requests, 1) @ np.array([*weights.values()])
+    return np.stack([requests.min(axis=-1), requests.min(axis=-1) * rates])
 
 
 def combine_traffic(parts: Iterable[Traffic], most_items: int | None = None) -> Traffic:

@@ -170,7 +170,7 @@ def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
     ):
         return found
     verdict = _judge_predictions(metrics)
-    if metrics.retrieval.total().requests < _LEAST_REQUESTS:
+    if metrics.retrieval.total().requests < _LEAST_REQUESTS or metrics.spec.ranks_by_value:
         return verdict
     if found.good is False:
         return Verdict(False, f"{found.text} {verdict.text}")

@@ -16,6 +16,7 @@ from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.examples import (
     resolve_deduplication,
     resolve_event_time,
+    resolve_value,
 )
 from trilith.job.recipe.slates import has_ranking_metrics
 from trilith.job.schema.columns import position_column
@@ -74,6 +75,7 @@ def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSectio
             else None,
             of_numbers=loss.of_numbers,
             top_k=train.metrics.ndcg_at if task.item else None,
+            ranks_by_value=resolve_value(job) is not None,
             heads=heads if loss.heads else (),
         )
     if train.max_wait_s < 1:
