@@ -96,6 +96,7 @@ weight.counts: true
 # The changes to the plain job that make any other term true.
 EXAMPLES = yaml.safe_load("""
 recommender: {model: {kind: recommender, user: user, item: item}, label: null}
+"model.kind: recommender": {model: {kind: recommender, user: user, item: item}}
 feed: {model: {kind: recommender, user: user, item: item}}
 features.*.admission: {features: {item: {admission: {after: 2}}}}
 serve.recommend.selection.user|repeats: {serve: {recommend: {item: item, selection: {repeats: true}}}}
@@ -125,7 +126,7 @@ stateful feature: {features: {seen: {kind: history, of: item, by: user}}}
 "features.*.pooling: attention": {features: {seen: {kind: history, of: item, by: user, pooling: attention}}}
 "features.*.kind: vector|text": {features: {z: {kind: vector, size: 2}}}
 features.*.pooling: {features: {z: {kind: multi_valued, attribute_of: item, pooling: mean}}}
-features.*.transform|mean|scale: {features: {z: {kind: numeric, attribute_of: item, transform: log1p}}}
+features.*.transform|mean|scale|missing: {features: {z: {kind: numeric, attribute_of: item, transform: log1p}}}
 features.*.max_values|truncate: {features: {z: {kind: multi_valued, max_values: 2}}}
 explode.positive_in|positive_at|label_after: {explode: {columns: [item], positive_in: z}}
 explode.first_place: {explode: {columns: [item], first_place: 1}}

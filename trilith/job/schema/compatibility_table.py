@@ -303,10 +303,18 @@ IGNORED = {
         "features.*.pooling": "a recommender has no embeddings to pool",
     },
     "recommender and no label": {
-        "features.*.transform|mean|scale": "a recommender without a label uses numbers only in filters",
+        "features.*.transform|mean|scale|missing": "a recommender without a label uses numbers only in filters",
     },
     "model.kind: logistic": {
         "random initializer, tables.*.optimizer.interaction": "logistic regression has no embedding vectors",
+    },
+    "model.kind: recommender": {
+        "quantization": "a recommender has no embeddings to quantize",
+        "cluster.staleness > 0": "a recommender's worker always reads its own latest updates",
+    },
+    "bandit": {"serve.uncertainty": "a bandit always has its own uncertainty"},
+    "no model.kind: deepfm|dcn": {
+        "train.precision: bfloat16": "only the layers of deepfm and dcn can train in bfloat16",
     },
     "batch updates": {"tables.*.optimizer.gain_rate > 0": "it needs per-example updates"},
     "recommender, regression, label delay, no timestamps, --cluster": {
