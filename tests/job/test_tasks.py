@@ -1,4 +1,4 @@
-"""A feed gets the general warnings of supervised jobs."""
+"""A feed warns about leaked labels, ignored keys and a weak model."""
 
 import numpy as np
 import pytest
@@ -17,6 +17,13 @@ def test_feed_warns_only_about_context_that_reads_its_label(column):
     config = resolve(job_text(merged(TASKS["Feed"], context)))
     notes = collect_data_warnings(config.task.job, config.examples, None)
     assert ["x reads label, the label" in note for note in notes] == [True] * (column == "label")
+
+
+def test_feed_warns_about_the_ttl_of_context_but_not_of_users():
+    features = {"user": {"ttl": "1d"}, "x": {"kind": "categorical", "ttl": "1d"}}
+    config = resolve(job_text(merged(TASKS["Feed"], {"features": features})))
+    [note] = collect_data_warnings(config.task.job, config.examples, None)
+    assert note.startswith("features[x].ttl is ignored")
 
 
 @pytest.mark.system

@@ -9,6 +9,7 @@ from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join_reason
 from trilith.job.recipe.examples import is_unstable_sum_pooling, unstable_sum_warning
 from trilith.job.schema.join import JoinSection
+from trilith.job.tasks import task_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -87,6 +88,7 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     _check_missing_join,
     _check_numeric_only_model,
     _check_sum_pooling,
+    lambda preview: task_of(preview.job).warnings(),
 )
 
 

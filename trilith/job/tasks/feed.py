@@ -53,6 +53,17 @@ class Feed(NextItem):
                 f"a feed has no embeddings for a {feature.kind}; leave {feature.name} out",
             )
 
+    def warnings(self) -> list[str]:
+        keys = self.job.document.root
+        owners = {entry.get("attribute_of") for entry in keys["features"]}
+        owners |= {self.user, self.item, self._options.guest}
+        return [
+            f"features[{entry['name']}].ttl is ignored: a feed keeps no rows for its context; leave ttl out"
+            for entry in keys["features"]
+            if entry.get("ttl") and not entry.get("attribute_of") and entry["name"] not in owners
+            if keys["model"]["kind"] == "recommender"
+        ]
+
     def target(self) -> EventWeights:
         click = LabelSpec(self._click.column, self._click.positive_if)
         return replace(super().target(), click=click)

@@ -118,6 +118,10 @@ class Task:
     def check(self) -> None:
         """Raise JobFileError if the job's keys do not suit the task in a way that the compatibility table lacks."""
 
+    def warnings(self) -> list[str]:
+        """Return warnings about ignored keys that the compatibility table cannot describe."""
+        return []
+
     def implied_keys(self) -> Keys:
         """Return the keys that the job's source implies, and that a stored definition must state."""
         return {} if self.job.settings.labels else {"label": {"column": self.target().columns[0]}}
