@@ -69,9 +69,11 @@ class JobConfig(ModelSpec, Deployment):
     follow_model: Loads another job's model as a challenger.
     """
 
-    open_join: Callable[[], AbstractContextManager[JoinPlan]] | None = None
+    open_join: Callable[[], AbstractContextManager[JoinPlan]] | None = field(
+        default=None, repr=False
+    )
     open_topic: Callable[[], Callable[[pa.RecordBatch], None]] | None = None
-    follow_model: Callable[[ModelSource], FollowedModel] | None = None
+    follow_model: Callable[[ModelSource], FollowedModel] | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
