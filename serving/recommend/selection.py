@@ -31,6 +31,8 @@ _NONE = np.empty(0, np.int64)
 _NO_SLATE = Slate(_NONE, np.empty(0), np.empty(0), np.empty(0, np.bool_), np.empty(0))
 # The mean chance of an item on trial to be in a slate. Views arrive late, so a lone item would get far too many.
 _MOST_CHANCE = 0.1
+# The default share of positions for trials, if exploration pays in full.
+_TRIAL_SHARE = 0.1
 
 
 class SelectedItems(NamedTuple):
@@ -102,13 +104,18 @@ class AttributeCaps:
 
 
 def select_items(
-    shortlist: Shortlist, search: Search, caps: AttributeCaps, trial_share: float
+    shortlist: Shortlist, search: Search, caps: AttributeCaps, trial_share: float | None
 ) -> SelectedItems:
     """Return up to k of the allowed candidates. Raises BadRequestError if the policy does not suit the model."""
     allowed, wanted = shortlist.allowed, search.slate
     if wanted is None or not len(allowed):
         return SelectedItems(caps.within_caps(allowed)[: search.k])
     scores, deviations = shortlist.scores, shortlist.deviations
+    # A bonus can cost every position and a trial only the last, so the bonus falls faster.
+    if search.payoff < 1 and deviations is not None and not search.request.HasField("explore"):
+        deviations = deviations * search.payoff**2
+    if trial_share is None:
+        trial_share = _TRIAL_SHARE * search.payoff**0.5
     if search.request.max_per:
         bounds = scores if deviations is None else scores + deviations
         allowed = allowed[np.argsort(-bounds[allowed], kind="stable")]

@@ -35,6 +35,7 @@ class Search:
     seed: Seeds the random draws of the sources and the trials, as uint64[1].
     only: The identities of the only items to consider, if the request filters by item.
     kept, unwanted: If caps left the last slate short, its items, and filters against the values that are used up.
+    payoff: How much exploration pays, in (0, 1]. A retriever that estimates it sets it before its first shortlist.
     """
 
     request: pb.RecommendRequest
@@ -47,6 +48,7 @@ class Search:
     only: I64 | None = None
     kept: U64 = field(default_factory=lambda: np.empty(0, np.uint64))
     unwanted: list[AttributeFilter] = field(default_factory=list)
+    payoff: float = 1.0
 
 
 class Shortlist(ABC):

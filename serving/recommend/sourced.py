@@ -34,6 +34,7 @@ from trilith.serving.recommend.factors import filterable_features
 from trilith.serving.recommend.filters import filter_values
 from trilith.serving.recommend.keeper import read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
+from trilith.serving.recommend.payoff import ExplorationPayoff
 from trilith.serving.recommend.request_rules import check_context
 from trilith.serving.recommend.shortlist import DEFAULT_K, Retriever, Shortlist
 from trilith.serving.recommend.sourced_filters import FilteredItems
@@ -87,6 +88,7 @@ class SourcedRetriever(Retriever):
         self._guest = features[model.options.guest or model.options.user]
         self._schema = pa.schema([(self._item.columns[0], pa.string())])
         self._lock = threading.Lock()
+        self._payoff = ExplorationPayoff(model.retrieval, predictor.pull)
         vectors = next(
             (source for source in self._retrieval.sources if isinstance(source, NearVectors)), None
         )
@@ -147,6 +149,7 @@ class SourcedRetriever(Retriever):
             requests = retrieval.with_feed_inputs(
                 requests, contexts, self._predictor.pull, search.seed, users[1:]
             )
+            search.payoff = self._payoff.read(requests)
             context = self._add_guest_to_context(context, batch, request.guest)
         had = session[:0]
         if not (request.include_had or retrieval.state.repeats or len(similar_to)):

@@ -30,13 +30,14 @@ class SelectionRules:
         le=100,
         default=2.0,
     )
-    trial_share: float = key(
+    trial_share: float | None = key(
         "Share of a slate's positions, from its end, that go to items on trial. It is lower while "
-        "fewer than ten candidates for each such position are on trial.",
+        "fewer than ten candidates for each such position are on trial. If null, it is 0.1, which a feed "
+        "lowers by up to 55% while exploration does not pay.",
         0.2,
         ge=0,
         le=1,
-        default=0.1,
+        default=None,
     )
     trial_views: float | None = key(
         "Number of views, counted as for `demotion`, after which an item's trial ends. It also ends with "

@@ -250,8 +250,17 @@ class Exposure:
                     for draw, power in zip(draws, _POWERS, strict=True)
                 ),
             ]
-        rows = as_float64(pull({ARRIVALS: self._new_item_block_keys(np.array(keys))})[ARRIVALS])
-        return rows[:, ::2].astype(np.int64).reshape(len(seeds), -1) - 1
+        return self._read_pages(np.array(keys), pull).reshape(len(seeds), -1)
+
+    def arrivals_at_ages(self, ages: F64, count: int, pull: Pull) -> I64:
+        """Return the identities in some pages of the `count` arrivals. An age is 0 for the newest, and 1 for the oldest."""
+        last = max(count - 1, 0) // PAGE_ITEMS
+        items = self._read_pages(np.unique((last * (1 - ages)).astype(np.int64)), pull)
+        return items[items >= 0]
+
+    def _read_pages(self, pages: I64, pull: Pull) -> I64:
+        rows = as_float64(pull({ARRIVALS: self._new_item_block_keys(pages)})[ARRIVALS])
+        return rows[:, ::2].astype(np.int64) - 1
 
     def _new_item_block_keys(self, pages: I64) -> U64:
         return (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64)
