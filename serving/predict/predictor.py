@@ -306,7 +306,7 @@ class Predictor:
         if found is None:
             raise _non_finite_error(weights.version)
         first, slate, spread = found[:, 0].copy() if loss.heads else found, None, None
-        values = None if self.spec.value is None else self.spec.value.expected(found)
+        values = self.spec.value.expected(found) if self.spec.value and loss.heads else None
         if wanted is not None:
             scores = first if values is None else values
             spread = self._compute_uncertainty(model, inputs, weights)

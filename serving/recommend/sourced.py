@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from trilith.serving.exploration.policies import Explore, Policy
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
+    from trilith.serving.recommend.feed_value import FeedValue
     from trilith.serving.recommend.shortlist import Search
     from trilith.serving.replica.weights import ModelWeights
 
@@ -82,6 +83,11 @@ class SourcedRetriever(Retriever):
         """Create the retriever, which uses `model` exclusively."""
         self._predictor, self._clock = predictor, clock
         self._retrieval = model.retrieval
+        self._value: FeedValue | None = None
+        if model.retrieval.labels is not None:
+            from trilith.serving.recommend import feed_value
+
+            self._value = feed_value.FeedValue(model.retrieval.labels, predictor)
         self._is_catalog_only = model.options.catalog_only
         features = {feature.name: feature for feature in predictor.spec.fid_features}
         self._user, self._item = features[model.options.user], features[model.options.item]
@@ -161,6 +167,8 @@ class SourcedRetriever(Retriever):
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             is_similar=bool(len(similar_to)),
             item_count=self._count_items(),
+            requests=requests,
+            value=self._value,
         )
         for found, passing in self._iter_candidates(requests, users, search, excluded):
             yield _SourcedShortlist(served, found, passing)
@@ -187,6 +195,8 @@ class SourcedRetriever(Retriever):
         elif self._filtered.dim:
             self.before_scan()
             near = self._filtered.nearest_item_ids(requests, search.k, search.filters)
+        if self._value is not None and not search.request.similar_to:
+            near = np.append(near, self._value.candidates(requests, search.k))
         while True:
             kept = search.kept
             more = np.concatenate([near, extra, fids_to_values(kept)])[None]
@@ -264,6 +274,8 @@ class _RequestContext:
     staleness_s: float
     is_similar: bool
     item_count: int
+    requests: Requests
+    value: FeedValue | None
 
 
 class _SourcedShortlist(Shortlist):
@@ -291,6 +303,12 @@ class _SourcedShortlist(Shortlist):
         )
         on_trial = exposure.exploration_mask(listed.outcomes) & (listed.counts[:, -1] == 0)
         self.on_trial = on_trial[listed.places]
+        self._click_deviations = self.deviations
+        if served.value is not None:
+            self._heads = served.value.predict(served.requests, listed, self.scores, served.weights)
+            self.scores, self.deviations = served.value.scores(
+                self._heads, self.scores, self.deviations
+            )
 
     def attributes(self) -> Mapping[str, F64]:
         return self._retriever.filtered.attributes(self.fids)
@@ -325,17 +343,23 @@ class _SourcedShortlist(Shortlist):
     def build_response(self, best: I64) -> TopItems:
         served, clicks = self._retriever, self._retrieval.clicks
         logged: dict[str, Any] = {}
+        heads: dict[str, F32] = {}
+        values = None
         if clicks is None or self._inputs is None or self.deviations is None:
             probabilities, deviations = softmax(self.scores, self._found.listed.offsets)[best], None
         else:
             inputs = clicks.with_positions(self._inputs[best], np.arange(len(best)))
             probabilities = clicks.probabilities(served.weights.dense[CLICKS], inputs)
-            deviations = self.deviations[best].astype(np.float32)
+            deviations = self._click_deviations[best].astype(np.float32)
             logged = {clicks.column: inputs, SOURCE: self._sources}
+            if served.value is not None:
+                heads, values = served.value.describe(self._heads[best], probabilities)
         prediction = Prediction(
             *(probabilities, served.weights.version, served.staleness_s, {}),
             model=served.predictor.name,
             deviations=deviations,
+            heads=heads,
+            values=values,
         )
         shown = pa.RecordBatch.from_arrays(
             [pa.array(self._chosen, pa.string())], schema=served.schema

@@ -5,7 +5,7 @@ examples/. It works in a temporary folder with a copy of examples/, and replaces
 
 - A block whose first line is a comment with a file name is written to that file. Other Python blocks are executed, and must print
   the `text` block that follows them, if any.
-- Each command after `$ ` must succeed; it is repeated while its error says to try again. `trilith serve` keeps running until the test ends.
+- Each command after `$ ` must succeed; it is repeated while its error says to try again. `trilith serve` keeps running until the test ends or repeats that command.
 - Metrics with four decimals in a table row of the shown output must match.
 - `<!-- tested by FILE::TEST -->` names another test that covers the first example, for instance because it needs a cluster.
 """
@@ -46,6 +46,7 @@ _FILE_NAME = re.compile(r"# ([\w-]+\.\w+)\n")
 _ADDRESS = re.compile(r"127\.0\.0\.1:(8\d{3})\b")
 _ROW = re.compile(r"^│ (.+?) +│ +(0\.\d{4})[ │]", re.MULTILINE)
 _TESTED_BY = re.compile(r"<!-- tested by (\S+)::(\w+) -->")
+_SERVERS: dict[tuple[object, ...], subprocess.Popen[bytes]] = {}
 _MANUAL = [page for page in PAGES if page.parent.name in ("tutorials", "guides")]
 
 
@@ -73,10 +74,14 @@ def steps(page: Path) -> list[tuple[str, str, str]]:
 
 
 def start_server(words: list[str], servers: ExitStack) -> None:
+    if earlier := _SERVERS.get(command := (Path.cwd(), *words)):
+        earlier.terminate()
+        earlier.wait(120)
     log = Path(f"server-{len(list(Path().glob('server-*.log')))}.log")
     with log.open("w") as output:
         server = servers.enter_context(subprocess.Popen(words, stdout=output, stderr=output))
     servers.callback(server.kill)
+    _SERVERS[command] = server
     until(
         lambda: server.poll() is not None or re.search(r"serving \S+ on ", log.read_text()),
         "the server has started",

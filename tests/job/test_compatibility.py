@@ -106,6 +106,9 @@ labels.*.given: {<<: *two, labels: [{column: label}, {column: z, given: label}]}
 two known_at: {<<: *two, labels: [{column: label, known_at: a}, {column: z, known_at: b}]}
 fake negatives in labels: {<<: *two, labels: [{column: label, loss: fake_negative_weighted}, {column: z}]}
 only non-logistic labels: {<<: *two, labels: [{column: label, loss: poisson}, {column: z, loss: squared}]}
+numeric first label: {label: null, labels: [{column: z, loss: poisson}, {column: label}]}
+"labels.*.loss: fake_negative_weighted|fake_negative_calibration": {label: null, labels: [{column: label}, {column: z, loss: fake_negative_weighted}]}
+labels.*.weight: {label: null, labels: [{column: label}, {column: z, weight: 2}]}
 single-label model: {model: {kind: fm}}
 batch-only model: {model: {kind: dcn}}
 regression: {label: {loss: squared}}

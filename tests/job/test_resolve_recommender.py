@@ -19,7 +19,10 @@ JOB = {
 SGD = {"kind": "sgd", "learning_rate": 0.1}
 REJECTED = [
     ({"label": {"column": "y", "loss": "squared"}}, "label.*0 or 1"),
-    ({"labels": [{"column": "y"}, {"column": "z"}]}, "labels: .*at most one label"),
+    (
+        {"labels": [{"column": "y", "loss": "poisson"}, {"column": "z"}]},
+        "labels: .*first label is the click",
+    ),
     ({"negatives": {"keep": 0.5}}, "negatives: .*positive events"),
     ({"explode": {"columns": ["item"]}}, "explode: .*positive events"),
     ({"calibration": {}}, "calibration: .*positive events"),

@@ -76,6 +76,7 @@ RELEASES = {
     "146bcbb": ("fm",),
     "499ec90": ("fm", "logistic", "deepfm", "stateful", "torch"),
     "cf08d55": (),
+    "035184b": (),
 }
 
 # The batch norm adds buffers, which are stored beside the parameters.

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-from tests.released import exchanges, jobs, loops, models
+from tests.released import exchanges, feed, jobs, loops, models
 from tests.released.jobs import LEARNED, RELEASES
 
 if TYPE_CHECKING:
@@ -323,6 +323,8 @@ def main(release: str) -> None:
                 expected["loop"] = make_loop(folder)
             elif release == "cf08d55":
                 expected |= make_cf08d55(folder)
+            elif release == "035184b":
+                feed.make_feed(folder)
         for unneeded in [*folder.glob("runs"), *folder.rglob("__pycache__")]:
             shutil.rmtree(unneeded)
         for definition in list(folder.rglob("model.definition")):

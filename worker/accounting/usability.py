@@ -40,6 +40,10 @@ _ADVICE: Sequence[tuple[str, str]] = (
         "^label.* is missing",
         "remove the records without a label, or set label.column to another column",
     ),
+    (
+        "^label.* a feed's click",
+        "set label.positive_if to the values that count as a click, or add a click column and list the amount after it in labels",
+    ),
     ("^label.* is negative", "set label.loss to squared, which accepts any number"),
     ("^label.* is beyond", "convert the label to a larger unit"),
     (

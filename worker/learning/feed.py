@@ -112,7 +112,8 @@ def click_model_step(
     batch, seen, clicks = prepared.batch, prepared.seen, retrieval.clicks
     assert batch.impressions is not None  # noqa: S101  # the caller has a feed
     assert clicks is not None  # noqa: S101
-    labels, inputs = batch.impressions[:, CLICK], batch.impressions[:, INPUTS:].copy()
+    labels = batch.impressions[:, CLICK]
+    inputs = batch.impressions[:, INPUTS : INPUTS + len(clicks.names)].copy()
     is_lacking = ~np.isnan(labels) & np.isnan(inputs).all(axis=1)
     if seen is not None:
         rows = np.flatnonzero(

@@ -15,7 +15,11 @@ from trilith.model.recommender.guests import login_changes
 from trilith.model.recommender.impressions import CLICK
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
-from trilith.model.recommender.updates import compute_batch_changes, hidden_item_changes
+from trilith.model.recommender.updates import (
+    compute_batch_changes,
+    concat_updates,
+    hidden_item_changes,
+)
 from trilith.ps.messages import Origin, RowGradients, StateUpdate
 from trilith.ps.state.names import untruncated_name_mask
 from trilith.worker.learning.feed import click_model_step, feed_updates
@@ -142,16 +146,31 @@ class RecommenderLearner(SynchronousLearner):
         )
         if retrieval.clicks is None:
             return self._count_and_train_ranker(step, batch, seen=None, pulled=pulled)
-        users, guests, items = self._user_guest_item_ids(batch)
-        users = users if guests is None else np.where(is_anonymous(users), guests, users)
+        users, items = self._owner_and_item_ids(batch)
         found = click_model_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
         step = replace(step, probabilities=found[0], dense=found[1])
+        updates: dict[str, StateUpdate] = {}
+        if seen is not None and seen.batch.size:
+            step = replace(
+                step, event_ts_us=max(step.event_ts_us, int(seen.batch.event_ts_us.max()))
+            )
+            if retrieval.labels is not None:
+                from trilith.worker.learning.feed_labels import label_step
+
+                users, items = self._owner_and_item_ids(seen.batch)
+                samples, updates, seen = label_step(
+                    retrieval, seen, users, items, found[0], pulled.dense, self._client.pull
+                )
+                step = replace(step, dense={**step.dense, **samples})
         if seen is None or not seen.batch.size:
-            return _PlannedStep(step, {}, sample=None)
-        newest_us = max(step.event_ts_us, int(seen.batch.event_ts_us.max()))
-        return self._count_and_train_ranker(
-            replace(step, event_ts_us=newest_us), seen.batch, seen, pulled
-        )
+            return _PlannedStep(step, updates, sample=None)
+        planned = self._count_and_train_ranker(step, seen.batch, seen, pulled)
+        return planned._replace(updates=concat_updates(planned.updates, updates))
+
+    def _owner_and_item_ids(self, batch: Batch) -> tuple[U64, U64]:
+        """Return each record's user or else its guest, and its item."""
+        users, guests, items = self._user_guest_item_ids(batch)
+        return users if guests is None else np.where(is_anonymous(users), guests, users), items
 
     def _user_guest_item_ids(self, batch: Batch) -> tuple[U64, U64 | None, U64]:
         """Return a batch's users, its guests if the model has any, and its items."""

@@ -13,6 +13,8 @@ from trilith.ingest.joiner.spec import TIME
 from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import (
     ACTION_DELAY,
+    FINAL_LABEL,
+    LABELED,
     NO_TIME,
     NOT,
     OUTSIDE,
@@ -287,6 +289,15 @@ def _prepare_batch(
     )
     bad, batch, numbers = assembled.bad_rows, assembled.batch, assembled.numbers
     described, notes = None, assembled.notes
+    if (
+        counters is not None
+        and examples.label.loss.heads
+        and counting_mode_mask(counters.columns, LABELED).any()
+    ):
+        notes = [
+            *notes,
+            "these examples come from a feed, whose labels after the click only a feed can train on",
+        ]
     if bad and (rule := examples.catalog_update_rule) is not None:
         records, bad, described = _extract_catalog_updates(
             records, event_ts_us, bad, rule, examples
@@ -322,7 +333,7 @@ def _prepare_batch(
         if seen is not None and labeled is not None:
             seen = _count_at_arrival(seen, labeled, good.event_ts_us, blank)
         if counters is not None and features.counts_actions:
-            seen = _add_count_only_records(seen, good, counters, examples)
+            seen, good = _add_count_only_records(seen, good, counters, examples)
         elif seen is not None and not are_slates_contiguous(seen.groups):
             seen = _split_reads_from_counts(seen, blank)
         if seen is not None and features.drawn is not None:
@@ -494,19 +505,27 @@ def _split_reads_from_counts(seen: CountedExamples, blank: float) -> CountedExam
 
 def _add_count_only_records(
     seen: CountedExamples | None, good: MicroBatch, counters: MicroBatch, examples: ExampleSpec
-) -> CountedExamples | None:
-    """Return the examples that update statistics, or None if there are none.
+) -> tuple[CountedExamples | None, MicroBatch]:
+    """Return the examples that update statistics, if any, and `good` with the invalid records of deferred labels.
 
-    These are the valid count-only records in `counters`, plus the training examples not yet counted.
+    The former are the valid count-only records in `counters`, plus the training examples not yet counted.
     """
     columns, shown_us, counted_us = _at_impression_time(counters, examples)
     if isinstance(examples.label, HeadLabels):
         examples = replace(examples, label=examples.label.without_conditions())
     found = examples.assemble(columns, shown_us)
     if found.bad_rows:
+        # The example of any other count-only record has the same fault, and reports it.
+        is_label = counting_mode_mask(counters.columns, LABELED)
+        reasons = {bad.row: bad.reason for bad in found.bad_rows if is_label[bad.row]}
+        invalid = replace(counters, invalid_records=good.invalid_records).reject(reasons)
+        good = replace(good, invalid_records=invalid.invalid_records)
         usable = np.delete(np.arange(len(shown_us)), [bad.row for bad in found.bad_rows])
         counters, counted_us = counters.select_rows(usable), counted_us[usable]
     batch = replace(found.batch, event_ts_us=counted_us)
+    further = 0 if examples.impressions is None else len(examples.impressions.labels)
+    if further or FINAL_LABEL in columns.schema.names:
+        batch, counters = _keep_trained_labels(batch, counters, further)
     groups, views = counters.slate_starts, counting_mode_mask(counters.columns, SHOWN)
     learned = np.full(len(good.places), -1)
     counted = CountedExamples(batch, groups, counters.places, learned, views=views)
@@ -519,7 +538,20 @@ def _add_count_only_records(
             learned,
             views=np.append(np.ones(len(own), np.bool_), views),
         )
-    return counted if counted.batch.size else None
+    return counted if counted.batch.size else None, good
+
+
+def _keep_trained_labels(
+    batch: Batch, counters: MicroBatch, further: int
+) -> tuple[Batch, MicroBatch]:
+    """Drop the records of deferred labels, unless they train one of the `further` labels in Batch.impressions."""
+    is_kept = ~counting_mode_mask(counters.columns, LABELED)
+    if further and batch.impressions is not None and batch.labels is not None:
+        batch.labels[~is_kept] = 0  # the click has been counted
+        batch.impressions[is_kept, -further:] = np.nan
+        is_kept |= ~np.isnan(batch.impressions[:, -further:]).all(axis=1)
+    rows = np.flatnonzero(is_kept)
+    return select_rows(batch, rows), counters.select_rows(rows)
 
 
 def _at_impression_time(

@@ -134,7 +134,7 @@ def test_a_misspelled_label_does_not_turn_impressions_into_events():
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"label": {"column": "click", "loss": "squared"}}, "label is 0 or 1"),
+        ({"label": {"column": "click", "loss": "squared"}}, "the click, which is 0 or 1"),
         (
             {"label": "click", "context": {"x": {"kind": "cross", "of": ["user", "item"]}}},
             "no embeddings for a cross",

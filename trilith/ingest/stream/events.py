@@ -15,6 +15,7 @@ from trilith.base.formatting import summarize_reasons
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.model.columns.values import python_value
+from trilith.model.recommender import logged
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ _MAX_RECORD_CHARS = 1_000
 COUNTER = "tally"
 NOT, SHOWN, ACTED, OUTSIDE = "not", "shown", "acted", "outside"
 # A LABELED record follows its example when a deferred label is final. The column FINAL_LABEL names that label.
-LABELED, FINAL_LABEL = "labeled", "tally_label"
+LABELED, FINAL_LABEL = "labeled", logged.FINAL_LABEL
 # The column of an ACTED record with the time from the impression to the action.
 ACTION_DELAY = "tally_delay_us"
 # The prefix of the columns that Trilith adds to records for its own use.

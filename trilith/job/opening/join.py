@@ -58,13 +58,15 @@ def resolve_join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None
     with errors.located_at("join"):
         return JoinSpec(
             tuple(
-                LabelSpec(
-                    name,
-                    name if label.action is None else label.action,
-                    _to_microseconds(label.window),
-                    "occurred" if label.value == "ignored" else label.value,
-                    label.delay,
-                    ignores_value=label.value == "ignored",
+                task_of(job).joined_label(
+                    LabelSpec(
+                        name,
+                        name if label.action is None else label.action,
+                        _to_microseconds(label.window),
+                        "occurred" if label.value == "ignored" else label.value,
+                        label.delay,
+                        ignores_value=label.value == "ignored",
+                    )
                 )
                 for name, label in section.labels.items()
             ),

@@ -24,7 +24,6 @@ from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks import task_of
-from trilith.job.tasks.labels import model_heads
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.worker.stream.replay import ReplaySpec
@@ -61,7 +60,7 @@ def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSectio
     """Resolve the train section. Raises JobFileError."""
     timed = not isinstance(resolve_event_time(job, errors), OffsetClock)
     train, loss = job.settings.train, Defaults(job).loss
-    heads = tuple((head.name, head.loss.of_numbers) for head in model_heads(job))
+    heads = tuple((head.name, head.loss.of_numbers) for head in task_of(job).heads())
     heads = heads or (("", loss.of_numbers),)
     task = task_of(job)
     with errors.located_at("train", "metrics"):

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from trilith.job.model_recipe import LEGACY_VERSION, NO_FLOOR, Decision, ModelRecipe
 from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.tasks import task_of
-from trilith.job.tasks.labels import model_heads
 from trilith.model.features.statistic import VIEW
 from trilith.model.labeling.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
@@ -141,7 +140,7 @@ class Defaults:
 
     @property
     def loss(self) -> Loss:
-        heads = model_heads(self.job)
+        heads = task_of(self.job).heads()
         if heads:
             return HeadsLoss(heads)
         label = self.job.settings.label

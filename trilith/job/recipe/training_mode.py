@@ -10,7 +10,6 @@ from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.tasks import task_of
-from trilith.job.tasks.labels import model_heads
 from trilith.model.loss import LOGISTIC
 from trilith.ps.admission import AdmitAll
 from trilith.ps.optimizers import Kalman
@@ -60,7 +59,7 @@ def decide_training_mode(
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
     growth, first = None, initial_batch_size(job, recipe)
-    if not (settings.train.batch_size or model_heads(job)):
+    if not (settings.train.batch_size or task_of(job).heads()):
         if settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
             # Embeddings that train per example stay fresh in a large batch, unless predictions precede it.

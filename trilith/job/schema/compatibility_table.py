@@ -23,10 +23,11 @@ _BATCHED = "|".join(name for name, kind in MODELS.items() if not kind.by_example
 # What a job file shows: other terms, or a key with a test of its value.
 TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "recommender": "model.kind: recommender",
-    "feed": "label and recommender",
+    "feed": "label, labels and recommender",
     "single-label model": ("model", lambda model: not MODELS[model["kind"]].has_heads),
     "batch-only model": f"model.kind: {_BATCHED}",
     "regression": f"label.loss: {_NUMERIC}",
+    "numeric first label": ("labels", lambda labels: labels[0].get("loss") in _NUMERIC.split("|")),
     "fake negatives": ("label", lambda label: label.get("loss") in _FAKE.split("|")),
     "fake negatives in labels": (
         "labels",
@@ -112,8 +113,8 @@ REJECTED = {
         "Model.embeddings": "a bandit has no embeddings; use predict or choose",
     },
     "recommender": {
-        "weight": "a recommender weights its events by type; use model.event and model.weights instead",
-        "labels": "a recommender takes at most one label; use label instead",
+        "weight": "a recommender weights its events by type; use model.event and model.weights instead, or to "
+        "rank a feed by an amount, labels and serve.recommend.value",
         "negatives, explode, calibration": "a recommender trains on positive events, and on one record for each "
         "impression",
         "join.policy: fake_negatives|two_windows": "a recommender counts clicks at once, and trains on final labels",
@@ -135,13 +136,15 @@ REJECTED = {
         "compare or tune, backtest": "a recommender scores no given rows; run `trilith train`, which reports its metrics",
         "Model.predict": "a recommender scores no given rows; call recommend or similar instead",
     },
-    "recommender and no label": {
+    "recommender and no feed": {
         "join, serve.impressions, serve.random_share, serve.recommend.selection": "a recommender without a label "
         "does not know what it has shown; add label: {column: click}, or leave this key out",
         "argument y": "this recommender trains on positive events and has no label; omit y, or pass label to Model",
     },
     "feed": {
-        "regression, fake negatives": "a recommender's label is 0 or 1, with the logistic loss",
+        "regression, numeric first label": "a feed's first label is the click, which is 0 or 1; list the amount after it "
+        "in labels, and set serve.recommend.value",
+        f"fake negatives, labels.*.loss: {_FAKE}": "a feed trains on final labels",
         "label delay": "a recommender cannot replay delayed labels, because its choices would differ from the log's",
         "features.*.admission": "a feed would never show an item that is not admitted, and so never admit it",
     },
@@ -302,7 +305,7 @@ IGNORED = {
         "serve.recommend.shortlist": "a recommender ranks all its candidates",
         "features.*.pooling": "a recommender has no embeddings to pool",
     },
-    "recommender and no label": {
+    "recommender and no feed": {
         "features.*.transform|mean|scale|missing": "a recommender without a label uses numbers only in filters",
     },
     "model.kind: logistic": {
@@ -378,6 +381,9 @@ LIMITED = {
         "statistics.mean": "with means, statistics count an impression only once it is joined",
         "backtest": "the join's label windows are not replayed; backtest a copy of the job that has label.delay "
         "instead of join",
+    },
+    "feed": {
+        "labels.*.weight": "each label of a feed has its own regression; to weight the ranking, set serve.recommend.value"
     },
     "labels": {
         "different delays": "all labels of an example wait for the longest delay",

@@ -31,7 +31,7 @@ def task_type(keys: Mapping[str, Any]) -> type[Task]:
         from trilith.job.tasks.feed import Feed
         from trilith.job.tasks.next_item import NextItem
 
-        return NextItem if keys.get("label") is None else Feed
+        return NextItem if keys.get("label") is None and keys.get("labels") is None else Feed
     if kind == "counting":
         from trilith.job.tasks.counting import CountingProbe
 

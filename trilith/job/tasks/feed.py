@@ -5,21 +5,29 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
+from xxhash import xxh3_64_intdigest
+
 from trilith.ingest.joiner.spec import REQUEST
+from trilith.job.tasks.labels import model_heads
 from trilith.job.tasks.next_item import NextItem
 from trilith.model.features import Cross, History
+from trilith.model.fids import IDENTITY_MASK
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.recommender.impressions import ImpressionReader
 from trilith.model.selection import SelectionRules
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
+    from trilith.ingest.joiner.spec import LabelSpec as JoinedLabel
     from trilith.job.schema.events import LabelSection
     from trilith.job.tasks.task import Presets
+    from trilith.model.features import FeatureSpec
+    from trilith.model.labeling.heads import Head
     from trilith.model.model import Model
-    from trilith.model.models.recommender import RecommenderCore
+    from trilith.model.models.recommender import RecommenderCore, RecommenderModel
     from trilith.model.recommender.events import EventWeights
+    from trilith.ps.table.spec import TableSpec
     from trilith.worker.metrics.diagnosis import Underperformance
     from trilith.worker.metrics.spec import MetricsSpec
 
@@ -29,15 +37,72 @@ class Feed(NextItem):
 
     @property
     def _click(self) -> LabelSection:
-        return cast("LabelSection", self.job.settings.label)
+        settings = self.job.settings
+        return cast("LabelSection", settings.labels[0] if settings.labels else settings.label)
 
     def check(self) -> None:
         super().check()
         join, name = self.job.settings.join, self._click.column
         joined = None if join is None else join.labels.get(name)
         if joined is not None and joined.value not in ("occurred", "ignored"):
-            problem = "a recommender predicts whether an action occurs; leave value out"
+            problem = "a feed's first label is whether an action occurs; leave value out"
             self.errors.reject(("join", "labels", name, "value"), problem)
+        for place, label in enumerate((self.job.settings.labels or [])[1:], 1):
+            if join is not None and label.column not in join.labels.keys() - {name}:
+                self.errors.reject(
+                    ("labels", place, "column"),
+                    f"found {label.column}; each label after the click needs an entry of its own in join.labels",
+                )
+
+    def heads(self) -> tuple[Head, ...]:
+        return ()  # the loss and the metrics are those of the click
+
+    def joined_label(self, label: JoinedLabel) -> JoinedLabel:
+        """Defer all labels but the click, if the feed has several."""
+        sections = self.job.settings.labels
+        if sections is None or label.name == self._click.column:
+            return label
+        conditions = [
+            {sections[at].column for at in head.conditions}
+            for section, head in zip(sections, model_heads(self.job), strict=True)
+            if section.column == label.name
+        ]
+        if len({frozenset(given - {label.name, self._click.column}) for given in conditions}) > 1:
+            problem = f"the labels of column {label.name} have different conditions; join its action under two names"
+            self.errors.reject(("labels",), problem)
+        given = sorted(set.intersection(*conditions)) if conditions else []
+        return replace(super().joined_label(label), is_deferred=True, given=tuple(given))
+
+    def model_options(self) -> RecommenderModel:
+        options, sections = super().model_options(), self.job.settings.labels
+        if sections is None:
+            return options
+        from trilith.model.recommender.further_labels import FurtherLabel
+
+        heads, labels = model_heads(self.job), []
+        for place, (section, head) in enumerate(zip(sections[1:], heads[1:], strict=True), 1):
+            with self.errors.located_at("labels", place):
+                spec = LabelSpec(section.column, section.positive_if, head.loss)
+            definition = (
+                head.name,
+                section.column,
+                section.positive_if,
+                section.given,
+                head.loss.link,
+            )
+            salt = xxh3_64_intdigest(ascii(definition).encode()) & IDENTITY_MASK
+            labels.append(FurtherLabel(head.name, spec, head.conditions, salt))
+        return replace(options, click_name=heads[0].name, further_labels=tuple(labels))
+
+    def state_tables(
+        self, features: FeatureSpec, model: Model, ttl_s: Mapping[int, int | None]
+    ) -> list[TableSpec]:
+        tables = super().state_tables(features, model, ttl_s)
+        if (labels := cast("RecommenderCore", model).retrieval.labels) is not None:
+            from trilith.model.recommender.label_sums import label_table_specs
+
+            tables += label_table_specs(labels.affinities.exposure, ttl_s)
+        return tables
 
     def _check_context(self, place: int, plain: Sequence[str]) -> None:
         feature = self.job.settings.features[place]
@@ -80,7 +145,7 @@ class Feed(NextItem):
     def impression_reader(self, model: Model) -> ImpressionReader:
         clicks = cast("RecommenderCore", model).retrieval.clicks
         assert clicks is not None  # noqa: S101  # the job has selection rules
-        return ImpressionReader(clicks.names)
+        return ImpressionReader(clicks.names, self.model_options().further_labels)
 
     def logged_item_column(self) -> str:
         return self.events.column
@@ -92,7 +157,8 @@ class Feed(NextItem):
     def omissible_columns(self) -> set[str]:
         """Return the columns that only events or only impressions have."""
         events = self.events
-        return {*events.label_columns, *filter(None, [events.event, events.guest])}
+        further = (label.column for label in self.job.settings.labels or ())
+        return {*events.label_columns, *further, *filter(None, [events.event, events.guest])}
 
     @property
     def presets(self) -> Presets:

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from trilith.job.model_recipe import NO_FLOOR, Decision
 from trilith.job.schema.document import ErrorLocations
-from trilith.job.tasks.labels import resolve_label
+from trilith.job.tasks.labels import model_heads, resolve_label
+from trilith.model.loss import LOSSES
 from trilith.model.recommender.impressions import ImpressionReader
 from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from trilith.ingest.joiner.spec import LabelSpec as JoinedLabel
     from trilith.job.model_recipe import Slates
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.train_section import TrainSection
     from trilith.model.features import FeatureSpec
-    from trilith.model.labeling.heads import HeadLabels
+    from trilith.model.labeling.heads import Head, HeadLabels
     from trilith.model.labeling.labels import LabelSpec
     from trilith.model.model import Model
     from trilith.model.models.options import ModelOptions
@@ -131,6 +133,19 @@ class Task:
     def target(self) -> LabelSpec | HeadLabels:
         """Return the reader of what the model trains on. Raises JobFileError."""
         return resolve_label(self.job, self.errors)
+
+    def heads(self) -> tuple[Head, ...]:
+        """Return the labels of the model's loss and metrics, or () for a single label. Raises JobFileError."""
+        return model_heads(self.job)
+
+    def joined_label(self, label: JoinedLabel) -> JoinedLabel:
+        """Return how the joiner writes a label, given its section of the job."""
+        # Otherwise, revenue given a click would be trained only on purchases.
+        is_amount = any(
+            section.column == label.name and section.given and LOSSES[section.loss].of_numbers
+            for section in self.job.settings.labels or ()
+        )
+        return replace(label, defaults_to_zero=is_amount and label.keep != "occurred")
 
     @property
     def user(self) -> str | None:

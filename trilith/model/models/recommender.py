@@ -44,6 +44,8 @@ class RecommenderCore:
             {RANKER: self.retrieval.ranker.dense_shape(self.options.seed)},
             self.retrieval.clicks,
         )
+        if self.retrieval.labels is not None:
+            shapes |= self.retrieval.labels.dense_shapes()
         return shapes if clicks is None else shapes | {CLICKS: clicks.dense_shape()}
 
     def forward(self, inputs: Inputs) -> F32:
@@ -66,6 +68,7 @@ class RecommenderModel(ModelOptions):
 
     is_linear = True
     has_layers = True
+    has_heads = True
 
     user: Name = key("Categorical feature that identifies the user or the session.", "user")
     item: Name = key("Categorical feature that identifies the item.", "item")
@@ -121,6 +124,9 @@ class RecommenderModel(ModelOptions):
     )
     # Whether the job starts from a catalog, so that an event of an unlisted item deserves a warning.
     has_catalog: bool = False
+    # See RecommenderState.
+    click_name: str = ""
+    further_labels: tuple[Any, ...] = ()
     seed: int = 0
     kind: Literal["recommender"] = kind_option()
 
@@ -182,6 +188,8 @@ class RecommenderModel(ModelOptions):
             context_lists=lists,
             rates_vectors=layout.rates_vectors and bool(contexts),
             numbers=tuple(numbers),
+            click_name=self.click_name,
+            further_labels=self.further_labels,
         )
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:

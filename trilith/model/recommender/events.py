@@ -82,6 +82,11 @@ class EventWeights(LabelSpec):
         problem = "has a value that is not in model.weights"
         rows.reject(has_user & ~is_type.any(axis=1), _SUBJECT, self.event, problem)
         weights = np.array([weight for _, weight in self.weights], np.float32)
+        if is_type[clicks > 0][:, weights != 1].any():
+            rows.notes.add(
+                "model.weights does not apply to impressions, whose clicks have the weight 1; to rank by other "
+                "actions, list them in labels, and set serve.recommend.value"
+            )
         found: F32 = np.where(has_user, weights[is_type.argmax(axis=1)], others)
         return found
 
@@ -111,7 +116,11 @@ class EventWeights(LabelSpec):
             ] = False
             found[has_label] = labels[has_label]
             rows.rejections |= {
-                at: rejection for at, rejection in aside.rejections.items() if has_label[at]
+                at: rejection._replace(
+                    problem=f"{rejection.problem.partition('; ')[0]} (it is a feed's click)"
+                )
+                for at, rejection in aside.rejections.items()
+                if has_label[at]
             }
         if rows.has_typed_column(POSITION_COLUMN):
             # Without this check, the impressions of a misspelled label would all count as positive events.

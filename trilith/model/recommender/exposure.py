@@ -171,10 +171,14 @@ class Exposure:
         )
         return cls(state.selection, state.item_slot, users, keeps_clicks=False)
 
+    def user_ttls_s(self, ttl_s: Mapping[int, int | None]) -> dict[int, int]:
+        """Return the TTL of the rows of users and guests, given that of each slot."""
+        return {slot: ttl_s[slot] or _VIEWS_TTL_S for slot in self.user_slots}
+
     def table_specs(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         """Return the state tables, given the TTL of each slot."""
         items = {self.item_slot: ttl_s[self.item_slot]}
-        users = {slot: ttl_s[slot] or _VIEWS_TTL_S for slot in self.user_slots}
+        users = self.user_ttls_s(ttl_s)
         width = HISTORY_HEAD + ENTRY * _VIEWED_ITEMS
         rule = MoveHistories() if len(users) > 1 else AddToHistory()
         return [

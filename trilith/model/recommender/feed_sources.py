@@ -125,15 +125,21 @@ class HighCtrItems(FeedSource):
     def feedback_updates(self, feedback: Feedback) -> Mapping[str, StateUpdate]:
         outcomes = feedback.outcomes
         at = np.flatnonzero(outcomes.clicks[:-1] > 0)
-        # The score must not depend on the mean rate, because a list keeps the scores of earlier times.
-        scores = np.log2(outcomes.clicks[at] / (outcomes.views[at] + self._VIEWS))
-        scores += outcomes.clicks[-1] / self._FADING_CLICKS
+        scores = self.list_scores(outcomes.clicks[at], at, outcomes)
         items = fids_to_values(feedback.items[at])
         return {
             PROMISING: StateUpdate(
                 self.state.high_ctr_list_keys[items % 2], pack_entries(items + 1, scores)
             )
         }
+
+    @classmethod
+    def list_scores(cls, totals: F64, at: I64, outcomes: Outcomes) -> F64:
+        """Return the listed scores of the items `at`, given their positive totals of a label."""
+        # The score must not depend on the mean rate, because a list keeps the scores of earlier times.
+        scores: F64 = np.log2(totals / (outcomes.views[at] + cls._VIEWS))
+        scores += outcomes.clicks[-1] / cls._FADING_CLICKS
+        return scores
 
     def max_candidates(self, requests: Requests, k: int) -> int:
         del requests
@@ -237,12 +243,12 @@ class Affinities(FeedSource):
     name = "affinities"
 
     def _click_inputs(self) -> Iterator[ClickInput]:
-        self._attributes = [
+        self.attributes = [
             attribute._replace(has_many=True) if attribute.span else attribute
             for attribute in self.state.attributes
             if attribute.span is None or self.state.rates_vectors
         ]
-        names = [attribute.name for attribute in self._attributes]
+        names = [attribute.name for attribute in self.attributes]
         lists = (feature.name for feature in self.state.context_lists)
         for context in ("", *self.state.contexts, *lists):
             among = f" by {context}" if context else ""
@@ -250,9 +256,9 @@ class Affinities(FeedSource):
                 yield ClickInput(f"click rate of {name}{among}", 0.3)
         yield from (ClickInput(f"value of {attribute.name}") for attribute in self.state.numbers)
 
-    def _input_row_keys(self, values: Sequence[FidColumn], contexts: U64) -> list[_RateRows]:
+    def input_row_keys(self, values: Sequence[FidColumn], contexts: U64) -> list[_RateRows]:
         """Return the rows of each input. `values` has the item and its attributes."""
-        salts = [0, *(attribute.salt for attribute in self._attributes)]
+        salts = [0, *(attribute.salt for attribute in self.attributes)]
         columns = [
             (np.uint64(salt), example_index_per_value(column), fids_to_values(column.fids))
             for column, salt in zip(values, salts, strict=True)
@@ -274,8 +280,8 @@ class Affinities(FeedSource):
     def feedback_updates(self, feedback: Feedback) -> Mapping[str, StateUpdate]:
         batch, shown = feedback.batch, feedback.shown
         at = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
-        values = [counted_values(batch, attribute).take(at) for attribute in self._attributes]
-        rows = self._input_row_keys(
+        values = [counted_values(batch, attribute).take(at) for attribute in self.attributes]
+        rows = self.input_row_keys(
             [FidColumn(shown.items[at]), *values], self.state.context_fids(batch)[at]
         )
         if not rows:
@@ -287,23 +293,34 @@ class Affinities(FeedSource):
     def write_features(
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
     ) -> SourceSupport:
-        pull, state, rates = proposed, self.state, len(out) - len(self.state.numbers)
-        for row, attribute in zip(out[rates:], state.numbers, strict=True):
-            stored = pull({Attributes.table: state.item_fids(listed.distinct ^ attribute.salt)})
-            ticks, low, high = stored[Attributes.table].view(np.uint32)[:, :3].T
-            row[:] = np.where(ticks, (high << 24 | low).view(np.float32), np.nan)[listed.places]
+        pull, rates = proposed, len(out) - len(self.state.numbers)
+        if self.state.numbers:
+            out[rates:] = self.stored_numbers(listed.distinct, pull)[:, listed.places]
         if rates:
-            stored_ = (
-                vector_buckets(read_item_vectors(state, attribute, listed.distinct, pull))
-                if attribute.span
-                else read_attribute_values(state, attribute, listed.distinct, pull)
-                for attribute in self._attributes
-            )
-            values = [FidColumn(listed.items.view(np.uint64))]
-            values += [column.take(listed.places) for column in stored_]
-            rows = self._input_row_keys(values, _require_feed(requests).contexts[listed.requests])
+            values = self.stored_values(listed, pull)
+            rows = self.input_row_keys(values, _require_feed(requests).contexts[listed.requests])
             out[:rates] = self._log_click_lifts(listed, rows, len(values), pull)
         return SourceSupport(np.zeros(len(listed.items), np.float32))
+
+    def stored_numbers(self, items: I64, pull: Pull) -> F32:
+        """Return the numeric attributes of some identities as float32[any, n], with NaN for missing ones."""
+        numbers = np.empty((len(self.state.numbers), len(items)), np.float32)
+        for row, attribute in zip(numbers, self.state.numbers, strict=True):
+            stored = pull({Attributes.table: self.state.item_fids(items ^ attribute.salt)})
+            ticks, low, high = stored[Attributes.table].view(np.uint32)[:, :3].T
+            row[:] = np.where(ticks, (high << 24 | low).view(np.float32), np.nan)
+        return numbers
+
+    def stored_values(self, listed: Candidates, pull: Pull) -> list[FidColumn]:
+        """Return the candidates' items, followed by their values of each of `attributes`."""
+        stored = (
+            vector_buckets(read_item_vectors(self.state, attribute, listed.distinct, pull))
+            if attribute.span
+            else read_attribute_values(self.state, attribute, listed.distinct, pull)
+            for attribute in self.attributes
+        )
+        items = FidColumn(listed.items.view(np.uint64))
+        return [items, *(column.take(listed.places) for column in stored)]
 
     def _log_click_lifts(
         self, listed: Candidates, rows: list[_RateRows], per_context: int, pull: Pull

@@ -13,6 +13,7 @@ from trilith.model.features.counted import read_packed_values
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.features.rows import InputRows
+    from trilith.model.recommender.further_labels import FurtherLabel
 
 # The columns of Batch.impressions. An unknown value is NaN, and CLICK is NaN unless the record is an impression.
 # Only a feed has its label there, because it keeps the weights of events in Batch.labels.
@@ -23,22 +24,27 @@ _LARGEST_POSITION = 1e6
 
 @dataclass(frozen=True, slots=True)
 class ImpressionReader:
-    """The reader of Batch.impressions. `inputs` names the inputs of a feed's click model."""
+    """The reader of Batch.impressions. `inputs` names the inputs of a feed's click model, which its `labels` follow."""
 
     inputs: tuple[str, ...] = ()
+    labels: tuple[FurtherLabel, ...] = ()
 
     @property
     def columns(self) -> tuple[str, ...]:
         """The columns that are read if the records have them."""
         return (
-            (POSITION_COLUMN, packed_column_name(self.inputs))
+            (
+                POSITION_COLUMN,
+                packed_column_name(self.inputs),
+                *(label.spec.column for label in self.labels),
+            )
             if self.inputs
             else (POSITION_COLUMN,)
         )
 
     def blank_values(self, size: int) -> F32:
         """Return the values of records that are no impressions."""
-        return np.full((size, INPUTS + len(self.inputs)), np.nan, np.float32)
+        return np.full((size, INPUTS + len(self.inputs) + len(self.labels)), np.nan, np.float32)
 
     def extract(self, rows: InputRows, clicks: F32 | np.float32) -> F32:
         """Return float32[n, INPUTS + any]. An impression without a position counts as the first of its slate."""
@@ -50,5 +56,10 @@ class ImpressionReader:
             problem = "is not a position; count from 0"
             rows.reject(~(is_valid | positions.missing_mask), "selection", POSITION_COLUMN, problem)
             found[is_valid, POSITION] = positions.values[is_valid]
-        read_packed_values(rows, self.inputs, found[:, INPUTS:])
+        end = INPUTS + len(self.inputs)
+        read_packed_values(rows, self.inputs, found[:, INPUTS:end])
+        if self.labels:
+            from trilith.model.recommender.further_labels import read_further_labels
+
+            found[:, end:] = read_further_labels(rows, found[:, CLICK], self.labels)
         return found

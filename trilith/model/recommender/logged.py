@@ -9,3 +9,5 @@ WAIT = "@wait_s"
 CATALOG = "@catalog_items"
 # Any model logs these if an A/B test assigned the request: its arm, and a random group of its user or request ID.
 AB_ARM, AB_GROUP = "ab_arm", "ab_group"
+# String, which the joiner adds: the deferred label whose final value the record has.
+FINAL_LABEL = "tally_label"

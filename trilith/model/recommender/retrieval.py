@@ -17,6 +17,7 @@ from trilith.model.recommender.exposure import (
     Outcomes,
     item_arrival_count,
 )
+from trilith.model.recommender.feed_sources import Affinities
 from trilith.model.recommender.kernels.merges import FIRST
 from trilith.model.recommender.ranker import Ranker
 from trilith.model.recommender.requests import FeedRequests
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.candidates import SourceSupport
+    from trilith.model.recommender.label_model import LabelModel
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import RecommenderState
 
@@ -70,6 +72,11 @@ class Retrieval:
         self.ranker = Ranker(inputs)
         self.exposure = Exposure.from_feed_state(state)
         self.clicks = None if self.exposure is None else ClickModel(self.sources)
+        self.labels: LabelModel | None = None
+        if state.further_labels:
+            from trilith.model.recommender import label_model
+
+            self.labels = label_model.LabelModel(Affinities(state))
         # The rows of the ranker's inputs come first.
         self._ranker_row_count = 1 + len(inputs)
         ranked = np.cumsum([1, *(len(source.inputs) for source in self.sources)]).tolist()

@@ -8,7 +8,7 @@
 
 A feed also has the tables of model.recommender.exposure, and:
 
-@promising   short lists of the items with the highest click rates
+@promising   short lists of the items with the highest click rates, and with the most of each further label per view
 
 With model.guest, guests have rows in @users and @seen too, and there are two more tables:
 
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch
+    from trilith.model.recommender.further_labels import FurtherLabel
     from trilith.model.selection import SelectionRules
     from trilith.ps.table.spec import TableSpec
 
@@ -161,6 +162,7 @@ class RecommenderState:
         one ID, and its numeric attributes, which only the click model reads.
     context_lists: Its other context features, described like attributes (model.recommender.contexts).
     rates_vectors: Whether it counts clicks by the buckets of the items' vectors.
+    click_name, further_labels: If it has several labels, the name of the first, and the others.
     """
 
     user_slot: int
@@ -177,6 +179,8 @@ class RecommenderState:
     count_reloads: bool = False
     context_lists: tuple[ItemAttribute, ...] = ()
     rates_vectors: bool = False
+    click_name: str = ""
+    further_labels: tuple[FurtherLabel, ...] = ()
 
     @property
     def history_width(self) -> int:

@@ -1,0 +1,97 @@
+"""Rank a feed's candidates by the value of their labels (docs/design/retrieval.md#value)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.loss import LOGISTIC
+from trilith.model.recommender.kernels.feed import write_first_unseen
+from trilith.model.recommender.label_model import Pairs
+from trilith.ps.merge_rules import as_uint32
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, F64, I64
+    from trilith.model.recommender.candidates import Candidates
+    from trilith.model.recommender.label_model import LabelModel
+    from trilith.model.recommender.requests import Requests
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.replica.weights import ModelWeights
+
+# The least number of candidates that come from the lists of valuable items.
+_VALUABLE = 32
+# A label's mean is taken as known once the label has occurred this often.
+_KNOWN = 20
+# Scores are linear in values that are closer to 0 than this share of the mean, and logarithmic in all others.
+_LINEAR_SHARE = 0.05
+_LEAST_PROBABILITY = 1e-12
+
+
+class FeedValue:
+    """The further labels and the value of a feed's candidates. Without a value, the click ranks. Thread-safe."""
+
+    def __init__(self, model: LabelModel, predictor: Predictor) -> None:
+        self._model = model
+        self._pull = predictor.pull
+        self._formula = predictor.spec.value
+        self._names = [model.affinities.state.click_name, *(label.name for label in model.labels)]
+        # The valuable items, after the model version that they were read from.
+        self._listed: tuple[object, I64] = None, np.empty(0, np.int64)
+
+    def candidates(self, requests: Requests, k: int) -> I64:
+        """Return the items with the highest value per view that one request's user has not been shown."""
+        version, items = self._listed
+        if self._formula is None or requests.feed is None:
+            return items[:0]
+        if version is not requests.version:
+            items = self._model.valuable_items(self._formula.weights, self._pull)
+            self._listed = requests.version, items
+        views, unseen = requests.feed.views, np.empty_like(items)
+        write_first_unseen(as_uint32(views), views.shape[1], items, unseen)
+        return unseen[unseen >= 0][: max(_VALUABLE, 2 * k)]
+
+    def predict(
+        self, requests: Requests, listed: Candidates, logits: F32, weights: ModelWeights
+    ) -> F32:
+        """Return the conditional predictions of all labels as float32[n, labels], given the click's logits."""
+        assert requests.feed is not None  # noqa: S101  # the caller has a feed
+        affinities = self._model.affinities
+        pairs = Pairs(
+            requests.users[listed.requests],
+            requests.feed.contexts[listed.requests],
+            affinities.stored_values(listed, self._pull),
+            affinities.stored_numbers(listed.distinct, self._pull)[:, listed.places],
+            LOGISTIC.predictions(logits).clip(min=_LEAST_PROBABILITY),
+        )
+        return np.column_stack(
+            [pairs.clicks, self._model.predict(pairs, weights.dense, self._pull)]
+        )
+
+    def scores(self, predictions: F32, logits: F32, deviations: F64) -> tuple[F32, F64]:
+        """Return the scores and deviations by which a policy chooses, given those of the click.
+
+        A score is about the logarithm of the value, in units of the value of an average click.
+        """
+        if self._formula is None or not (values := self._formula.expected(predictions)).any():
+            return logits, deviations
+        if values.mean() <= 0:
+            # If only the costs are known yet, the best items would be those that nobody clicks.
+            is_gain = np.array(self._formula.weights[1:]) > 0
+            if (self._model.occurrences(self._pull)[is_gain] < _KNOWN).any():
+                return logits, deviations
+        clicks = predictions[:, 0]
+        scaled = values / np.abs(values).mean() / _LINEAR_SHARE
+        raised = LOGISTIC.predictions(logits + deviations.astype(np.float32)) / clicks
+        scores = np.arcsinh(scaled)
+        spread = np.abs(np.arcsinh(scaled * raised) - scores).astype(np.float64)
+        return scores + np.log(clicks.mean() * _LINEAR_SHARE / 2), spread
+
+    def describe(self, predictions: F32, clicks: F32) -> tuple[dict[str, F32], F32 | None]:
+        """Return the heads and values of a slate, given the probabilities of clicks at its positions."""
+        heads = [clicks]
+        for label, column in zip(self._model.labels, predictions.T[1:], strict=True):
+            head = column.copy() if label.conditions else column * clicks / predictions[:, 0]
+            heads.append(head if label.spec.loss.of_numbers else head.clip(max=1))
+        values = None if self._formula is None else self._formula.expected(np.column_stack(heads))
+        return dict(zip(self._names, heads, strict=True)), values

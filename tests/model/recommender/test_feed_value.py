@@ -1,0 +1,119 @@
+"""A feed with several labels predicts each of them, and ranks by their value."""
+
+import pickle
+
+import numpy as np
+import pyarrow as pa
+import pytest
+import yaml
+
+import trilith
+from trilith.model.recommender.label_sums import AddUserLabels, read_user_sums
+
+pytestmark = pytest.mark.system
+
+SIZE = 3_000
+RNG = np.random.default_rng(5)
+ITEM = RNG.integers(0, 12, SIZE)
+# Odd items get half the clicks, but each click is worth far more.
+IS_ODD = ITEM % 2 == 1
+CLICK = RNG.random(SIZE) < np.where(IS_ODD, 0.3, 0.6)
+BUY = CLICK & (RNG.random(SIZE) < np.where(IS_ODD, 0.6, 0.1))
+LOG = {"user": np.arange(SIZE) // 30, "item": ITEM, "click": CLICK, "buy": BUY}
+BOUGHT = {"column": "buy", "given": "click"}
+
+
+def feed(value, *labels, **keys):
+    serve = {"recommend": {"item": "item", "value": value}}
+    keys |= {"label": ["click", *labels], "serve": serve, "batch_size": 250}
+    return trilith.Model("recommender", user="user", item="item", **keys)
+
+
+def best(model, user="new"):
+    return model.recommend({"user": user}, 3, request_id="r")
+
+
+def parities(slate):
+    return {int(item) % 2 for item in slate.items}
+
+
+@pytest.mark.parametrize(("loss", "unit"), [("poisson", 1e-4), ("poisson", 1e6), ("squared", -1e3)])
+def test_amount_in_any_unit_follows_a_chain_of_conditions(loss, unit):
+    model = feed({"price": 1 / unit}, BOUGHT, {"column": "price", "loss": loss, "given": "buy"})
+    slate = best(model.fit(LOG | {"price": unit * BUY * np.where(IS_ODD, 9, 3)}))
+    heads = slate.heads
+    assert parities(slate) == {1}
+    assert heads["buy"] == pytest.approx(0.6, abs=0.15)
+    assert heads["price"] == pytest.approx(9 * unit, rel=0.15)
+    assert slate.values == pytest.approx(
+        heads["click"] * heads["buy"] * heads["price"] / unit, rel=1e-4
+    )
+
+
+def test_label_without_a_condition_is_predicted_per_impression():
+    slate = best(feed({"buy": 1}, "buy").fit(LOG))
+    assert parities(slate) == {1}
+    assert slate.heads["buy"][0] == pytest.approx(0.18, abs=0.07)
+
+
+def test_weights_change_without_retraining(tmp_path):
+    model = feed({"buy": 1}, BOUGHT, shards=2).fit(LOG)
+    assert best(pickle.loads(pickle.dumps(model))).items == best(model).items  # noqa: S301
+    model.save(tmp_path / "model")
+    job = yaml.safe_load((file := tmp_path / "model" / "job.yaml").read_text())
+    job["serve"]["recommend"]["value"] = value = {"click": 1, "buy": -3}
+    file.write_text(yaml.safe_dump(job))
+    assert parities(best(model)) == {1}
+    assert parities(best(trilith.load(tmp_path / "model"))) == {0}
+    assert feed(value, BOUGHT, shards=2).fit(LOG).digest() == model.digest()
+
+
+def test_clicks_rank_while_only_the_costs_are_known():
+    model = feed({"buy": 1, "hide": -1}, BOUGHT, {"column": "hide", "given": "click"})
+    model.fit(LOG | {"buy": pa.nulls(SIZE, pa.int8()), "hide": np.arange(SIZE) % 4 == 0})
+    assert parities(best(model)) == {0}
+
+
+def test_one_absurd_amount_does_not_decide_the_ranking():
+    watch = np.where(IS_ODD, 90.0, 5)
+    watch[np.flatnonzero(CLICK & ~IS_ODD)[300]] = 1e11
+    model = feed({"watch": 1}, {"column": "watch", "loss": "poisson", "given": "click"})
+    assert parities(best(model.fit(LOG | {"watch": watch}))) == {1}
+
+
+def test_users_get_the_kind_of_item_that_they_buy():
+    users = np.arange(SIZE) % 100
+    log = LOG | {"user": users, "kind": ITEM % 2, "buy": users % 2 == ITEM % 2}
+    model = feed({"buy": 1}, BOUGHT, features={"kind": "categorical"}, repeats=True).fit(log)
+    assert [parities(best(model, user)) for user in (0, 1)] == [{0}, {1}]
+
+
+def test_new_tag_replaces_the_sums_in_its_cell():
+    rows, places = np.zeros((1, 3 * 256), np.float32), np.zeros(3, np.int64)
+    AddUserLabels().add(rows, places, np.float32([[20, 1, 5], [21, 1, 2], [21, 1, 3]]))
+    AddUserLabels().add(rows, places, np.float32([[20, 1, 1], [276, 1, 7], [21, 1, 1]]))
+    assert read_user_sums(rows, places, np.array([20, 21, 276])).tolist() == [
+        [0, 0],
+        [3, 6],
+        [1, 7],
+    ]
+
+
+def test_absent_label_column_is_reported():
+    with pytest.warns(trilith.DataWarning, match="no column bought"):
+        feed(None, {"column": "bought", "given": "click"}).fit(
+            {"user": [1], "item": [1], "click": [1]}
+        )
+
+
+def test_types_of_impressions_are_reported_as_unweighted():
+    model = trilith.Model("recommender", label="click", event="type", weights={"view": 1, "buy": 9})
+    with pytest.warns(trilith.DataWarning, match="model.weights does not apply to impressions"):
+        model.fit({"user": [1], "item": [1], "click": [1], "type": ["buy"]})
+
+
+def test_amount_as_the_only_label_gets_advice_for_a_feed():
+    log = {"user": range(200), "item": ITEM[:200], "watch": 2.5 + ITEM[:200]}
+    for keys in ({}, {"loss": "squared"}):
+        with pytest.raises(trilith.TrilithError, match="list the amount after it in labels"):
+            trilith.Model("recommender", label="watch", **keys).fit(log)

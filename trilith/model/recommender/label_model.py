@@ -1,0 +1,300 @@
+"""Predict a feed's further labels, each by a stacked regression on its smoothed means (docs/design/retrieval.md#value)."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.features.entries import fids_to_values
+from trilith.model.fids import is_anonymous
+from trilith.model.loss import LOGISTIC
+from trilith.model.model import DenseShape
+from trilith.model.recommender.feed_sources import HighCtrItems
+from trilith.model.recommender.label_sums import (
+    COUNT,
+    LABEL_SUMS,
+    NONZERO,
+    TOTAL,
+    USER_LABELS,
+    label_entries,
+    limit_amounts,
+    read_user_sums,
+    user_tags,
+)
+from trilith.model.recommender.requests import matching_key_indices
+from trilith.model.recommender.tables import PROMISING, as_float64, pack_entries
+from trilith.model.recommender.updates import concat_updates
+from trilith.ps.messages import StateUpdate
+from trilith.ps.optimizers.kernels import stacking as terms
+from trilith.ps.optimizers.stacking import StackedRegression, add_terms_to_logits, pack_examples
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.model.batch import FidColumn
+    from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.exposure import Outcomes
+    from trilith.model.recommender.feed_sources import Affinities
+    from trilith.model.recommender.further_labels import FurtherLabel
+    from trilith.ps.optimizers.links import Link
+
+_STUMPS = 32
+# Before any training, the weights of the item's mean and of an attribute's. The latter sum to at most 1.
+_OF_ITEM, _OF_ATTRIBUTE = 0.6, 0.3
+# A mean is smoothed with as much evidence as this many positives of a binary label give.
+_SMOOTHING = 2
+_LEAST_PROBABILITY = 1e-5
+
+
+class Pairs(NamedTuple):
+    """n pairs of a request and an item.
+
+    users: Feature IDs. contexts: See RecommenderState.context_fids().
+    values, numbers: The items followed by their counted attributes, and the numeric ones as float32[any, n].
+    clicks: The probability of a click, to which a label without a condition is taken to be proportional.
+    extra: The values of LabelModel's `extra_inputs`, as float32[labels, n, any]. NaN adds nothing.
+    """
+
+    users: U64
+    contexts: U64
+    values: Sequence[FidColumn]
+    numbers: F32
+    clicks: F32
+    extra: F32 | None = None
+
+
+class _Groups(NamedTuple):
+    """The groups to which some pairs belong, with one element for each membership.
+
+    keys: Before a label's salt. Those from `shared` on are in the users' rows, beginning with one for each pair.
+    pairs, cells: The index of the pair, and that in a flat array of shape [n, inputs].
+    """
+
+    keys: U64
+    shared: int
+    pairs: I64
+    cells: I64
+
+
+class _Scale:
+    """A label's overall moments, which make its inputs and targets free of units."""
+
+    def __init__(self, link: Link, sums: F64) -> None:
+        """Take the label's overall row, which must include a label other than 0."""
+        count, total, squares, nonzero = sums.tolist()
+        self._link = link
+        self._mean: float = total / count
+        if link == "identity":
+            self._unit = math.sqrt(max(squares / count - self._mean**2, 1e-12 * squares / count))
+            self._smoothing = 2 * _SMOOTHING * count / nonzero
+        else:
+            # Rare labels and heavy tails both need more labels for the same precision.
+            self._smoothing = _SMOOTHING * count * squares / total**2
+
+    def lifts(self, sums: F64) -> F64:
+        """Return how far the smoothed mean of each group lies above the overall mean."""
+        counts, totals = sums[:, COUNT], sums[:, TOTAL]
+        lifts: F64 = (totals - counts * self._mean) / (counts + self._smoothing)
+        return lifts / self._unit if self._link == "identity" else np.log1p(lifts / self._mean)
+
+    def offsets(self, counts: F64) -> F64:
+        """Return the logits of pairs of which nothing is known."""
+        if self._link != "logit":
+            return np.zeros(len(counts))
+        rates = np.minimum(self._mean * counts, 0.99)
+        return np.asarray(np.log(rates / (1 - rates)))
+
+    def targets(self, labels: F64, counts: F64) -> tuple[F32, F32 | None]:
+        """Return the regression's labels and their weights."""
+        if self._link == "logit":
+            return labels.astype(np.float32), None
+        rates = labels / counts
+        targets = rates / self._mean if self._link == "log" else (rates - self._mean) / self._unit
+        return targets.astype(np.float32), counts.astype(np.float32)
+
+    def predictions(self, logits: F32, counts: F64) -> F32 | F64:
+        if self._link == "logit":
+            return LOGISTIC.predictions(logits)
+        if self._link == "log":
+            return np.asarray(counts * self._mean * np.exp(logits.clip(max=terms.LARGEST_LOGIT)))
+        return counts * (self._mean + self._unit * logits)
+
+
+class LabelModel:
+    """The inputs, predictions and training of the further labels. It knows no weights of a value. Thread-safe."""
+
+    def __init__(self, affinities: Affinities, extra_inputs: Sequence[str] = ()) -> None:
+        """Count labels in the groups in which `affinities` counts clicks, and by item and by user."""
+        self.affinities = affinities
+        self._state = state = affinities.state
+        self.labels = state.further_labels
+        self._salts = np.array([label.salt for label in self.labels], np.uint64)
+        attributes = [attribute.name for attribute in affinities.attributes]
+        rates = affinities.click_inputs[: len(affinities.click_inputs) - len(state.numbers)]
+        means = ["item", *(rate.name for rate in rates), "user"]
+        means += [f"{name} by user" for name in attributes]
+        self._mean_count = len(means)
+        self._names = (
+            *means,
+            "click",
+            *(f"value of {a.name}" for a in state.numbers),
+            *extra_inputs,
+        )
+        self._columns = np.arange(len(self._names))
+        self._weights = np.zeros(len(means))
+        self._weights[0] = _OF_ITEM
+        self._weights[1 : 1 + len(attributes)] = min(_OF_ATTRIBUTE, 1 / max(len(attributes), 1))
+        # The row of all labels, and that of the logarithms of the amounts.
+        self._overall_keys = np.append(state.global_row_key("all"), state.global_row_key("logs"))
+
+    def dense_shapes(self) -> dict[str, DenseShape]:
+        parts = (("", terms.INPUTS), *((name, 1) for name in self._names), ("stumps\t", _STUMPS))
+        linear, shapes = tuple(self._columns.tolist()), {}
+        for label in self.labels:
+            optimizer = StackedRegression(
+                len(linear), linear, _STUMPS, label.spec.loss.link, is_eager=True
+            )
+            shapes[_variable_name(label)] = DenseShape(
+                optimizer.shape, parts=(parts, None), optimizer=optimizer
+            )
+        return shapes
+
+    def predict(self, pairs: Pairs, dense: Mapping[str, F32], pull: Pull) -> F32:
+        """Return each label's mean given its condition, as float32[n, labels]. It is 0 until the label has occurred."""
+        groups = self._groups(pairs)
+        predictions = np.zeros((len(pairs.users), len(self.labels)), np.float32)
+        for at, (overall, sums, _) in enumerate(self._read_sums(pairs, groups, pull)):
+            if overall[0, NONZERO]:
+                label = self.labels[at]
+                scale = _Scale(label.spec.loss.link, overall[0])
+                inputs, logits = self._inputs(at, pairs, groups, scale, sums)
+                add_terms_to_logits(inputs, self._columns, dense[_variable_name(label)], logits)
+                predictions[:, at] = scale.predictions(logits, _counts(label, pairs))
+        return predictions
+
+    def train(
+        self, pairs: Pairs, labels: F32, pull: Pull
+    ) -> tuple[dict[str, F32], dict[str, StateUpdate]]:
+        """Return the pushes for the regressions and for the sums. `labels` is float32[n, labels], or NaN."""
+        groups = self._groups(pairs)
+        sharing, owning = np.split(groups.pairs, [groups.shared])
+        samples, updates = {}, []
+        for at, (overall, sums, tags) in enumerate(self._read_sums(pairs, groups, pull)):
+            label, is_known = self.labels[at], ~np.isnan(labels[:, at])
+            if not is_known.any():
+                continue
+            counts = _counts(label, pairs)
+            values, logs = limit_amounts(
+                np.nan_to_num(labels[:, at].astype(np.float64)), overall[1]
+            )
+            entries = label_entries(counts, values)
+            total = entries[is_known].sum(axis=0)
+            if overall[0, NONZERO] or total[NONZERO]:
+                scale = _Scale(label.spec.loss.link, overall[0] + total)
+                inputs, logits = self._inputs(at, pairs, groups, scale, sums)
+                targets = scale.targets(values[is_known], counts[is_known])
+                samples[_variable_name(label)] = pack_examples(
+                    inputs[is_known], self._columns, logits[is_known], *targets
+                )
+            shared = np.flatnonzero(is_known[sharing])
+            keys = np.append(self._overall_keys, groups.keys[shared]) ^ self._salts[at]
+            added = np.vstack([total, logs, entries[sharing[shared]]])
+            updates.append({LABEL_SUMS: StateUpdate(keys, added.view(np.float32))})
+            owned = (is_known & ~is_anonymous(pairs.users))[owning]
+            added = np.column_stack([tags, entries[owning, :2]])[owned]
+            updates.append(
+                {USER_LABELS: StateUpdate(pairs.users[owning[owned]], added.astype(np.float32))}
+            )
+        return samples, concat_updates(*updates)
+
+    def occurrences(self, pull: Pull) -> F64:
+        """Return how often each label has recently been other than 0."""
+        return self._pull_sums(self._overall_keys[:1], pull)[:, 0, NONZERO]
+
+    def list_update(
+        self, items: U64, outcomes: Outcomes, added: StateUpdate | None, pull: Pull
+    ) -> StateUpdate:
+        """Return the entries for each label's lists of the items with its highest total per view.
+
+        items, outcomes: See ExposureUpdates. added: The batch's update of @label_sums, if any.
+        """
+        totals = self._pull_sums(items, pull)[..., TOTAL].flatten()
+        if added is not None:
+            keys = (items ^ self._salts[:, None]).ravel().view(np.int64)
+            entries, places = matching_key_indices(keys, added.fids.view(np.int64))
+            np.add.at(totals, places, as_float64(added.rows)[entries, TOTAL])
+        labels, at = np.divmod(np.flatnonzero(totals > 0), len(items))
+        listed = fids_to_values(items[at])
+        scores = HighCtrItems.list_scores(totals[totals > 0], at, outcomes)
+        lists = self._state.high_ctr_list_keys[listed % 2] ^ self._salts[labels]
+        return StateUpdate(lists, pack_entries(listed + 1, scores))
+
+    def valuable_items(self, weights: Sequence[float], pull: Pull) -> I64:
+        """Return the identities of the listed items, by falling value per view. `weights` begins with the click's."""
+        keys = self._state.high_ctr_list_keys ^ np.append(np.uint64(0), self._salts)[:, None]
+        lists = as_float64(pull({PROMISING: keys.ravel()})[PROMISING]).reshape(len(keys), -1, 2)
+        labels, cells = np.nonzero(lists[..., 0])
+        listed, scores = lists[labels, cells].T
+        items, places = np.unique(listed.astype(np.int64) - 1, return_inverse=True)
+        values = np.bincount(
+            places, np.take(weights, labels) * np.exp2(scores - scores.max(initial=0))
+        )
+        return items[np.argsort(-values, kind="stable")[: np.count_nonzero(values > 0)]]
+
+    def _groups(self, pairs: Pairs) -> _Groups:
+        every = np.arange(len(pairs.users))
+        rated = [
+            (rows.keys, rows.examples)
+            for rows in self.affinities.input_row_keys(pairs.values, pairs.contexts)
+        ]
+        shared = [(self._state.item_fids(fids_to_values(pairs.values[0].fids)), every), *rated]
+        of_users = [(np.zeros(len(every), np.uint64), every), *rated[: len(pairs.values) - 1]]
+        keys, members = zip(*shared, *of_users, strict=True)
+        sizes, indices = [*map(len, keys)], np.concatenate(members)
+        cells = indices * len(keys) + np.arange(len(keys)).repeat(sizes)
+        return _Groups(np.concatenate(keys), sum(sizes[: len(shared)]), indices, cells)
+
+    def _pull_sums(self, keys: U64, pull: Pull) -> F64:
+        rows = pull({LABEL_SUMS: (keys ^ self._salts[:, None]).ravel()})[LABEL_SUMS]
+        return as_float64(rows).reshape(len(self.labels), len(keys), -1)
+
+    def _read_sums(
+        self, pairs: Pairs, groups: _Groups, pull: Pull
+    ) -> Iterator[tuple[F64, F64, I64]]:
+        """Yield each label's two overall rows, its count and total for each membership, and the users' tags."""
+        keys, places = np.unique(groups.keys[: groups.shared], return_inverse=True)
+        users, owners = np.unique(pairs.users, return_inverse=True)
+        user_rows = pull({USER_LABELS: users})[USER_LABELS]
+        owners = owners[groups.pairs[groups.shared :]]
+        for at, rows in enumerate(self._pull_sums(np.append(keys, self._overall_keys), pull)):
+            tags = user_tags(groups.keys[groups.shared :] ^ self._salts[at], len(pairs.users), at)
+            sums = rows[:, :2].take(places, axis=0), read_user_sums(user_rows, owners, tags)
+            yield rows[-2:], np.concatenate(sums), tags
+
+    def _inputs(
+        self, at: int, pairs: Pairs, groups: _Groups, scale: _Scale, sums: F64
+    ) -> tuple[F32, F32]:
+        """Return the inputs of one label's regression, and the logits that it corrects."""
+        counts, size = _counts(self.labels[at], pairs), len(pairs.users) * self._mean_count
+        members = np.bincount(groups.cells, minlength=size).clip(min=1)
+        means = (np.bincount(groups.cells, scale.lifts(sums), size) / members).reshape(
+            -1, self._mean_count
+        )
+        extra = () if pairs.extra is None else (pairs.extra[at],)
+        inputs = np.column_stack([means, np.log(counts), pairs.numbers.T, *extra])
+        logits = means @ self._weights + scale.offsets(counts)
+        return np.ascontiguousarray(inputs, np.float32), logits.astype(np.float32)
+
+
+def _counts(label: FurtherLabel, pairs: Pairs) -> F64:
+    """Return how much each pair counts toward a label's means."""
+    if label.conditions:
+        return np.ones(len(pairs.clicks))
+    return pairs.clicks.astype(np.float64).clip(min=_LEAST_PROBABILITY)
+
+
+def _variable_name(label: FurtherLabel) -> str:
+    return f"label.{label.salt:012x}"

@@ -1,0 +1,114 @@
+"""The sums of a feed's further labels, which are all labels after the click (docs/design/retrieval.md#value).
+
+@label_sums    one row for each label and group of impressions: all of them, an item, an attribute's value, or a
+               pair of those with a context
+@user_labels   one row for each user, with the sums of all labels, overall and by attribute value
+
+Keys and tags include a hash of the label's definition, so labels can be added, changed and reordered.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.recommender.tables import as_float64
+from trilith.ps.merge_rules import EntryRule
+from trilith.ps.state.tables import state_table_spec
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.model.recommender.exposure import Exposure
+    from trilith.ps.table.spec import TableSpec
+
+LABEL_SUMS, USER_LABELS = "@label_sums", "@user_labels"
+# The float64 columns of @label_sums. COUNT is the number of labels, or that of their expected clicks.
+COUNT, TOTAL, SQUARES, NONZERO = range(4)
+# A row fades beyond this many labels other than 0, so a rare label is remembered for longer.
+_HORIZON = 2_000
+# A user's row has cells of a tag, a count and a total. The first cells hold the overall sums of the labels.
+_CELLS, _OVERALL_CELLS = 256, 16
+# An amount is limited to this factor above the geometric mean, or with enough amounts, to this many standard
+# deviations of their logarithms if that is more.
+_LARGEST_FACTOR, _LARGEST_DEVIATIONS, _ENOUGH_AMOUNTS = 50, 4, 32
+# An amount that exceeds the limit by this factor is taken for an error, and counts as a typical one.
+_GROSS = 100
+
+
+@dataclass(frozen=True)
+class AddLabels(EntryRule):
+    """Adds entries to rows of the same layout."""
+
+    name, entry_width = "add labels", 8
+
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        sums = as_float64(rows)
+        np.add.at(sums, places, as_float64(entries))
+        sums *= _HORIZON / np.maximum(sums[:, NONZERO, None], _HORIZON)
+
+
+@dataclass(frozen=True)
+class AddUserLabels(EntryRule):
+    """Adds a count and a total to the cell of a tag. A new tag replaces the one that had its cell."""
+
+    name, entry_width = "add labels of a user", 3
+
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        cells, tags = rows.reshape(-1, 3), entries[:, 0]
+        at = places * _CELLS + tags.astype(np.int64) % _CELLS
+        before = cells[at, 0]
+        cells[at, 0] = tags
+        cells[at[cells[at, 0] != before], 1:] = 0
+        is_kept = cells[at, 0] == tags
+        np.add.at(cells[:, 1:], at[is_kept], entries[is_kept, 1:])
+
+
+def label_table_specs(exposure: Exposure, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
+    """Return both tables, given the TTL of each slot."""
+    items = {exposure.item_slot: ttl_s[exposure.item_slot]}
+    return [
+        state_table_spec(LABEL_SUMS, AddLabels.entry_width, AddLabels(), items),
+        state_table_spec(USER_LABELS, 3 * _CELLS, AddUserLabels(), exposure.user_ttls_s(ttl_s)),
+    ]
+
+
+def label_entries(counts: F64, labels: F64) -> F64:
+    """Return one entry of @label_sums for each label."""
+    return np.column_stack([counts, labels, labels**2, labels != 0])
+
+
+def user_tags(hashes: U64, overall: int, label: int) -> I64:
+    """Return the tags of some groups, which fit a float32. The first `overall` are the label's overall group."""
+    numbers = hashes.view(np.int64)
+    cells = _OVERALL_CELLS + numbers % (_CELLS - _OVERALL_CELLS)
+    cells[:overall] = label % _OVERALL_CELLS
+    return (numbers >> 32 & 0xFFFF) * _CELLS + cells
+
+
+def read_user_sums(rows: F32, places: I64, tags: I64) -> F32:
+    """Return the count and total that rows[places[i]] has for tags[i], as float32[n, 2]."""
+    cells = rows.reshape(-1, 3).take(places * _CELLS + tags % _CELLS, axis=0)
+    sums: F32 = cells[:, 1:] * (cells[:, 0] == tags)[:, None]
+    return sums
+
+
+def limit_amounts(amounts: F64, stored: F64) -> tuple[F64, F64]:
+    """Limit outliers, given the row with the logarithms of earlier amounts. Also return the entry for that row."""
+    logs = np.log(np.abs(amounts[amounts != 0]))
+    entry = np.array([len(logs), logs.sum(), logs @ logs, len(logs)])
+    if not len(logs):
+        return amounts, entry
+    count, total, squares, _ = stored if stored[COUNT] >= _ENOUGH_AMOUNTS else stored + entry
+    margin = math.log(_LARGEST_FACTOR)
+    if count >= _ENOUGH_AMOUNTS:
+        variance = max(squares / count - (total / count) ** 2, 0)
+        margin = max(margin, _LARGEST_DEVIATIONS * math.sqrt(variance))
+    typical = math.exp(total / count)
+    limit = typical * math.exp(margin)
+    limits = np.where(np.abs(amounts) > _GROSS * limit, typical, limit)
+    return amounts.clip(-limits, limits), entry

@@ -1,0 +1,83 @@
+"""Train the labels that follow a feed's click (docs/design/retrieval.md#value)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.assembly.assemble import select_rows
+from trilith.model.batch import FidColumn
+from trilith.model.features.entries import fids_to_values
+from trilith.model.recommender.clicks import CLICKS
+from trilith.model.recommender.contexts import counted_values
+from trilith.model.recommender.exposure import position_bias_weights
+from trilith.model.recommender.impressions import INPUTS, POSITION
+from trilith.model.recommender.label_model import Pairs
+from trilith.model.recommender.label_sums import LABEL_SUMS
+from trilith.model.recommender.tables import PROMISING
+from trilith.worker.learning.feed import extract_exposures
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, U64
+    from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.retrieval import Retrieval
+    from trilith.ps.messages import StateUpdate
+    from trilith.worker.stream.preparation import CountedExamples
+
+
+def label_step(
+    retrieval: Retrieval,
+    seen: CountedExamples,
+    users: U64,
+    items: U64,
+    predicted: F32,
+    dense: Mapping[str, F32],
+    pull: Pull,
+) -> tuple[dict[str, F32], dict[str, StateUpdate], CountedExamples]:
+    """Return the pushes for the further labels of the counted records, and the records that are still to count.
+
+    predicted: The click model's predictions for the training examples, or NaN.
+    """
+    model, impressions = retrieval.labels, seen.batch.impressions
+    assert model is not None  # noqa: S101  # the caller has a feed with several labels
+    assert impressions is not None  # noqa: S101
+    labels = impressions[:, -len(model.labels) :]
+    rows = np.flatnonzero(~np.isnan(labels).all(axis=1))
+    assert retrieval.exposure is not None  # noqa: S101
+    counted = retrieval.exposure.count_impressions(extract_exposures(seen, users, items), pull)
+    if not len(rows):
+        return {}, {PROMISING: model.list_update(counted.items, counted.outcomes, None, pull)}, seen
+    clicks = _click_probabilities(retrieval, impressions, dense, counted.outcomes.overall_ctr)
+    learned = np.arange(len(predicted)) if seen.learned is None else seen.learned
+    is_predicted = (learned >= 0) & ~np.isnan(predicted)
+    clicks[learned[is_predicted]] = predicted[is_predicted]
+    batch = select_rows(seen.batch, rows)
+    values = [FidColumn(items[rows])]
+    values += [counted_values(batch, attribute) for attribute in model.affinities.attributes]
+    numbers = model.affinities.stored_numbers(fids_to_values(items[rows]), pull)
+    pairs = Pairs(users[rows], retrieval.state.context_fids(batch), values, numbers, clicks[rows])
+    if seen.views is not None:
+        # A label's own record is days old, and must not count as an event or a login.
+        seen = seen.without_examples(seen.places[rows[~seen.views[rows]]], np.arange(len(learned)))
+    samples, updates = model.train(pairs, labels[rows], pull)
+    updates[PROMISING] = model.list_update(
+        counted.items, counted.outcomes, updates[LABEL_SUMS], pull
+    )
+    return samples, updates, seen
+
+
+def _click_probabilities(
+    retrieval: Retrieval, impressions: F32, dense: Mapping[str, F32], overall_ctr: float
+) -> F32:
+    """Predict impressions from their logged inputs, or else from the overall click rate."""
+    clicks = retrieval.clicks
+    assert clicks is not None  # noqa: S101  # the caller has a feed
+    inputs, positions = impressions[:, INPUTS:][:, : len(clicks.names)], impressions[:, POSITION]
+    return np.where(
+        np.isnan(inputs).all(axis=1),
+        overall_ctr * position_bias_weights(positions),
+        clicks.probabilities(dense[CLICKS], clicks.with_positions(inputs, positions)),
+    )
