@@ -21,7 +21,7 @@ def test_released_feed_adds_revenue_without_delaying_its_clicks(tmp_path):
     job["join"]["labels"]["revenue"] = {"window": "3d", "value": "last"}
     job["serve"]["recommend"] = {"item": "item", "value": {"revenue": 1}}
     quarantine = tmp_path / "quarantine.jsonl"
-    job["train"] = {"quarantine": quarantine.name}
+    job["train"] = {"quarantine": quarantine.name, "shards": 2}
     (tmp_path / "feed.yaml").write_text(json.dumps(job))
 
     def slate_after(hours):
@@ -35,7 +35,11 @@ def test_released_feed_adds_revenue_without_delaying_its_clicks(tmp_path):
         for user in range(USERS):
             assert {*range(ITEMS)} - {*map(int, preview(feed, user).items)} == {user % ITEMS}
         assert not slate_after(1).heads["revenue"].any()
-        feed.wait_for(examples=USERS * ITEMS, timeout_s=120)
+        until(
+            lambda: slate_after(1).items and feed.progress.examples == USERS * ITEMS,
+            "the clicks are trained",
+            most_pause_s=0.2,
+        )
         for user, amount in ((1, 30), (7, 30), (2, -5)):
             feed.feedback(
                 f"r{user}", user % ITEMS, "revenue", amount, event_ts_us=BEGIN_US + HOUR_US

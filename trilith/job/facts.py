@@ -10,6 +10,7 @@ from trilith.base.units import format_duration, format_size
 from trilith.model.features import FidFeature
 from trilith.model.features.statistic import Statistic
 from trilith.model.recommender.exposure import ARRIVALS, OUTCOMES, PAGE_ITEMS, VIEWS
+from trilith.model.recommender.label_sums import USER_LABELS
 from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.kernels import index
@@ -114,7 +115,7 @@ def describe_recommender(plan: ModelSpec) -> str:
         + sizes.get(OUTCOMES, 0)
         + sizes.get(ARRIVALS, 0) / PAGE_ITEMS
     )
-    user = sizes[USERS] + sizes.get(VIEWS, 0)
+    user = sizes[USERS] + sizes.get(VIEWS, 0) + sizes.get(USER_LABELS, 0)
     seen = f", {sizes[SEEN]:.0f} per pair of a user and an item" if SEEN in sizes else ""
     return f"up to {item:,.0f} bytes per item, {user:,.0f} per user{seen}, in each replica as well"
 

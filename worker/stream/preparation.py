@@ -13,7 +13,6 @@ from trilith.ingest.joiner.spec import TIME
 from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import (
     ACTION_DELAY,
-    FINAL_LABEL,
     LABELED,
     NO_TIME,
     NOT,
@@ -21,6 +20,7 @@ from trilith.ingest.stream.events import (
     SHOWN,
     count_only_mask,
     counting_mode_mask,
+    has_final_labels,
     replace_bad_times,
 )
 from trilith.model.assembly.assemble import concat_batches, select_rows
@@ -524,7 +524,7 @@ def _add_count_only_records(
         counters, counted_us = counters.select_rows(usable), counted_us[usable]
     batch = replace(found.batch, event_ts_us=counted_us)
     further = 0 if examples.impressions is None else len(examples.impressions.labels)
-    if further or FINAL_LABEL in columns.schema.names:
+    if further or has_final_labels(columns):
         batch, counters = _keep_trained_labels(batch, counters, further)
     groups, views = counters.slate_starts, counting_mode_mask(counters.columns, SHOWN)
     learned = np.full(len(good.places), -1)

@@ -32,6 +32,7 @@ from trilith.ingest.stream.events import (
     count_only_mask,
     counting_mode_mask,
     final_label_mask,
+    has_final_labels,
     read_with_context,
     reject_rows,
 )
@@ -329,7 +330,7 @@ def _extract_times(
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
     is_tallied = count_only_mask(chunk.columns) is not None
     kinds = counting_mode_mask(chunk.columns, NOT) if is_tallied else np.zeros_like(times)
-    if FINAL_LABEL in chunk.columns.schema.names:
+    if has_final_labels(chunk.columns):
         # Each label's records lag by its own window.
         for label in map(str, chunk.columns[FINAL_LABEL].unique().drop_null()):
             kinds = np.where(

@@ -357,16 +357,20 @@ def count_only_mask(columns: pa.RecordBatch) -> Bool | None:
     if at < 0 or not pt.is_string(columns.column(at).type):
         return None
     mask = counting_mode_mask(columns, SHOWN) | counting_mode_mask(columns, ACTED)
-    has_labels = columns.schema.get_field_index(FINAL_LABEL) >= 0
-    return mask | counting_mode_mask(columns, LABELED) if has_labels else mask
+    return mask | counting_mode_mask(columns, LABELED) if has_final_labels(columns) else mask
+
+
+def has_final_labels(columns: pa.RecordBatch) -> bool:
+    """Return whether the records may include LABELED ones."""
+    at = columns.schema.get_field_index(FINAL_LABEL)
+    return at >= 0 and pt.is_string(columns.column(at).type)
 
 
 def final_label_mask(columns: pa.RecordBatch, label: str) -> Bool:
     """Return a mask of the LABELED records that have the final value of a label."""
-    at = columns.schema.get_field_index(FINAL_LABEL)
-    if at < 0 or not pt.is_string(columns.column(at).type):
+    if not has_final_labels(columns):
         return np.zeros(columns.num_rows, np.bool_)
-    return np.asarray(pc.is_in(columns.column(at), pa.array([label])))
+    return np.asarray(pc.is_in(columns[FINAL_LABEL], pa.array([label])))
 
 
 def counting_mode_mask(columns: pa.RecordBatch, how: str) -> Bool:
