@@ -791,7 +791,7 @@ class Choice(google.protobuf.message.Message):
     """The candidate's zero-based index in the request."""
     score: builtins.float
     """The probability by which it was ranked: a sample (thompson), an upper bound (optimistic, ucb) or the prediction itself.
-    If the response has values, it is a value instead.
+    If the response has values, it is a value instead, or in a feed a number that rises with the value.
     """
     propensity: builtins.float
     """The probability that the policy makes this choice, given the choices above it."""
