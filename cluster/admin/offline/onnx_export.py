@@ -22,9 +22,9 @@ from trilith.job.planner import resolve_job_config
 from trilith.job.schema.compatibility import require_compatible
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.errors import ModelError
-from trilith.model.graph import GraphInputs, concat_tensors
-from trilith.model.labeling.value import EXPECTED_VALUE
+from trilith.model.graph import GraphInputs, Value, concat_tensors
 from trilith.model.pipeline import Pipeline
+from trilith.model.value import EXPECTED_VALUE, ValueFormula
 from trilith.ps.admission import AdmitAll
 from trilith.serving.sharded.part import NO_BUCKETS
 
@@ -49,7 +49,7 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         given = GraphInputs.from_layout(plan.examples.features.layout, model.row_width, dense)
         found = model.loss.to_onnx(model.to_onnx(given))
         if (value := plan.examples.features.value) is not None:
-            found = concat_tensors([found, value.to_onnx(found)])
+            found = concat_tensors([found, _value_to_onnx(value, found)])
         graph = found.graph.serialize("predictions", found, len(_output_names(plan)))
     except (JobFileError, ModelError) as error:
         raise SpecError(str(error)) from error
@@ -60,6 +60,16 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         ).encode(),
         **{name: (_ASSETS / name).read_bytes() for name in ("score.py", "features.py")},
     }
+
+
+def _value_to_onnx(value: ValueFormula, predictions: Value) -> Value:
+    """Add ValueFormula.expected() to an ONNX graph, with the shape [n, 1]."""
+    terms = []
+    for label, weight in enumerate(value.weights):
+        terms.append(predictions.columns(label, label + 1) * float(weight))
+        for condition in value.conditions[label]:
+            terms[-1] *= predictions.columns(condition, condition + 1)
+    return concat_tensors(terms).sum(1, keepdims=True)
 
 
 def _output_names(plan: ModelSpec) -> tuple[str, ...]:

@@ -167,6 +167,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def test_running_job_exports_the_metrics_that_the_dashboard_queries(running: str) -> None:
     # There are samples of it only once something is quarantined.
     requested = dashboard_metric_names(running) - {"trilith_training_quarantined_total"}
+    requested.remove("trilith_loop_value_per_request")  # only a job with a value has it
     until(lambda: requested <= exported(running), lambda: f"{requested - exported(running)}")
 
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.explode import ExplodeSpec
     from trilith.model.features import Feature
     from trilith.model.features.availability import Availability
-    from trilith.model.labeling.value import ValueFormula
+    from trilith.model.value import ValueFormula
     from trilith.ps.features import Features
 
 logger = logging.getLogger(__name__)
@@ -315,7 +315,7 @@ def resolve_value(job: LoadedJob) -> ValueFormula | None:
         weights, path = serve.recommend.value, ["serve", "recommend", "value"]
     if weights is None:
         return None
-    from trilith.model.labeling.value import ValueFormula
+    from trilith.model.value import ValueFormula
 
     conditions = {head.name: head.conditions for head in model_heads(job)}
     if not conditions:

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from trilith.model.columns.computed import ComputedColumn
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import Rejection
-    from trilith.model.labeling.value import ValueFormula
     from trilith.model.selection import SelectionRules
+    from trilith.model.value import ValueFormula
     from trilith.ps.features import Features
 
 # Part of every fingerprint. Increment it if the same specification starts to produce different fids.

@@ -1,4 +1,4 @@
 """Extract labels and sample weights, for one output head or several.
 
-Interface: `labels`, `heads`, `value`, `sample_weights` and `outliers`.
+Interface: `labels`, `heads`, `sample_weights` and `outliers`.
 """

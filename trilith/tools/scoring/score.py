@@ -15,7 +15,7 @@ from trilith.ingest.arrow import arrow_array
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.model.columns.canonical import as_string
 from trilith.model.columns.values import python_value
-from trilith.model.labeling.value import EXPECTED_VALUE
+from trilith.model.value import EXPECTED_VALUE
 from trilith.tools.scoring.regrouping import Spill, regroup_by_slate
 
 if TYPE_CHECKING:

@@ -6,11 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.graph import concat_tensors
-
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
-    from trilith.model.graph import Value
 
 # The name of the value in scored files and exports.
 EXPECTED_VALUE = "expected_value"
@@ -41,15 +38,6 @@ class ValueFormula(NamedTuple):
         terms = self._terms(predictions).astype(np.float64)
         units = np.maximum(-terms, _LEAST_SHARE * terms).sum(axis=1)[baselines] + 1e-30
         return np.asarray(np.arcsinh(terms.sum(axis=1) / units), np.float32)
-
-    def to_onnx(self, predictions: Value) -> Value:
-        """Add expected() to an ONNX graph, with the shape [n, 1]."""
-        terms = []
-        for label, weight in enumerate(self.weights):
-            terms.append(predictions.columns(label, label + 1) * float(weight))
-            for condition in self.conditions[label]:
-                terms[-1] *= predictions.columns(condition, condition + 1)
-        return concat_tensors(terms).sum(1, keepdims=True)
 
     def _terms(self, predictions: F32) -> F32:
         terms: F32 = predictions * np.array(self.weights, np.float32)
