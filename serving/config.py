@@ -69,7 +69,8 @@ class RecommendSettings:
     item: Text = key("Categorical feature whose IDs are the items to recommend.", "article")
     shortlist: int | None = key(
         "Number of items retrieved by dot product and then ranked by the full model. It is raised to "
-        "twice the requested k if that is larger. If null, it is 500, or 2,000 with `statistics`.",
+        "twice the requested k if that is larger. If null, it is 500, or 2,000 with `statistics`. "
+        "With `candidates`, it is the number of candidates that the model rescores, by default 50.",
         1_000,
         ge=1,
         le=1_000_000,

@@ -80,7 +80,9 @@ class RecommenderLearners(LearnerFactory):
 
         model = cast("RecommenderCore", self._model)
         k = self._settings.metrics.ndcg_at
-        inner = RecommenderLearner(model, client, own.generation, self._stages, k)
+        inner = RecommenderLearner(
+            model, client, own.generation, self._stages, k, self._settings.enrichers
+        )
         aligned = inner if alignment is None else AlignedLearner(inner, alignment)
         return inner.wrap_with_push_planning(aligned)
 

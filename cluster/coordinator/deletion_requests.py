@@ -54,7 +54,10 @@ def _item_features(definition: Definition | None) -> list[str]:
     """Return the names of the recommended item and its attributes, which a checkpoint does not mark."""
     keys = {} if definition is None else json.loads(definition.text)
     section = keys.get("bandit") or (keys.get("serve") or {}).get("recommend") or {}
-    if not (item := section.get("item") or (keys.get("model") or {}).get("item")):
+    if not (
+        item := section.get("item")
+        or (keys.get("candidates") or keys.get("model") or {}).get("item")
+    ):
         return []
     attributes = [entry["name"] for entry in keys["features"] if entry.get("attribute_of") == item]
     return [item, *attributes, *(section.get("attributes") or ())]

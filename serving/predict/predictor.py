@@ -126,6 +126,12 @@ class Predictor:
         )
         return Optimistic() if explores else BEST_FIRST
 
+    def with_model(self, make_model: Callable[[], Model]) -> Predictor:
+        """Return a predictor for another model that reads the same features and weights."""
+        return Predictor(
+            self.spec, make_model, self.replica, self._clock, name=self.name, weights=self.weights
+        )
+
     def predict(self, query: Query, wanted: SlateRequest | None = None) -> Prediction:
         """Score each candidate of a query, and choose a slate if one is wanted.
 
@@ -167,7 +173,7 @@ class Predictor:
         except ModelError as error:
             raise BadRequestError(str(error)) from error
         if not np.isfinite(found.logit):
-            raise _non_finite_error(weights.version)
+            raise non_finite_error(weights.version)
         unknown = {
             field.name: self.weights.read({field.table: np.unique(batch.columns[field.name].fids)})
             for field in layout.fields
@@ -304,7 +310,7 @@ class Predictor:
         loss = model.loss
         found = finite_predictions(loss, logits)
         if found is None:
-            raise _non_finite_error(weights.version)
+            raise non_finite_error(weights.version)
         first, slate, spread = found[:, 0].copy() if loss.heads else found, None, None
         values = self.spec.value.expected(found) if self.spec.value and loss.heads else None
         if wanted is not None:
@@ -339,7 +345,7 @@ class Predictor:
             # The copies outlive the model's scratch memory.
             found = Uncertainty(*map(np.array, estimate()))
             if not math.isfinite(found.own.sum()):
-                raise _non_finite_error(weights.version)
+                raise non_finite_error(weights.version)
             return found
         if isinstance(inputs, Candidates):
             spread = candidates_uncertainty(inputs, self.replica.store_factories, self.weights)
@@ -440,7 +446,7 @@ def _touch_blas_memory() -> None:
     np.matmul(square, square)
 
 
-def _non_finite_error(version: ModelVersion) -> ServingError:
+def non_finite_error(version: ModelVersion) -> ServingError:
     return ServingError(
         f"the model's output is NaN or infinite at {version}; roll back to an earlier model version"
     )

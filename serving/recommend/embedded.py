@@ -9,7 +9,6 @@ from itertools import compress
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pyarrow as pa
 
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import FidColumn
@@ -31,7 +30,7 @@ from trilith.serving.recommend.factors import Factoriser, extract_item_attribute
 from trilith.serving.recommend.filters import filter_mask, filter_values
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
-from trilith.serving.recommend.request_rules import check_context
+from trilith.serving.recommend.request_rules import check_context, query_for_items
 from trilith.serving.recommend.shortlist import Retriever, Shortlist
 from trilith.serving.recommend.similarity import (
     POPULAR,
@@ -210,7 +209,7 @@ class EmbeddingRetriever(Retriever):
             if len(more := np.setdiff1d(np.append(kept, new), np.append(fids, excluded))):
                 added, whole = decode_names(more, partial(read_rows, self._predictor.weights))
                 fids, names = np.append(fids, more[whole]), [*names, *compress(added, whole)]
-            query = self._build_query(context, names) if names else context
+            query = query_for_items(context, self._item.columns[0], names) if names else context
             listed = _Shortlist(
                 self._predictor, fids, names, query, reasons, len(self.keeper.catalog)
             )
@@ -250,13 +249,6 @@ class EmbeddingRetriever(Retriever):
 
     def _item_names(self, fids: U64) -> list[str]:
         return decode_names(fids, partial(read_rows, self._predictor.weights))[0]
-
-    def _build_query(self, context: Query, names: list[str]) -> Query:
-        [column] = self._item.columns
-        candidates = pa.RecordBatch.from_pydict({column: pa.array(names, pa.string())})
-        return replace(
-            context, candidates=candidates, context=context.context.drop_columns([column])
-        )
 
 
 class _Shortlist(Shortlist):

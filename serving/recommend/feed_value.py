@@ -52,9 +52,14 @@ class FeedValue:
         return unseen[unseen >= 0][: max(_VALUABLE, 2 * k)]
 
     def predict(
-        self, requests: Requests, listed: Candidates, logits: F32, weights: ModelWeights
+        self,
+        requests: Requests,
+        listed: Candidates,
+        logits: F32,
+        weights: ModelWeights,
+        scored: F32,
     ) -> F32:
-        """Return the conditional predictions of all labels as float32[n, labels], given the click's logits."""
+        """Return the conditional predictions of all labels as float32[n, labels], given the logits of the click model and of a scorer."""
         assert requests.feed is not None  # noqa: S101  # the caller has a feed
         affinities = self._model.affinities
         pairs = Pairs(
@@ -63,6 +68,7 @@ class FeedValue:
             affinities.stored_values(listed, self._pull),
             affinities.stored_numbers(listed.distinct, self._pull)[:, listed.places],
             LOGISTIC.predictions(logits).clip(min=_LEAST_PROBABILITY),
+            scored,
         )
         return np.column_stack(
             [pairs.clicks, self._model.predict(pairs, weights.dense, self._pull)]

@@ -110,6 +110,7 @@ class Recommender:
         trial_share = 0.0 if self._spec.selection is None else self._spec.selection.trial_share
         for shortlist in self.retriever.shortlists(search):
             self._remove_ineligible(shortlist, search)
+            shortlist.rescore(search)
             caps = AttributeCaps(limits, shortlist)
             while not shortlist.confirm_selection(
                 (selected := select_items(shortlist, search, caps, trial_share)).best

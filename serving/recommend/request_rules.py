@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
+
+import pyarrow as pa
 
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
@@ -45,3 +48,9 @@ def check_context(request: pb.RecommendRequest, spec: FeatureSpec) -> None:
                     column,
                     "this feature describes the item to recommend; remove it from the request's context",
                 )
+
+
+def query_for_items(context: Query, column: str, names: list[str]) -> Query:
+    """Return the query that scores some items, whose IDs belong in `column`, in a request's context."""
+    candidates = pa.RecordBatch.from_pydict({column: pa.array(names, pa.string())})
+    return replace(context, candidates=candidates, context=context.context.drop_columns([column]))

@@ -71,6 +71,10 @@ class Shortlist(ABC):
     def attributes(self) -> Mapping[str, F64]:
         """Return the candidates' attributes, as filters read them."""
 
+    def rescore(self, search: Search) -> None:
+        """Refine the scores of the best allowed candidates, if the model has a second stage."""
+        del search
+
     def confirm_selection(self, best: I64) -> bool:
         """Return whether the selected candidates can be returned. If not, `allowed` has shrunk."""
         del best
@@ -86,11 +90,13 @@ class Retriever(ABC):
 
     keeper: The catalog of all items. needs_catalog: Whether every request needs it.
     calls: The prediction calls that the model answers.
+    logs_features: Whether impressions hold the stateful features as they were served.
     before_scan: Called before a request reads the catalog, if only some requests do.
     """
 
     keeper: CatalogKeeper
     needs_catalog: bool
+    logs_features = True
     before_scan: Callable[[], None]
     calls: tuple[str, ...] = ("Predict", "Recommend")
 

@@ -13,6 +13,7 @@ import pyarrow as pa
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
 from trilith.model.recommender.clicks import CLICKS
+from trilith.model.recommender.contexts import context_fids
 from trilith.model.recommender.guests import guest_items
 from trilith.model.recommender.kernels.merges import HISTORY_HEAD
 from trilith.model.recommender.logged import SOURCE
@@ -29,13 +30,15 @@ from trilith.model.recommender.vector_source import NearVectors
 from trilith.ps.state.names import decode_names, filter_name_tables
 from trilith.serving.errors import BadRequestError
 from trilith.serving.exploration.policies import Optimistic
+from trilith.serving.predict.given_histories import user_history_features
+from trilith.serving.predict.predictor import non_finite_error
 from trilith.serving.prediction import Prediction
 from trilith.serving.recommend.factors import filterable_features
 from trilith.serving.recommend.filters import filter_values
 from trilith.serving.recommend.keeper import read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.payoff import ExplorationPayoff
-from trilith.serving.recommend.request_rules import check_context
+from trilith.serving.recommend.request_rules import check_context, query_for_items
 from trilith.serving.recommend.shortlist import DEFAULT_K, Retriever, Shortlist
 from trilith.serving.recommend.sourced_filters import FilteredItems
 
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.models.recommender import RecommenderCore
     from trilith.model.recommender.candidates import CandidateSource
+    from trilith.model.recommender.clicks import ClickModel
     from trilith.model.recommender.retrieval import Retrieval, RetrievedCandidates
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.config import RecommendSettings
@@ -62,6 +66,8 @@ _US = 1_000_000
 _PAST_US = 86_400 * _US
 # A scan of the catalog gives the ranker this many more candidates than a request needs.
 _SCANNED = 200
+# The default number of candidates that a scorer gets.
+_RESCORED = 50
 
 
 class SourcedRetriever(Retriever):
@@ -88,6 +94,11 @@ class SourcedRetriever(Retriever):
             from trilith.serving.recommend import feed_value
 
             self._value = feed_value.FeedValue(model.retrieval.labels, predictor)
+        self._scorer = (
+            None if model.make_scorer is None else predictor.with_model(model.make_scorer)
+        )
+        self._rescored = settings.shortlist or _RESCORED
+        self.logs_features = self._scorer is not None
         self._is_catalog_only = model.options.catalog_only
         features = {feature.name: feature for feature in predictor.spec.fid_features}
         self._user, self._item = features[model.options.user], features[model.options.item]
@@ -134,6 +145,8 @@ class SourcedRetriever(Retriever):
         if (clicks := retrieval.clicks) is not None:
             parameters = self._predictor.weights.read({}).dense[CLICKS]
             clicks.logits(parameters, retrieval.click_inputs(found, found.related))
+        if self._scorer is not None:
+            self._scorer.warm_up_model()
         warm_up_catalog(self._filtered, self._predictor.spec)
 
     def shortlists(self, search: Search) -> Iterator[Shortlist]:
@@ -151,12 +164,14 @@ class SourcedRetriever(Retriever):
             requests = self._build_requests(users, session, now_us / _US, weights.version)
         if retrieval.clicks is not None:
             check_context(request, self._predictor.spec)
-            contexts = retrieval.state.context_fids(batch)
+            contexts = context_fids(retrieval.state, batch)
             requests = retrieval.with_feed_inputs(
                 requests, contexts, self._predictor.pull, search.seed, users[1:]
             )
             search.payoff = self._payoff.read(requests)
             context = self._add_guest_to_context(context, batch, request.guest)
+        if self._scorer is not None and user_history_features(self._predictor.spec):
+            context = replace(context, session=tuple(request.session))
         had = session[:0]
         if not (request.include_had or retrieval.state.repeats or len(similar_to)):
             # A session may be longer than a history, and retrieval checks only the first ID's seen items.
@@ -169,6 +184,8 @@ class SourcedRetriever(Retriever):
             item_count=self._count_items(),
             requests=requests,
             value=self._value,
+            scorer=self._scorer,
+            rescored=max(self._rescored, 2 * search.k),
         )
         for found, passing in self._iter_candidates(requests, users, search, excluded):
             yield _SourcedShortlist(served, found, passing)
@@ -276,6 +293,8 @@ class _RequestContext:
     item_count: int
     requests: Requests
     value: FeedValue | None
+    scorer: Predictor | None
+    rescored: int
 
 
 class _SourcedShortlist(Shortlist):
@@ -293,10 +312,7 @@ class _SourcedShortlist(Shortlist):
             self.allowed = order[passing[order]]
             return
         self._inputs = retrieval.click_inputs(found, self.scores)
-        self.scores, self.allowed = (
-            clicks.logits(dense[CLICKS], self._inputs),
-            passing.nonzero()[0],
-        )
+        self.allowed = passing.nonzero()[0]
         self.deviations, self.outcomes = (
             clicks.logit_std_devs(listed),
             listed.outcomes.take(listed.places),
@@ -304,11 +320,41 @@ class _SourcedShortlist(Shortlist):
         on_trial = exposure.exploration_mask(listed.outcomes) & (listed.counts[:, -1] == 0)
         self.on_trial = on_trial[listed.places]
         self._click_deviations = self.deviations
+        self._score(clicks, self._inputs)
+
+    def _score(self, clicks: ClickModel, inputs: F32) -> None:
+        """Set the scores and deviations of a feed's candidates."""
+        served = self._retriever
+        self.scores = clicks.logits(served.weights.dense[CLICKS], inputs)
         if served.value is not None:
-            self._heads = served.value.predict(served.requests, listed, self.scores, served.weights)
-            self.scores, self.deviations = served.value.scores(
-                self._heads, self.scores, self.deviations
+            scored = inputs[:, clicks.scorer_inputs]
+            self._heads = served.value.predict(
+                served.requests, self._found.listed, self.scores, served.weights, scored
             )
+            self.scores, self.deviations = served.value.scores(
+                self._heads, self.scores, self._click_deviations
+            )
+
+    def rescore(self, search: Search) -> None:
+        served, clicks = self._retriever, self._retrieval.clicks
+        if served.scorer is None or clicks is None or self._inputs is None or not len(self.allowed):
+            return
+        bounds = self.scores + search.payoff * np.asarray(self.deviations)
+        best = self.allowed[np.argsort(-bounds[self.allowed], kind="stable")[: served.rescored]]
+        _, logits = self._run_scorer(served.scorer, self._item_names(self.fids[best])[0])
+        # Trials and caps may still need the other candidates, which must not gain from having no logits.
+        self._inputs[:, clicks.scorer_inputs] = logits[:, 0].min(), *logits[:, 1:].mean(axis=0)
+        self._inputs[best, clicks.scorer_inputs] = logits
+        self._score(clicks, self._inputs)
+
+    def _run_scorer(self, scorer: Predictor, names: list[str]) -> tuple[Batch, F32]:
+        """Return the features of some items, and their logits as float32[n, labels]."""
+        served = self._retriever
+        batch = scorer.build_batch(query_for_items(served.context, served.schema.names[0], names))
+        logits = scorer.logits(batch).reshape(batch.size, -1)
+        if not np.isfinite(logits).all():
+            raise non_finite_error(served.weights.version)
+        return batch, logits
 
     def attributes(self) -> Mapping[str, F64]:
         return self._retriever.filtered.attributes(self.fids)
@@ -344,11 +390,15 @@ class _SourcedShortlist(Shortlist):
         served, clicks = self._retriever, self._retrieval.clicks
         logged: dict[str, Any] = {}
         heads: dict[str, F32] = {}
-        values = None
+        values = batch = None
         if clicks is None or self._inputs is None or self.deviations is None:
             probabilities, deviations = softmax(self.scores, self._found.listed.offsets)[best], None
         else:
             inputs = clicks.with_positions(self._inputs[best], np.arange(len(best)))
+            if served.scorer is not None and len(best):
+                batch, inputs[:, clicks.scorer_inputs] = self._run_scorer(
+                    served.scorer, self._chosen
+                )
             probabilities = clicks.probabilities(served.weights.dense[CLICKS], inputs)
             deviations = self._click_deviations[best].astype(np.float32)
             logged = {clicks.column: inputs, SOURCE: self._sources}
@@ -361,6 +411,8 @@ class _SourcedShortlist(Shortlist):
             heads=heads,
             values=values,
         )
+        if batch is not None:
+            prediction = served.predictor.with_served_features(prediction, batch)
         shown = pa.RecordBatch.from_arrays(
             [pa.array(self._chosen, pa.string())], schema=served.schema
         )

@@ -174,8 +174,8 @@ class ModelHandlers:
         self._other_models = others
 
     def _logged_feature_names(self) -> set[str]:
-        """Return the names of the stateful features that this model logs. A recommender logs none."""
-        if "Predict" not in self.calls:
+        """Return the names of the stateful features that this model logs."""
+        if self.recommender is not None and not self.recommender.retriever.logs_features:
             return set()
         return {feature.name for own in self._predictor.spec.enrichers for feature in own.features}
 

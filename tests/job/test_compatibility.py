@@ -44,6 +44,7 @@ VALUES = yaml.safe_load("""
 bandit: {item: item}
 base: {job: other.yaml}
 calibration: {}
+candidates: {user: user, item: item}
 cluster: {shards: 2}
 computed.*: {function: "numpy:abs", of: {z: number}}
 dense.optimizer: {kind: sgd}
@@ -97,6 +98,9 @@ weight.counts: true
 EXAMPLES = yaml.safe_load("""
 recommender: {model: {kind: recommender, user: user, item: item}, label: null}
 "model.kind: recommender": {model: {kind: recommender, user: user, item: item}}
+"model.kind: recommender": &sources {model: {kind: recommender, user: user, item: item}}
+"model.kind: recommender|counting": *sources
+no feed: {label: null}
 feed: {model: {kind: recommender, user: user, item: item}}
 features.*.admission: {features: {item: {admission: {after: 2}}}}
 serve.recommend.selection.user|repeats: {serve: {recommend: {item: item, selection: {repeats: true}}}}

@@ -120,7 +120,7 @@ def model_kind(keys: Keys) -> str:
 
 
 def is_recommender(keys: Keys) -> bool:
-    return model_kind(keys) == "recommender"
+    return "Predict" not in task_type(keys).calls
 
 
 def check_keys(keys: Keys, folder: Path) -> None:

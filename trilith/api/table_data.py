@@ -164,6 +164,14 @@ class TableData:
                 # Repeated items beside an unknown column are events whose user has another name.
                 is_catalog = len(self._read_column(label.column)[0].unique()) == self.frame.rows
                 may |= {*label.columns} if is_catalog or not unknown else set()
+        owned = (
+            f.columns[0]
+            for f in examples.features.features
+            if f.attribute_of not in (None, examples.features.recommended)
+        )
+        has_profiles = examples.impressions and not unknown and any(map(self._has_column, owned))
+        if has_profiles and not any(map(self._has_column, label.example_columns)):
+            may |= {*examples.features.columns, *label.columns}
         may -= {
             feature["name"] for feature in self._keys.get("features", ()) if "kind" not in feature
         }

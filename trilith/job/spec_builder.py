@@ -146,7 +146,7 @@ class JobSpecBuilder:
         features = build_feature_spec(job, slots, errors, learned, stored)
         with errors.located_at("label"):
             label = task.target()
-        recipe, features = resolve_recipe(given, features, label)
+        recipe, features = resolve_recipe(given, features)
         features = with_enrichers(job, features)
         defaults = Defaults(job, learned, recipe)
         if bases is not None:

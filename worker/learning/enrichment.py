@@ -14,6 +14,7 @@ from trilith.model.batch import Batch
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
+from trilith.model.recommender.impressions import CLICK
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.worker.learning.learners import ForwardingLearner, Ready
@@ -135,12 +136,14 @@ class EnrichingLearner(ForwardingLearner):
     ) -> tuple[Examples, int]:
         """Fill in stateful features and collect their updates. Return the examples and the latest event time."""
         pulls = any(enricher.needs_dense_variables for enricher in self._enrichers)
+        shown = seen.batch.impressions
         examples = Examples.for_training(
             seen.batch,
             seen.groups,
             lookups=self._lookups,
             views=seen.views,
             stores=seen.stores,
+            outside=None if shown is None else np.isnan(shown[:, CLICK]),
             numbers=seen.numbers,
             needs_inputs=needs_all or seen.learned is None or bool((seen.learned >= 0).any()),
             variables=self._client.begin_pull({}, dense=True).result().dense if pulls else {},

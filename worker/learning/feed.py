@@ -9,6 +9,7 @@ import numpy as np
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import is_anonymous
 from trilith.model.recommender.clicks import CLICKS
+from trilith.model.recommender.contexts import context_fids
 from trilith.model.recommender.exposure import VIEWS, Shown, position_bias_weights
 from trilith.model.recommender.feed_sources import Feedback, FeedSource
 from trilith.model.recommender.guests import guest_history_transfers
@@ -114,14 +115,16 @@ def click_model_step(
     assert clicks is not None  # noqa: S101
     labels = batch.impressions[:, CLICK]
     inputs = batch.impressions[:, INPUTS : INPUTS + len(clicks.names)].copy()
-    is_lacking = ~np.isnan(labels) & np.isnan(inputs).all(axis=1)
+    of_sources = inputs[:, : clicks.scorer_inputs.start]
+    is_lacking = ~np.isnan(labels) & np.isnan(of_sources).all(axis=1)
     if seen is not None:
         rows = np.flatnonzero(
             is_lacking if seen.learned is None else is_lacking & (seen.learned >= 0)
         )
         if len(rows):
-            inputs[rows] = _recompute_inputs(retrieval, prepared, rows, users, items, dense, pull)
-    rows = np.flatnonzero(~np.isnan(labels) & ~np.isnan(inputs).all(axis=1))
+            current = _recompute_inputs(retrieval, prepared, rows, users, items, dense, pull)
+            of_sources[rows] = current[:, : clicks.scorer_inputs.start]
+    rows = np.flatnonzero(~np.isnan(labels) & ~np.isnan(of_sources).all(axis=1))
     predictions = np.full(batch.size, np.nan, np.float32)
     if not len(rows):
         return predictions, {}
@@ -153,7 +156,7 @@ def _recompute_inputs(
     extra[owners, places] = wanted
     own = users[firsts]
     requests = Requests.from_rows(own, times_us[firsts] / _US, pull({USERS: own})[USERS])
-    contexts = retrieval.state.context_fids(prepared.batch)[rows[firsts]]
+    contexts = context_fids(retrieval.state, prepared.batch)[rows[firsts]]
     requests = retrieval.with_feed_inputs(requests, contexts, pull)
     found = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
     inputs = retrieval.click_inputs(found, retrieval.ranker.scores(dense[RANKER], found.x))

@@ -10,7 +10,7 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import FidColumn
 from trilith.model.features.entries import fids_to_values
 from trilith.model.recommender.clicks import CLICKS
-from trilith.model.recommender.contexts import counted_values
+from trilith.model.recommender.contexts import context_fids, counted_values
 from trilith.model.recommender.exposure import position_bias_weights
 from trilith.model.recommender.impressions import INPUTS, POSITION
 from trilith.model.recommender.label_model import Pairs
@@ -58,7 +58,11 @@ def label_step(
     values = [FidColumn(items[rows])]
     values += [counted_values(batch, attribute) for attribute in model.affinities.attributes]
     numbers = model.affinities.stored_numbers(fids_to_values(items[rows]), pull)
-    pairs = Pairs(users[rows], retrieval.state.context_fids(batch), values, numbers, clicks[rows])
+    assert retrieval.clicks is not None  # noqa: S101
+    logits = impressions[rows, INPUTS:][:, retrieval.clicks.scorer_inputs]
+    pairs = Pairs(
+        users[rows], context_fids(retrieval.state, batch), values, numbers, clicks[rows], logits
+    )
     if seen.views is not None:
         # A label's own record is days old, and must not count as an event or a login.
         seen = seen.without_examples(seen.places[rows[~seen.views[rows]]], np.arange(len(learned)))
@@ -77,7 +81,7 @@ def _click_probabilities(
     assert clicks is not None  # noqa: S101  # the caller has a feed
     inputs, positions = impressions[:, INPUTS:][:, : len(clicks.names)], impressions[:, POSITION]
     return np.where(
-        np.isnan(inputs).all(axis=1),
+        np.isnan(inputs[:, : clicks.scorer_inputs.start]).all(axis=1),
         overall_ctr * position_bias_weights(positions),
         clicks.probabilities(dense[CLICKS], clicks.with_positions(inputs, positions)),
     )

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.features.entries import is_missing
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
 from trilith.model.recommender.clicks import CLICKS
+from trilith.model.recommender.contexts import context_fids
 from trilith.model.recommender.guests import login_changes
 from trilith.model.recommender.impressions import CLICK
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
@@ -28,11 +30,11 @@ from trilith.worker.learning.step import BatchState, empty_step, id_string_updat
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
-    from trilith.model.features.enricher import Pull
+    from trilith.model.features.enricher import Enricher, Pull
     from trilith.model.models.recommender import RecommenderCore
     from trilith.model.recommender.retrieval import RetrievedCandidates
     from trilith.model.recommender.updates import BatchChanges
@@ -70,10 +72,17 @@ class RecommenderLearner(SynchronousLearner):
         generation: int,
         stages: StageTimer,
         k: int,
+        enrichers: Sequence[Enricher] = (),
     ) -> None:
         """Create the learner, which uses `model` exclusively. The metrics are those of the top `k`."""
         super().__init__(generation, stages)
-        self._options, self._retrieval, self._table = model.options, model.retrieval, model.table
+        self._options, self._retrieval = model.options, model.retrieval
+        self._tables = {field.slot: field.table for field in model.layout.fields}
+        self._scorer = None
+        if model.scorer is not None and model.retrieval.clicks is not None:
+            from trilith.worker.learning.feed_scorer import ScorerTraining
+
+            self._scorer = ScorerTraining(model.scorer, model.retrieval.clicks, client, enrichers)
         self._client, self._k = client, k
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
         self._planned: deque[_PlannedStep] = deque()
@@ -119,6 +128,12 @@ class RecommenderLearner(SynchronousLearner):
     def plan(self, ready: Ready) -> None:
         """Read the state that a batch needs, and compute its push."""
         prepared = ready.prepared
+        if prepared.updates is not None and (seen := prepared.seen) is not None:
+            # The updates of profiles have been stored, and are no events.
+            places = seen.places[is_missing(seen.batch.columns[self._options.item].fids)]
+            prepared = replace(
+                prepared, seen=seen.without_examples(places, np.arange(prepared.batch.size))
+            )
         if not prepared.batch.size and (prepared.seen is None or self._retrieval.clicks is None):
             self._planned.append(_PlannedStep(empty_step(prepared.batch), {}, sample=None))
             return
@@ -132,9 +147,20 @@ class RecommenderLearner(SynchronousLearner):
                 ~np.isin(names.fids >> bits, np.append(users[:1], items[:1]) >> bits)
             ]
             if len(values):
-                renewal = {self._table: StateUpdate.for_ttl_renewal(values)}
-                planned = planned._replace(updates={**planned.updates, **renewal})
+                planned = planned._replace(
+                    updates=concat_updates(planned.updates, self._renewals(values))
+                )
         self._planned.append(planned)
+
+    def _renewals(self, fids: U64) -> dict[str, StateUpdate]:
+        """Return the updates that create or renew the embeddings of some distinct IDs."""
+        slots = fids >> np.uint64(IDENTITY_BITS)
+        return concat_updates(
+            *(
+                {self._tables[slot]: StateUpdate.for_ttl_renewal(fids[slots == slot])}
+                for slot in np.unique(slots).tolist()
+            )
+        )
 
     def _plan_step(self, prepared: PreparedBatch) -> _PlannedStep:
         batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval
@@ -147,8 +173,10 @@ class RecommenderLearner(SynchronousLearner):
         if retrieval.clicks is None:
             return self._count_and_train_ranker(step, batch, seen=None, pulled=pulled)
         users, items = self._owner_and_item_ids(batch)
+        if self._scorer is not None:
+            step = self._scorer.train(step, prepared)
         found = click_model_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
-        step = replace(step, probabilities=found[0], dense=found[1])
+        step = replace(step, probabilities=found[0], dense={**step.dense, **found[1]})
         updates: dict[str, StateUpdate] = {}
         if seen is not None and seen.batch.size:
             step = replace(
@@ -200,8 +228,13 @@ class RecommenderLearner(SynchronousLearner):
         if seen is not None:
             updates |= feed_updates(self._retrieval, seen, users, guests, items, self._client.pull)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
-        counted = RowGradients(fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32))
-        step = replace(step, rows={self._table: counted})
+        if self._scorer is None:
+            counted = RowGradients(
+                fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32)
+            )
+            step = replace(step, rows={self._tables[state.item_slot]: counted})
+        else:
+            updates |= self._renewals(fids)
         if not len(changes.rows):
             return _PlannedStep(step, updates, sample=None)
         before = pulled.dense[RANKER]
@@ -213,8 +246,9 @@ class RecommenderLearner(SynchronousLearner):
             sample = sample.subset(seen.learned[rows])
             sample = sample._replace(rows=rows[sample.rows])
         weight = min(len(changes.rows) / (STEP_REQUESTS * _ADDED_STEPS), 1.0)
-        change = {**step.dense, RANKER: (before - after) / np.float32(weight)}
-        step = replace(step, dense=change, origin=Origin(pulled.versions, weight, 1))
+        origin = step.origin or Origin(pulled.versions, weight, 1)
+        change = {**step.dense, RANKER: (before - after) / np.float32(origin.weight)}
+        step = replace(step, dense=change, origin=origin)
         return _PlannedStep(step, updates, sample)
 
     def _train_ranker(
@@ -223,7 +257,7 @@ class RecommenderLearner(SynchronousLearner):
         """Train the ranker in place on the batch's requests, and return what the model would have recommended."""
         assert batch.labels is not None  # noqa: S101  # it is a training batch
         retrieval, wanted, pull = self._retrieval, changes.wanted, self._client.pull
-        contexts = retrieval.state.context_fids(batch)[changes.rows]
+        contexts = context_fids(retrieval.state, batch)[changes.rows]
         requests = retrieval.with_feed_inputs(changes.requests, contexts, pull)
         found = retrieval.retrieve(requests, self._k, pull)
         listed, targets = found.listed, np.full(len(requests), -1)

@@ -51,3 +51,16 @@ def test_context_selects_new_items_by_their_attribute(taste, tastes, topic, topi
     model = train(trilith.Model("recommender", label="click", **keys), tastes, topics)
     assert [shown_topics(model, {"user": -1, "taste": value}) for value in tastes] == [{0}, {1}]
     assert shown_topics(model, {"user": -1})
+
+
+def test_a_profile_is_stored_by_an_event_or_by_a_record_without_an_item():
+    features = {"topic": "categorical", "taste": {"kind": "categorical", "attribute_of": "user"}}
+    model = train(
+        trilith.Model("recommender", label="click", features=features, serve=GREEDY), IDS, IDS
+    )
+    model.partial_fit({"user": ["ada", "bo"], "taste": IDS})
+    model.partial_fit([{"user": "cy", "item": 1, "taste": "a"}, {"user": "di", "taste": "b"}])
+    assert [shown_topics(model, user) for user in ("ada", "bo", "cy", "di")] == [{0}, {1}] * 2
+    model.learn_one({"user": "ada", "taste": "b"})
+    assert shown_topics(model, "ada") == {1}
+    assert model.recommend("ada").among == 2 * ITEMS

@@ -27,7 +27,7 @@ from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, 
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from trilith.job.model_spec import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
@@ -81,8 +81,7 @@ class Defaults:
 
     @property
     def _model_options(self) -> ModelOptions:
-        model = task_of(self.job).model_options()
-        return model.with_job_settings(self.job.code_folder, self.job.settings.train.seed)
+        return self.job.settings.model
 
     @property
     def _sampling_logit_shift(self) -> float:
@@ -104,7 +103,7 @@ class Defaults:
     @property
     def supports_per_example(self) -> bool:
         """Whether the model supports per-example updates. Multi-label models need batches."""
-        return self._model_options.by_example and self.job.settings.labels is None
+        return self._model_options.by_example and not self.loss.heads
 
     def initial_bias(self, stored: ModelRecipe | None) -> Decision[float | None]:
         """Return the initial bias as log-odds, or None to use the positive rate observed so far."""
@@ -158,7 +157,7 @@ class Defaults:
 
     def model_factory(
         self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
-    ) -> ModelFactory:
+    ) -> Callable[[], Model]:
         """Return the factory for the job's model. `stages` has each stage's settings, or None."""
         options = {name: stage for name, stage in stages.items() if stage is not None}
         if self.recipe.stacking.value:
@@ -177,8 +176,12 @@ class Defaults:
         spec = PipelineSpec(
             layout, self.loss, bias, self._sampling_logit_shift, options, full, precision
         )
-        return ModelFactory(
-            self._model_options, layout, self.loss.heads, task_of(self.job).pipeline(spec)
+        task = task_of(self.job)
+        model = task.model_options().with_job_settings(
+            self.job.code_folder, self.job.settings.train.seed
+        )
+        return task.model_factory(
+            ModelFactory(model, layout, self.loss.heads, task.pipeline(spec)), spec
         )
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:

@@ -20,6 +20,7 @@ _WHOLE_KEYS = (
     *("event_time", "explode", "label", "labels", "negatives", "weight", "features", "computed"),
     *("slates", "statistics", "missing", "model", "bandit", "calibration", "tables", "dense"),
     "pairs",
+    "candidates",
 )
 # The keys that concern the model in sections that also hold addresses or credentials.
 _INNER_KEYS = {

@@ -27,24 +27,20 @@ if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
-    from trilith.model.labeling.heads import HeadLabels
-    from trilith.model.labeling.labels import LabelSpec
     from trilith.ps.store.description import ModelDescription
 
 # The most chunks that are read to confirm the encoding 1/2. A chunk has about 8,000 records.
 _CHUNKS, _CHUNKS_PER_FILE = 128, 32
 
 
-def resolve_recipe(
-    given: RecipeInputs, features: FeatureSpec, label: LabelSpec | HeadLabels
-) -> tuple[ModelRecipe, FeatureSpec]:
+def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRecipe, FeatureSpec]:
     """Return a job's recipe, and its features with the slates and statistics. Raises JobFileError."""
     slates = decide_slates(given, features.missing)
     # Even without slates, an example must not see the labels of its own request.
     groups = slates.value or configured_slates(given.job).value
     features = replace(features, slate_columns=groups.keys if groups else ())
     features, pairs = with_cross_counts(given, features)
-    features, statistics = with_statistics(given, features, label, slates.value)
+    features, statistics = with_statistics(given, features, slates.value)
     stacking = (
         decide_stacking(given) if statistics.value or features.pair_counts else Decision(False)
     )

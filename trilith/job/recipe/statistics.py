@@ -11,7 +11,7 @@ from trilith.job.recipe.slate_roles import decide_slate_roles
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.slates import SlatesSection
-from trilith.job.tasks.labels import model_heads
+from trilith.job.tasks import task_of
 from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.features.statistics import (
     VIEWS,
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations
     from trilith.model.features import FeatureSpec
     from trilith.model.features.statistic import Context, Measure
-    from trilith.model.labeling.heads import HeadLabels
-    from trilith.model.labeling.labels import LabelSpec
 
 _PATH = ("statistics",)
 _LEGACY_LIMIT = 256
@@ -36,7 +34,7 @@ _IN_SLATES: tuple[Context, ...] = ("", "lead", "rank")
 
 
 def with_statistics(
-    given: RecipeInputs, features: FeatureSpec, label: LabelSpec | HeadLabels, slates: Slates | None
+    given: RecipeInputs, features: FeatureSpec, slates: Slates | None
 ) -> tuple[FeatureSpec, Decision[StatisticsSet | None]]:
     """Add the job's statistics to its features, and return the decision too. Raises JobFileError."""
     job, errors, wanted = given.job, given.errors, given.job.settings.statistics
@@ -49,8 +47,7 @@ def with_statistics(
         if feature.pooling is None or not feature.has_many
     }
     _check_names(section.of or (), known, (*_PATH, "of"), errors)
-    heads = [head.name for head in model_heads(job)]
-    labels = tuple(heads or label.columns[:1])
+    labels = task_of(job).counted_labels()
     for at, window_s in enumerate(section.windows):
         if window_s % TICK_S:
             errors.reject(

@@ -88,7 +88,7 @@ def _decide_grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decis
     settings, defaults, sampling = job.settings, Defaults(job), resolve_negative_sampling(job)
     if settings.train.grain:
         return Decision(settings.train.grain, "the job sets it", "train.grain")
-    if not defaults.supports_per_example:
+    if not defaults.supports_per_example or task_of(job).presets.grain == "batch":
         key = "labels" if settings.labels else "model.kind"
         return Decision("batch", "this model has no per-example updates", key)
     if len(optimizers) != 1:

@@ -18,14 +18,15 @@ from trilith.model.models import MODELS
 
 _NUMERIC = "|".join(name for name, loss in LOSSES.items() if loss.of_numbers)
 _FAKE = "fake_negative_weighted|fake_negative_calibration"
+_HEADLESS = "|".join(name for name, kind in MODELS.items() if not kind.has_heads)
 _BATCHED = "|".join(name for name, kind in MODELS.items() if not kind.by_example)
 
 # What a job file shows: other terms, or a key with a test of its value.
 TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
-    "recommender": "model.kind: recommender",
+    "recommender": "model.kind: recommender, candidates",
     "feed": "label, labels and recommender",
-    "single-label model": ("model", lambda model: not MODELS[model["kind"]].has_heads),
-    "batch-only model": f"model.kind: {_BATCHED}",
+    "single-label model": f"model.kind: {_HEADLESS} and no candidates",
+    "batch-only model": f"model.kind: {_BATCHED}, candidates",
     "regression": f"label.loss: {_NUMERIC}",
     "numeric first label": ("labels", lambda labels: labels[0].get("loss") in _NUMERIC.split("|")),
     "fake negatives": ("label", lambda label: label.get("loss") in _FAKE.split("|")),
@@ -118,11 +119,9 @@ REJECTED = {
         "negatives, explode, calibration": "a recommender trains on positive events, and on one record for each "
         "impression",
         "join.policy: fake_negatives|two_windows": "a recommender counts clicks at once, and trains on final labels",
-        "serve.recommend.selection.user|repeats": "a recommender has this setting in its model section; set it there",
-        "statistics": "a recommender keeps its own counts and histories",
-        "base, dense.optimizer, serve.uncertainty, tables.*.optimizer, tables.*.initializer, train.initial_bias, "
-        "features.*.table, features.*.slot, features.*.learning_rate, train.keep_adapting, "
-        "features.*.in_requests": "a recommender has no embeddings or layers to configure",
+        "serve.recommend.selection.user|repeats": "a recommender has this setting in `model` or `candidates`; set it there",
+        "base, serve.uncertainty, features.*.slot, features.*.in_requests": "a recommender derives its state, initial "
+        "scores, uncertainty and position bias from its own counts",
         "train.replay, train.passes > 1, stages.passes > 1": "a recommender counts each event once",
         "train.max_drift": "workers that drift apart would read counts from an event's future",
         "slates.column, train.metrics.impression": "a recommender's metrics cover all items, not a slate",
@@ -135,6 +134,16 @@ REJECTED = {
         "ONNX export": "a recommender needs its candidate sources; serve it with `trilith serve`",
         "compare or tune, backtest": "a recommender scores no given rows; run `trilith train`, which reports its metrics",
         "Model.predict": "a recommender scores no given rows; call recommend or similar instead",
+    },
+    "model.kind: recommender": {
+        "statistics": "a recommender keeps its own counts; leave statistics out, or use deepfm with `candidates`",
+        "dense.optimizer, tables.*.optimizer, tables.*.initializer, train.initial_bias, features.*.table, "
+        "features.*.learning_rate, train.keep_adapting": "a recommender has no embeddings or layers to configure",
+    },
+    "candidates": {
+        "model.kind: recommender|counting": "this kind cannot rescore candidates; use fm, deepfm or torch, or leave candidates out",
+        "no feed": "the model trains on impressions; add label: {column: click}, or use the model kind recommender",
+        "statistics.mean": "a feed averages its labels itself; list the column in labels instead",
     },
     "recommender and no feed": {
         "join, serve.impressions, serve.random_share, serve.recommend.selection": "a recommender without a label "
@@ -238,7 +247,7 @@ REJECTED = {
         "train.max_drift": "workers that drift apart would read statistics, histories or labels from the future",
     },
     "batch-only model": {
-        "train.grain: example": "per-example updates need a model of kind logistic, fm or deepfm",
+        "train.grain: example": "per-example updates need a model of kind logistic, fm or deepfm, and no `candidates`",
     },
     "train.grain: example": {
         "cluster without Kalman": f"{_ONE_SHARD}; set grain: batch, or run without --cluster",
@@ -301,7 +310,7 @@ REJECTED = {
 
 # These settings have no effect. They are not rejected, because earlier releases accepted them.
 IGNORED = {
-    "recommender": {
+    "model.kind: recommender": {
         "serve.recommend.shortlist": "a recommender ranks all its candidates",
         "features.*.pooling": "a recommender has no embeddings to pool",
     },
@@ -327,8 +336,8 @@ IGNORED = {
     "no slates and no retrieval": {"train.metrics.ndcg_at": "the job ranks no slates"},
     "no train.metrics.group_by": {"train.metrics.group_capacity": "it needs group_by"},
     "no statistics, statistics.of": {"slates.items": "only automatic statistics use it"},
-    "regression, fake negatives, only non-logistic labels, bandit": {
-        "statistics.stacking": "stacking needs the logistic loss, and no bandit",
+    "regression, fake negatives, only non-logistic labels, bandit, candidates": {
+        "statistics.stacking": "stacking needs the logistic loss, and no bandit or feed",
     },
     "regression, fake negatives, only non-logistic labels, bandit, recommender": {
         "train.floor": "the floor needs the logistic loss, and no bandit, recommender or feed",

@@ -30,6 +30,7 @@ from trilith.model.bandit.options import BanditSection
 from trilith.model.features.pair_counts import PairsSection
 from trilith.model.features.statistics import StatisticsSection
 from trilith.model.labeling.sample_weights import WeightSpec
+from trilith.model.models.recommender import CandidatesSection
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.serving.config import ServingConfig
 from trilith.worker.guard.settings import GuardSection
@@ -152,6 +153,11 @@ class JobSettings(PydanticSection):
         "Makes the model a contextual bandit, for a job that trains on its own choices. If null, `model` "
         "is used.",
         {"item": "item_id"},
+        default=None,
+    )
+    candidates: CandidatesSection | None = key(
+        "Makes the job a feed, whose best candidates the model rescores. If null, the model has no candidate sources.",
+        {"user": "user", "item": "item"},
         default=None,
     )
     base: BaseSection | None = key(

@@ -27,6 +27,10 @@ def task_type(keys: Mapping[str, Any]) -> type[Task]:
         from trilith.job.tasks.bandit import Bandit
 
         return Bandit
+    if keys.get("candidates") is not None:
+        from trilith.job.tasks.scored_feed import ScoredFeed
+
+        return ScoredFeed
     if kind == "recommender":
         from trilith.job.tasks.feed import Feed
         from trilith.job.tasks.next_item import NextItem

@@ -112,10 +112,10 @@ class Feed(NextItem):
                 ("features", place, "attribute_of"),
                 f"found {owner}; a feed stores the attributes of one of {', '.join(plain)}",
             )
-        if feature.kind in (Cross.kind, History.kind):
+        if feature.kind in (Cross.kind, History.kind) and self.job.settings.candidates is None:
             self.errors.reject(
                 ("features", place),
-                f"a feed has no embeddings for a {feature.kind}; leave {feature.name} out",
+                f"a feed has no embeddings for a {feature.kind}; leave {feature.name} out, or use fm with `candidates`",
             )
 
     def warnings(self) -> list[str]:

@@ -32,6 +32,8 @@ class NextItem(Task):
 
     calls = ("Recommend",)
     blas_threads = 1  # its matrix products are always small
+    # The section of the job that has the keys of the sources.
+    _section = "model"
 
     @classmethod
     def take_arguments(cls, arguments: Keys) -> Keys:
@@ -61,13 +63,17 @@ class NextItem(Task):
     def check(self) -> None:
         settings, model, errors = self.job.settings, self._options, self.errors
         if (model.event is None) != (model.weights is None):
-            errors.reject(("model",), "event and weights belong together; set both, or neither")
+            errors.reject(
+                (self._section,), "event and weights belong together; set both, or neither"
+            )
         if model.weights is not None and max(model.weights.values()) <= 0:
             errors.reject(
-                ("model", "weights"), "no event would count; give a type a weight above 0"
+                (self._section, "weights"), "no event would count; give a type a weight above 0"
             )
         if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
-            errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")
+            errors.reject(
+                ("serve", "recommend", "item"), f"it must equal {self._section}.item, {model.item}"
+            )
         self._check_features()
 
     def _check_features(self) -> None:
@@ -84,15 +90,15 @@ class NextItem(Task):
         for key, name in ids.items():
             if name not in plain:
                 errors.reject(
-                    ("model", key),
+                    (self._section, key),
                     f"found {name}, which is not a categorical feature{did_you_mean(name, plain)}; add "
                     f"{{name: {name}, kind: categorical}} to features",
                 )
         if model.user == model.item:
-            errors.reject(("model", "item"), "user and item must be different features")
+            errors.reject((self._section, "item"), "user and item must be different features")
         if model.guest in (model.user, model.item):
             errors.reject(
-                ("model", "guest"), "guest must be a different feature than user and item"
+                (self._section, "guest"), "guest must be a different feature than user and item"
             )
         for place, feature in enumerate(features):
             if (

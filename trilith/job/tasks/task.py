@@ -45,7 +45,7 @@ IN_ORDER = {"records_per_s": 1}
 class Presets:
     """The settings that a task chooses. None leaves one to the general rules in job.recipe.
 
-    grain: How often the model updates, if it does so by itself within a batch.
+    grain: How often the model updates, if the task decides it.
     decay: The decay of default AdaGrad optimizers.
     """
 
@@ -138,6 +138,10 @@ class Task:
         """Return the labels of the model's loss and metrics, or () for a single label. Raises JobFileError."""
         return model_heads(self.job)
 
+    def counted_labels(self) -> tuple[str, ...]:
+        """Return the names of the labels that statistics count."""
+        return tuple(head.name for head in self.heads()) or self.target().columns[:1]
+
     def joined_label(self, label: JoinedLabel) -> JoinedLabel:
         """Return how the joiner writes a label, given its section of the job."""
         # Otherwise, revenue given a click would be trained only on purchases.
@@ -214,6 +218,12 @@ class Task:
     def pipeline(self, spec: PipelineSpec) -> PipelineSpec | None:
         """Return the stages around the model's core, given the general ones, or None for the bare core."""
         return spec
+
+    def model_factory(
+        self, general: Callable[[], Model], spec: PipelineSpec
+    ) -> Callable[[], Model]:
+        """Return what creates the job's model, given the general factory and stages."""
+        return general
 
     def state_tables(
         self, features: FeatureSpec, model: Model, ttl_s: Mapping[int, int | None]

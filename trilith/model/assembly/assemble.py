@@ -203,7 +203,7 @@ class ExampleSpec:
     def catalog_update_rule(self) -> UpdateRule | None:
         """The test for catalog updates, or None if the job can have none."""
         return self._update_rule(
-            self.label.columns, self.label.update_key(self.features.recommended)
+            self.label.example_columns, self.label.update_key(self.features.recommended)
         )
 
     @property

@@ -61,6 +61,7 @@ class Examples:
     now_us: In serving, the event time at which state is read.
     views: A mask of the impressions, as opposed to later user actions. None means all examples.
     stores: A mask of the examples whose attributes are stored. None means those of `views`.
+    outside: A mask of the records that belong to no impression, such as a feed's outside events.
     numbers: The values of FeatureSpec.averaged_columns, if there are any.
     needs_inputs: False if the batch only updates state and is not used for training.
     is_scratch: Whether `batch.dense` may be overwritten, and is uninitialized where enrichers write.
@@ -75,6 +76,7 @@ class Examples:
     now_us: int = 0
     views: Bool | None = None
     stores: Bool | None = None
+    outside: Bool | None = None
     numbers: F64 | None = None
     needs_inputs: bool = True
     is_scratch: bool = False

@@ -255,6 +255,8 @@ class Statistics(CountingEnricher):
         happened[0] = 1 if examples.views is None else examples.views
         if batch.labels is not None:
             happened[1:] = (batch.labels.reshape(n, -1) > 0).T
+        if examples.outside is not None:
+            happened[:, examples.outside] = 0
         if after is not None:
             orders = event_sort_keys(batch.event_ts_us, batch.ranks)
         parts = (

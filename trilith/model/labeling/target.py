@@ -33,6 +33,11 @@ class Target:
         """The columns whose values are unknown at request time."""
         return self.columns
 
+    @property
+    def example_columns(self) -> tuple[str, ...]:
+        """The columns whose values show that a rejected record is no update of attributes."""
+        return self.columns
+
     def required_slate_columns(self, columns: Sequence[str]) -> Sequence[str]:
         """Return those of the slates' columns that every record must have."""
         return columns

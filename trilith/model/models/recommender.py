@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, cast
 
 import numpy as np
 
 from trilith.base.section import Name, Text, bounded, key, section
 from trilith.model.batch import Gradients
 from trilith.model.models.options import ModelOptions, kind_option
+from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
     from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.model import DenseShape, Model
+    from trilith.model.pipeline import Pipeline
     from trilith.model.recommender.tables import RecommenderState
 
 
@@ -26,15 +28,25 @@ class RecommenderCore:
     """A recommender's sources and ranker. The embedding table only counts the events of each user and item.
 
     That gives users and items the admission, expiry, capacity and stored names of any other model.
+    With `make_scorer`, the tables instead hold the embeddings of the `scorer`, whose logits are inputs of a feed.
     """
 
-    row_width = leading_zeros = 1
-
-    def __init__(self, layout: FeatureLayout, options: RecommenderModel) -> None:
+    def __init__(
+        self,
+        layout: FeatureLayout,
+        options: RecommenderModel,
+        make_scorer: Callable[[], Model] | None = None,
+    ) -> None:
         from trilith.model.recommender.retrieval import Retrieval
 
-        self.options, self.table = options, next(iter(layout.tables))
-        self.retrieval = Retrieval(options.state(layout))
+        self.options = options
+        self.layout = layout
+        self.make_scorer = make_scorer
+        self.scorer = scorer = None if make_scorer is None else cast("Pipeline", make_scorer())
+        self.row_width = 1 if scorer is None else scorer.row_width
+        self.leading_zeros = 1 if scorer is None else scorer.leading_zeros
+        scored = () if scorer is None else scorer.loss.heads or ("click",)
+        self.retrieval = Retrieval(options.state(layout), scored)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         from trilith.model.recommender.clicks import CLICKS
@@ -44,6 +56,10 @@ class RecommenderCore:
             {RANKER: self.retrieval.ranker.dense_shape(self.options.seed)},
             self.retrieval.clicks,
         )
+        if self.scorer is not None:
+            # The pushes for this variable are changes, whatever optimizer the scorer has.
+            shapes[RANKER] = replace(shapes[RANKER], optimizer=Sgd(learning_rate=1.0))
+            shapes |= self.scorer.dense_shapes()
         if self.retrieval.labels is not None:
             shapes |= self.retrieval.labels.dense_shapes()
         return shapes if clicks is None else shapes | {CLICKS: clicks.dense_shape()}
@@ -58,17 +74,8 @@ class RecommenderCore:
 
 
 @section
-class RecommenderModel(ModelOptions):
-    """Top-k recommendations from positive events alone, such as views or purchases. The job needs no label.
-
-    Candidates come from co-occurrence, popularity, the user's own items and the items' attributes, and
-    a small network ranks them. With a `label`, the job is a feed: it also trains on its impressions, ranks
-    by the probability of a click, and explores (docs/guides/feeds.md).
-    """
-
-    is_linear = True
-    has_layers = True
-    has_heads = True
+class CandidatesSection:
+    """The candidate sources of a feed that the job's model ranks. The keys are those of the model kind `recommender`."""
 
     user: Name = key("Categorical feature that identifies the user or the session.", "user")
     item: Name = key("Categorical feature that identifies the item.", "item")
@@ -122,6 +129,21 @@ class RecommenderModel(ModelOptions):
         True,
         default=False,
     )
+
+
+@section
+class RecommenderModel(CandidatesSection, ModelOptions):
+    """Top-k recommendations from positive events alone, such as views or purchases. The job needs no label.
+
+    Candidates come from co-occurrence, popularity, the user's own items and the items' attributes, and
+    a small network ranks them. With a `label`, the job is a feed: it also trains on its impressions, ranks
+    by the probability of a click, and explores (docs/guides/feeds.md).
+    """
+
+    is_linear = True
+    has_layers = True
+    has_heads = True
+
     # Whether the job starts from a catalog, so that an event of an unlisted item deserves a warning.
     has_catalog: bool = False
     # See RecommenderState.

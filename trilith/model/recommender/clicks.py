@@ -48,13 +48,16 @@ _DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.56, 0.25, 5
 class ClickModel:
     """The inputs, logits and training examples of a feed. Impressions log the inputs in the packed `column`."""
 
-    def __init__(self, sources: Sequence[CandidateSource]) -> None:
+    def __init__(self, sources: Sequence[CandidateSource], scored: Sequence[str] = ()) -> None:
+        """List the inputs. The last ones, `scorer_inputs`, are a scorer's logits of the labels `scored`."""
         ranked = [feature for source in sources for feature in source.inputs]
         inputs = [
             *_OWN,
             *(ClickInput(feature.name.replace("\t", ": ")) for feature in ranked),
             *(feature for source in sources for feature in source.click_inputs),
+            *(ClickInput(f"logit of {label}") for label in scored),
         ]
+        self.scorer_inputs = slice(len(inputs) - len(scored), len(inputs))
         self.names = tuple(f"feed: {feature.name}" for feature in inputs)
         self.column = packed_column_name(self.names)
         self._weights = np.array([feature.weight for feature in inputs], np.float32)
@@ -77,13 +80,15 @@ class ClickModel:
 
         x: The inputs of all sources, after a row of ones. next_event: The ranker's scores.
         """
-        found = np.empty((len(related), len(self.names)), np.float32)
+        found = np.empty((len(related), self.scorer_inputs.start), np.float32)
         write_inputs(x[1:].reshape(-1), related, next_event, listed.offsets, found.reshape(-1))
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         # A ranker that has trained on the feed's own clicks has learned what the feed shows.
         found[:, NEXT_EVENT] *= max(
             1 - (listed.outcomes.clicks[-1] + 1) / (listed.totals[-1] + 1), 0
         )
+        if unknown := len(self.names) - found.shape[1]:
+            return np.hstack([found, np.full((len(found), unknown), np.nan, np.float32)])
         return found
 
     @staticmethod

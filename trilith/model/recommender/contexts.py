@@ -16,7 +16,7 @@ from trilith.model.recommender.vector_source import vector_buckets
 if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.model.batch import Batch
-    from trilith.model.recommender.tables import ItemAttribute
+    from trilith.model.recommender.tables import ItemAttribute, RecommenderState
 
 # The most values of a list in the context. Each is counted with every shown item and attribute value.
 MOST_VALUES = 16
@@ -35,7 +35,15 @@ def counted_values(batch: Batch, feature: ItemAttribute) -> FidColumn:
     return FidColumn(ranges.astype(np.uint64).ravel(), ranges.shape[1] * np.arange(batch.size + 1))
 
 
-def padded_context(batch: Batch, feature: ItemAttribute) -> U64:
+def context_fids(state: RecommenderState, batch: Batch) -> U64:
+    """Return each example's IDs of `contexts`, followed by the padded `context_lists`, as uint64[n, any]."""
+    columns = [batch.columns[name].fids for name in state.contexts]
+    for feature in state.context_lists:
+        columns.extend(_padded_context(batch, feature).T)
+    return np.array(columns, np.uint64).reshape(len(columns), batch.size).T
+
+
+def _padded_context(batch: Batch, feature: ItemAttribute) -> U64:
     """Return hashes of counted_values(), as uint64[n, MOST_VALUES], padded with 0."""
     values = counted_values(batch, feature).take(np.arange(batch.size), MOST_VALUES)
     padded = np.zeros((batch.size, MOST_VALUES), np.uint64)

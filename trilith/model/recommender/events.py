@@ -64,6 +64,10 @@ class EventWeights(LabelSpec):
         is_update: Bool = (labels == 0) & np.isnan(clicks)
         return is_update
 
+    @property
+    def example_columns(self) -> tuple[str, ...]:
+        return (self.column, *self.label_columns)  # a user alone may update a profile
+
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without an item or with an unknown type are rejected."""
         rows.reject(

@@ -18,7 +18,7 @@ from trilith.model.recommender.attribute_source import (
     read_attribute_values,
 )
 from trilith.model.recommender.candidates import CandidateSource, ClickInput, SourceSupport
-from trilith.model.recommender.contexts import MOST_VALUES, counted_values
+from trilith.model.recommender.contexts import MOST_VALUES, context_fids, counted_values
 from trilith.model.recommender.exposure import (
     ARRIVALS_READ,
     OUTCOMES,
@@ -282,7 +282,7 @@ class Affinities(FeedSource):
         at = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
         values = [counted_values(batch, attribute).take(at) for attribute in self.attributes]
         rows = self.input_row_keys(
-            [FidColumn(shown.items[at]), *values], self.state.context_fids(batch)[at]
+            [FidColumn(shown.items[at]), *values], context_fids(self.state, batch)[at]
         )
         if not rows:
             return {}

@@ -52,10 +52,10 @@ _LEAST_PROBABILITY = 1e-5
 class Pairs(NamedTuple):
     """n pairs of a request and an item.
 
-    users: Feature IDs. contexts: See RecommenderState.context_fids().
+    users: Feature IDs. contexts: See contexts.context_fids().
     values, numbers: The items followed by their counted attributes, and the numeric ones as float32[any, n].
     clicks: The probability of a click, to which a label without a condition is taken to be proportional.
-    extra: The values of LabelModel's `extra_inputs`, as float32[labels, n, any]. NaN adds nothing.
+    extra: A scorer's logits of the click and perhaps of all labels, as float32[n, any]. NaN adds nothing.
     """
 
     users: U64
@@ -283,7 +283,7 @@ class LabelModel:
         means = (np.bincount(groups.cells, scale.lifts(sums), size) / members).reshape(
             -1, self._mean_count
         )
-        extra = () if pairs.extra is None else (pairs.extra[at],)
+        extra = () if pairs.extra is None else (pairs.extra[:, 1 + at : 2 + at],)
         inputs = np.column_stack([means, np.log(counts), pairs.numbers.T, *extra])
         logits = means @ self._weights + scale.offsets(counts)
         return np.ascontiguousarray(inputs, np.float32), logits.astype(np.float32)

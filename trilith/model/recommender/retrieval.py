@@ -34,6 +34,8 @@ from trilith.model.recommender.tables import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.candidates import SourceSupport
@@ -63,7 +65,8 @@ class RetrievedCandidates(NamedTuple):
 class Retrieval:
     """A recommender's sources and ranker. They hold scratch memory, so this class is not thread-safe."""
 
-    def __init__(self, state: RecommenderState) -> None:
+    def __init__(self, state: RecommenderState, scored: Sequence[str] = ()) -> None:
+        """Build the sources. `scored` names the labels for which a feed's scorer gives logits."""
         self.state = state
         self.sources = [
             built for source in SOURCES if (built := source(state)).inputs or built.click_inputs
@@ -71,12 +74,12 @@ class Retrieval:
         inputs = [feature for source in self.sources for feature in source.inputs]
         self.ranker = Ranker(inputs)
         self.exposure = Exposure.from_feed_state(state)
-        self.clicks = None if self.exposure is None else ClickModel(self.sources)
+        self.clicks = None if self.exposure is None else ClickModel(self.sources, scored)
         self.labels: LabelModel | None = None
         if state.further_labels:
             from trilith.model.recommender import label_model
 
-            self.labels = label_model.LabelModel(Affinities(state))
+            self.labels = label_model.LabelModel(Affinities(state), ["logit"] if scored[1:] else [])
         # The rows of the ranker's inputs come first.
         self._ranker_row_count = 1 + len(inputs)
         ranked = np.cumsum([1, *(len(source.inputs) for source in self.sources)]).tolist()

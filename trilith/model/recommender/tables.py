@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64
-    from trilith.model.batch import Batch
     from trilith.model.recommender.further_labels import FurtherLabel
     from trilith.model.selection import SelectionRules
     from trilith.ps.table.spec import TableSpec
@@ -212,15 +211,6 @@ class RecommenderState:
             state_table_spec(BEST, 4 * BEST_ITEMS, KeepBest(), items),
             *([promising] if self.selection else []),
         ]
-
-    def context_fids(self, batch: Batch) -> U64:
-        """Return each example's IDs of `contexts`, followed by the padded `context_lists`, as uint64[n, any]."""
-        columns = [batch.columns[name].fids for name in self.contexts]
-        for feature in self.context_lists:
-            from trilith.model.recommender.contexts import padded_context
-
-            columns.extend(padded_context(batch, feature).T)
-        return np.array(columns, np.uint64).reshape(len(columns), batch.size).T
 
     def item_fids(self, identities: I64) -> U64:
         return identities.astype(np.uint64) | np.uint64(self.item_slot << IDENTITY_BITS)

@@ -1,0 +1,135 @@
+"""Train a feed's scorer on the impressions of a batch (docs/design/retrieval.md#scorer)."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.errors import NonFiniteGradientError
+from trilith.model.assembly.assemble import concat_batches, select_rows
+from trilith.model.batch import Inputs
+from trilith.model.features.lookup import LookupBuilder
+from trilith.model.features.rows import InputRows
+from trilith.model.recommender.impressions import CLICK, INPUTS
+from trilith.worker.learning.step import (
+    Compensation,
+    compute_step,
+    non_finite_reason,
+    step_without_outliers,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32, I64
+    from trilith.model.batch import Batch
+    from trilith.model.features.enricher import Enricher
+    from trilith.model.pipeline import Pipeline
+    from trilith.model.recommender.clicks import ClickModel
+    from trilith.ps.client import RoutingClient
+    from trilith.worker.learning.step import TrainingStep
+    from trilith.worker.stream.preparation import PreparedBatch
+
+logger = logging.getLogger(__name__)
+
+
+class ScorerTraining:
+    """Adds the scorer's gradients to the push of a feed. Not thread-safe."""
+
+    def __init__(
+        self,
+        model: Pipeline,
+        clicks: ClickModel,
+        client: RoutingClient,
+        enrichers: Sequence[Enricher],
+    ) -> None:
+        self._model = model
+        self._client = client
+        self._enrichers = enrichers
+        self._lookups = LookupBuilder(model.spec.layout.tables)
+        self._compensation = Compensation(model.spec.layout.feature_count)
+        # The columns of Batch.impressions with the logits. Those of the further labels follow.
+        self._logits = slice(
+            INPUTS + clicks.scorer_inputs.start, INPUTS + clicks.scorer_inputs.stop
+        )
+        self._failures = 0
+
+    def train(self, step: TrainingStep, prepared: PreparedBatch) -> TrainingStep:
+        """Return the step with the gradients. Impressions without logged logits get the current ones, in place."""
+        rows = np.flatnonzero(~np.isnan(_impressions(prepared.batch)[:, CLICK]))
+        late_rows, late = self._late_labels(prepared)
+        batch = concat_batches([select_rows(prepared.batch, rows), *late])
+        if not batch.size:
+            return step
+        lookups = self._lookups.build(batch)
+        fids = {table: lookup.fids for table, lookup in lookups.items()}
+        pulled = self._client.begin_pull(fids, dense=True).result()
+        shown = _impressions(batch)
+        if np.isnan(logits := shown[:, self._logits]).any():
+            request = replace(batch, labels=None, impressions=None)
+            current = self._model.forward(
+                Inputs(request, lookups, pulled.rows, pulled.dense)
+            ).reshape(logits.shape)
+            np.copyto(logits, current, where=np.isnan(logits) & np.isfinite(current))
+            self._write_logits(prepared, rows, late_rows, logits)
+        labels = shown[:, CLICK].copy()
+        if self._model.loss.heads:
+            labels[len(rows) :] = np.nan  # each click trains once, with its own example
+            labels = np.column_stack([labels, shown[:, self._logits.stop :]])
+        trained = self._gradients(
+            Inputs(replace(batch, labels=labels), lookups, pulled.rows, pulled.dense)
+        )
+        step = replace(step, rows=trained.rows, dense=trained.dense)
+        return self._compensation.apply_to(step, prepared, pulled)
+
+    def _late_labels(self, prepared: PreparedBatch) -> tuple[I64, list[Batch]]:
+        """Return the rows of `seen` in which a joiner sends a further label, and their batch if there are any."""
+        seen, raw = prepared.seen, prepared.raw
+        if seen is None or seen.views is None or not self._model.loss.heads:
+            return np.empty(0, np.int64), []
+        labels = _impressions(seen.batch)[:, self._logits.stop :]
+        is_late = ~np.isnan(labels).all(axis=1) & ~np.isin(seen.places, prepared.records.places)
+        if not len(rows := np.flatnonzero(is_late)):
+            return rows, []
+        batch = select_rows(seen.batch, rows)
+        if raw is not None:  # by now, a history holds the click itself
+            records = raw.select_rows(np.searchsorted(raw.places, seen.places[rows]))
+            for enricher in self._enrichers:
+                batch = enricher.with_served_values(
+                    batch, InputRows(records.columns, batch.event_ts_us)
+                )
+        return rows, [batch]
+
+    def _write_logits(
+        self, prepared: PreparedBatch, rows: I64, late_rows: I64, logits: F32
+    ) -> None:
+        """Write the logits of the examples `rows`, and then of the counted records `late_rows`."""
+        _impressions(prepared.batch)[rows, self._logits] = logits[: len(rows)]
+        if (seen := prepared.seen) is not None:
+            counted = np.append(rows if seen.learned is None else seen.learned[rows], late_rows)
+            _impressions(seen.batch)[counted[counted >= 0], self._logits] = logits[counted >= 0]
+
+    def _gradients(self, inputs: Inputs) -> TrainingStep:
+        """Return gradients that every shard accepts, because the batch's counts share their push."""
+        step = compute_step(self._model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense)
+        try:
+            step.check()
+        except NonFiniteGradientError as error:
+            step = step_without_outliers(self._model, inputs, non_finite_reason(error))
+        if step.dropped is not None or step.spoilers is not None:
+            self._failures += 1
+            if self._failures.bit_count() == 1:
+                logger.warning(
+                    "the model's output or gradients were not finite in %d batches, so it skipped some impressions, "
+                    "which the feed still counts; check the numeric features and the learning rates",
+                    self._failures,
+                )
+        return step
+
+
+def _impressions(batch: Batch) -> F32:
+    assert batch.impressions is not None  # noqa: S101  # the job is a feed
+    return batch.impressions
