@@ -8,6 +8,7 @@ import time
 from contextlib import contextmanager
 from itertools import count
 
+import numpy as np
 import pytest
 import yaml
 from typer.testing import CliRunner
@@ -20,6 +21,8 @@ from tests.web import Web
 from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
+from trilith.model.assembly.assemble import concat_batches
+from trilith.worker.learning import feed_scorer
 
 pytestmark = pytest.mark.system
 
@@ -155,6 +158,52 @@ def test_job_generated_by_init_learns_from_clicks_and_resumes(tmp_path):
         assert {*site.eligible_items("ada")} == {*ITEMS, "ITEM"} - {"i17"}
         site.click(late, late["items"][-1])
         until(lambda: late["items"][-1] not in site.eligible_items("bob"), "the late click counts")
+
+
+def test_a_model_with_candidates_trains_on_what_it_served(tmp_path, monkeypatch):
+    job = init_from_items(tmp_path, "--window", "2m")
+    features = yaml.safe_load(job.read_text())["features"]
+    features.append({"name": "seen", "kind": "history", "of": "item", "by": "user"})
+    features.append({"name": "age", "kind": "numeric", "attribute_of": "user"})
+    changes = {
+        ("model",): {"kind": "deepfm", "hidden": [4]},
+        ("candidates",): {"user": "user", "item": "item"},
+        ("features",): features,
+        ("statistics",): "auto",
+        ("label",): None,
+        ("labels",): [{"column": "click"}, {"column": "buy", "given": "click"}],
+        ("join", "labels", "buy"): {"window": "3m"},
+    }
+    trained, compute_step = [], feed_scorer.compute_step
+
+    def record_batch(model, batch, *rest):
+        if batch.spans[0].partition != "warm-up":
+            trained.append(batch)
+        return compute_step(model, batch, *rest)
+
+    monkeypatch.setattr(feed_scorer, "compute_step", record_batch)
+    with served(job, changes) as (site, page):
+        site.wait_for_items(len(ITEMS))
+        site.post(EVENTS, [{"user": "ada", "age": 30}, {"user": "ada", "item": "i1"}])
+        until(lambda: "i1" not in site.eligible_items("ada"), "the outside event counts")
+        slate = site.slate("ada", 4)
+        for action in ("click", "buy"):
+            site.post(
+                "/v1/feedback",
+                {"request_id": slate["request_id"], "item": slate["items"][0], "action": action},
+            )
+        close_windows([site], page, 1)
+        until(lambda: sum(batch.size for batch in trained) == 5, "both labels have trained")
+    batch = concat_batches(trained)
+    assert sorted(np.nan_to_num(batch.labels, nan=-1).tolist()) == [
+        [-1, 1],
+        *[[0, -1]] * 3,
+        [1, -1],
+    ]
+    # Neither the history nor the statistics show the click. The profile is known.
+    assert batch.columns["seen"].lengths.tolist() == [1] * 5
+    assert (batch.dense == batch.dense[0]).all()
+    assert batch.dense[0, 0] > 0
 
 
 def test_feedback_with_value_0_is_not_a_click(tmp_path, caplog):

@@ -10,6 +10,7 @@ tasks:
   Bandit: {bandit: {item: item, context_size: 8}}
   NextItem: {model: &recommender {kind: recommender, user: user, item: item}, label: null}
   Feed: {model: *recommender}
+  ScoredFeed: {model: {kind: fm}, candidates: {user: user, item: item}}
 
 # These keys are read only when files, connections or other models are opened.
 untested:
@@ -19,7 +20,7 @@ untested:
   - base
   - join\.(path|partitions|on_lost|lateness|idle|max_ahead|commit_every|memory|impressions|actions|examples)
   - .* (text|torch)
-  - bandit$|label$  # they choose the task
+  - bandit$|candidates$|label$  # they choose the task
 # These keys do not concern training, or not that on the test's records. They must change the resolved job.
 not trained:
   - events|join|store|init_from|admin|status_page|tracing|guard(?!\.columns)|cluster|explode|event_time\..*
@@ -70,6 +71,8 @@ values:
   features.x.max_values: 2
   features.x.missing: 5
   model.guest: x
+  candidates.guest: x
+  candidates.weights: {view: 1, cart: 9}
   model.weights: {view: 1, cart: 9}
   bandit.attributes: [x]
   tables.default.capacity_rows: 58
@@ -110,7 +113,7 @@ needs:
   negatives\.draw\..*: {negatives: {draw: *draw}, serve: {recommend: {item: item}}}
   labels\..*|.*\.value$(?<!x\.value)|model\.experts: {labels: *labels}
   weight\..*: {weight: {column: x}}
-  computed|model\.guest|bandit\.attributes|pairs\.of|features\.x\.admission: {features: {x: {kind: categorical}}}
+  computed|(model|candidates)\.guest|bandit\.attributes|pairs\.of|features\.x\.admission: {features: {x: {kind: categorical}}}
   missing: {features: {x: {kind: categorical, column: action}}}
   slates\.items: {slates: {column: page}, statistics: auto}
   statistics\..*: {statistics: {}}
@@ -126,6 +129,9 @@ needs:
   .* history: {features: {x: {of: item, by: user}}}
   .* vector: {features: {x: {column: tags, size: 3}}}
   features\.x\.table: {tables: {users: {}}}
+  candidates\..*: {candidates: {user: user, item: item}}
+  candidates\.event: {candidates: {weights: {view: 1, cart: 3}}}
+  candidates\.weights: {candidates: {event: action}}
   model\.event: {model: {weights: {view: 1, cart: 3}}}
   model\.weights: {model: {event: action}}
   tables\.default\.initializer\..*: {tables: {default: {initializer: {kind: normal, scale: 0.1}}}}

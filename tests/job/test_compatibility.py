@@ -100,10 +100,8 @@ recommender: {model: {kind: recommender, user: user, item: item}, label: null}
 "model.kind: recommender": {model: {kind: recommender, user: user, item: item}}
 "model.kind: recommender": &sources {model: {kind: recommender, user: user, item: item}}
 "model.kind: recommender|counting": *sources
-no feed: {label: null}
 feed: {model: {kind: recommender, user: user, item: item}}
 features.*.admission: {features: {item: {admission: {after: 2}}}}
-serve.recommend.selection.user|repeats: {serve: {recommend: {item: item, selection: {repeats: true}}}}
 labels: &two {labels: [{column: label}, {column: z}], label: null, model: {kind: deepfm}}
 different delays: {labels: [{column: label, delay: 1h}, {column: z}]}
 labels.*.given: {<<: *two, labels: [{column: label}, {column: z, given: label}]}
@@ -126,6 +124,7 @@ Kafka: {source: &kafka {format: kafka, path: null, servers: "127.0.0.1:1", topic
 "stages.history.from: end": {stages: {history: {format: log, from: end}}}
 "source.from: end": {source: {format: log, from: end}}
 attribute with ttl: {features: {z: {kind: categorical, attribute_of: item, ttl: 1h}}}
+attribute with slot: {features: {z: {kind: categorical, attribute_of: item, slot: 9}}}
 pair counts: {pairs: auto}
 stacking off: {statistics: {stacking: false}}
 downsampling: {negatives: {keep: 0.5}}

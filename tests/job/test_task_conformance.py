@@ -8,7 +8,7 @@ task_conformance.yaml.
 import json
 import re
 from dataclasses import fields, is_dataclass
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from pathlib import Path
 
 import numpy as np
@@ -110,6 +110,8 @@ def contents(value):
         return {key: contents(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [contents(item) for item in value]
+    if isinstance(value, partial):
+        return contents([value.func, value.args, value.keywords])
     if type(value).__repr__ is object.__repr__:
         return contents(getattr(value, "__dict__", None))
     return re.sub(r" at 0x\w+", "", repr(value))
@@ -139,7 +141,7 @@ def digest(text):
 
 def jobs_without_and_with(task, name, needs, change):
     before = reduce(merged, needs, TASKS[task])
-    if task == "Task" and matches(KEYS["need deepfm"], name):
+    if task in ("Task", "ScoredFeed") and matches(KEYS["need deepfm"], name):
         before = merged(before, nested("model.kind", "deepfm"))
     after = merged(before, change)
     if (

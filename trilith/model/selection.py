@@ -18,7 +18,7 @@ class SelectionRules:
         default=None,
     )
     repeats: bool = key(
-        "Whether an item may return to a user who has clicked it. A recommender uses `model.repeats`.",
+        "Whether an item may return to a user who has clicked it. In a feed, `model.repeats` also allows it.",
         True,
         default=False,
     )

@@ -30,9 +30,9 @@ from trilith.worker.learning.step import BatchState, empty_step, id_string_updat
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Enricher, Pull
     from trilith.model.models.recommender import RecommenderCore
@@ -77,7 +77,10 @@ class RecommenderLearner(SynchronousLearner):
         """Create the learner, which uses `model` exclusively. The metrics are those of the top `k`."""
         super().__init__(generation, stages)
         self._options, self._retrieval = model.options, model.retrieval
-        self._tables = {field.slot: field.table for field in model.layout.fields}
+        self._slots = {
+            table: [field.slot for field in model.layout.fields if field.table == table]
+            for table in model.layout.tables
+        }
         self._scorer = None
         if model.scorer is not None and model.retrieval.clicks is not None:
             from trilith.worker.learning.feed_scorer import ScorerTraining
@@ -154,13 +157,16 @@ class RecommenderLearner(SynchronousLearner):
 
     def _renewals(self, fids: U64) -> dict[str, StateUpdate]:
         """Return the updates that create or renew the embeddings of some distinct IDs."""
+        return {
+            table: StateUpdate.for_ttl_renewal(fids[at]) for table, at in self._split_by_table(fids)
+        }
+
+    def _split_by_table(self, fids: U64) -> Iterator[tuple[str, Bool]]:
+        """Yield each embedding table that has some of the IDs, with a mask of those."""
         slots = fids >> np.uint64(IDENTITY_BITS)
-        return concat_updates(
-            *(
-                {self._tables[slot]: StateUpdate.for_ttl_renewal(fids[slots == slot])}
-                for slot in np.unique(slots).tolist()
-            )
-        )
+        for table, held in self._slots.items():
+            if (mask := np.isin(slots, held)).any():
+                yield table, mask
 
     def _plan_step(self, prepared: PreparedBatch) -> _PlannedStep:
         batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval
@@ -229,10 +235,13 @@ class RecommenderLearner(SynchronousLearner):
             updates |= feed_updates(self._retrieval, seen, users, guests, items, self._client.pull)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         if self._scorer is None:
-            counted = RowGradients(
-                fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32)
-            )
-            step = replace(step, rows={self._tables[state.item_slot]: counted})
+            counted = {
+                table: RowGradients(
+                    fids[at], -counts[at, None].astype(np.float32), counts[at].astype(np.uint32)
+                )
+                for table, at in self._split_by_table(fids)
+            }
+            step = replace(step, rows=counted)
         else:
             updates |= self._renewals(fids)
         if not len(changes.rows):

@@ -12,6 +12,7 @@ from trilith.ingest.stream.offset_ranges import union_ranges
 from trilith.model.fids import integer_fids, slot_prefix
 from trilith.model.recommender.kernels.merges import HISTORY_EVENTS
 from trilith.model.recommender.tables import ITEMS, USERS, as_float64
+from trilith.ps.client import RoutingClient
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
@@ -126,6 +127,12 @@ def recommender_events(folder: Path, plan: Plan, manifest: Manifest) -> tuple[Co
         if name == USERS:
             _add(users, rows.fids, rows.weights.view(np.uint32)[:, HISTORY_EVENTS])
     return item_events(rows for name, rows in tables if name == ITEMS), users
+
+
+def restored_client(folder: Path, plan: Plan, manifest: Manifest) -> RoutingClient:
+    """Return a client of the restored shards of a checkpoint."""
+    specs = plan.shard_specs(len(manifest.shards))
+    return RoutingClient(restore_shards(open_location(str(folder / "kept")), manifest, specs))
 
 
 def _tables(

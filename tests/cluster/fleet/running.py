@@ -58,7 +58,7 @@ class RunningCounts:
         self.said = said
         self.stop = stop
         self.page_url = page_url
-        self._plan = plan
+        self.plan = plan
         self.folder = folder
         self._occurrences = Occurrences(plan)
 
@@ -85,10 +85,10 @@ class RunningCounts:
             )
         assert manifest.aligned
         assert manifest.skips == (skips or {})
-        found = counts(self.folder, self._plan, manifest)
+        found = counts(self.folder, self.plan, manifest)
         assert found == self._occurrences.up_to(manifest.positions, skips)
         if ITEMS in manifest.description.state_tables:
-            items, users = recommender_events(self.folder, self._plan, manifest)
+            items, users = recommender_events(self.folder, self.plan, manifest)
             assert items + users == found
         return manifest
 

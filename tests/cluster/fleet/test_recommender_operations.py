@@ -1,17 +1,24 @@
 """Operations and failures of a recommender with two workers, two shards, standbys and a replica, on either fleet."""
 
 import os
+import shutil
 import signal
 from contextlib import suppress
+from pathlib import Path
 
+import numpy as np
 import pytest
 
+from tests.cluster.fleet.counting import Occurrences, recommender_events, restored_client
 from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, running_locally, running_on_cluster
 from tests.ports import free_port
 from trilith import Client
 from trilith.base.errors import TrilithError
 from trilith.cluster.fleet.ray.names import NAMESPACE, instance_name, member_name
 from trilith.model.fids import IDENTITY_MASK
+from trilith.model.recommender.exposure import OUTCOMES, Outcomes
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -99,6 +106,57 @@ def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cl
         job.learn()
         job.check(job.target.create_snapshot("after-kills"))
         check_serving(job, SHARDS)
+
+
+@pytest.mark.ray
+def test_a_feed_with_a_torch_model_and_two_labels_counts_once_after_a_shard_is_killed(
+    tmp_path, cluster
+):
+    shutil.copy(Path(__file__).parents[2] / "model/recommender/scorers.py", tmp_path)
+    like = {"name": "like", "column": "user_id", "positive_if": ">= 0", "given": "click"}
+    settings = JOB | {
+        "model": {"kind": "torch", "module": "scorers:Product", "dim": 4, "served_by": "torch"},
+        "candidates": {"user": "user", "item": "item", "count_reloads": True},
+        "labels": [{"column": "click"}, like],
+    }
+    with running_on_cluster(tmp_path, cluster, **settings) as job:
+        job.learn()
+        wait_for_standbys(job)
+        generation = job.target.status().shards[1].generation
+        kill(instance_name(1, 0), instance_name(1, 1))
+        job.until(
+            "the shard is restored",
+            lambda: any(shard.generation > generation for shard in job.target.status().shards[1:]),
+        )
+        job.learn()
+        epoch = job.target.create_snapshot("after-kill").epoch
+        slates = []
+
+        def recommend():
+            with suppress(TrilithError):  # the replica is reloading the shard
+                for replica in job.target.status().replicas:
+                    if replica.ready and min(replica.epochs) >= epoch:
+                        with PredictClient(replica.address, timeout_s=TIMEOUT_S) as client:
+                            slates.append(client.recommend({}, 5))
+            return slates
+
+        job.until("the replica serves the snapshot", recommend)
+        job.stop()
+    assert len(slates[0].items) == 5
+    assert min(slates[0].heads["like"]) > 0.9  # every click is a like
+
+    manifest = CheckpointCatalog(open_location(str(tmp_path / "kept"))).read_epoch(epoch)
+    views, clicks = Occurrences(job.plan).of_items(manifest.positions)
+    items, users = recommender_events(tmp_path, job.plan, manifest)
+    assert (+items, users.total()) == (clicks, clicks.total())
+    fids, shards = np.array([*views], np.uint64), restored_client(tmp_path, job.plan, manifest)
+    pulled = shards.begin_pull({OUTCOMES: fids}, dense=True).result()
+    outcomes = Outcomes.from_rows(pulled.rows[OUTCOMES])
+    assert outcomes.views.tolist() == [*views.values()]
+    assert outcomes.clicks.tolist() == [clicks[fid] for fid in views]
+    # The module's loss counts the labels that it has trained on.
+    [trained] = (value for name, value in pulled.dense.items() if name.startswith("labels."))
+    assert trained[:, 0].tolist() == [views.total(), clicks.total()]
 
 
 @pytest.mark.ray

@@ -64,3 +64,9 @@ def test_a_profile_is_stored_by_an_event_or_by_a_record_without_an_item():
     model.learn_one({"user": "ada", "taste": "b"})
     assert shown_topics(model, "ada") == {1}
     assert model.recommend("ada").among == 2 * ITEMS
+
+
+def test_context_can_be_fixed_in_requests():
+    keys = {"features": {"topic": "categorical"}, "context": {"taste": {"in_requests": "b"}}}
+    model = train(trilith.Model("recommender", label="click", serve=GREEDY, **keys), IDS, IDS)
+    assert shown_topics(model, "ada") == {1}

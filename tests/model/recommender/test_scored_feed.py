@@ -77,8 +77,10 @@ def test_events_feed_the_sources_but_neither_the_model_nor_its_statistics():
     [shard] = model._require_engine("test").shards
 
     def state():
-        return shard.table("default").pull(items).tolist(), len(shard.table("@statistics"))
+        counts = shard.table("@statistics").pull(items).view(np.uint32)[:, layout.counts_at :]
+        return shard.table("default").pull(items).tolist(), counts[:, :4].sum()
 
+    layout = shard.table("@statistics").spec.rule.layout
     items = shard.table("default").export().fids
     before = state()
     model.partial_fit([{"user": n // 2, "item": (7, 9)[n % 2], "age": 30} for n in range(200)])
@@ -88,8 +90,35 @@ def test_events_feed_the_sources_but_neither_the_model_nor_its_statistics():
     assert all(now != earlier for now, earlier in zip(state(), before, strict=True))
 
 
-def test_errors_name_the_section_candidates():
-    with pytest.raises(JobFileError, match=r"candidates\.item.*must be different"):
-        trilith.Model("fm", label="click", candidates={"item": "user"}).fit(
-            {"user": [1], "click": [1]}
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"candidates": {"item": "user"}}, r"candidates\.item.*must be different"),
+        ({"label": None}, "label.*is missing"),
+        ({"features": {"user": {"slot": 3}, "item": {"slot": 3}}}, "different slots"),
+        ({"features": {"user": {"in_requests": 1}}}, "only on context"),
+        (
+            {"serve": {"recommend": {"item": "item", "selection": {"user": "item"}}}},
+            r"equal candidates\.user",
+        ),
+    ],
+)
+def test_invalid_settings_are_rejected(keys, message):
+    with pytest.raises(JobFileError, match=message):
+        trilith.Model("fm", **{"label": "click", "candidates": {}} | keys).fit(
+            {"user": [1], "item": [1], "click": [1]}
         )
+
+
+@pytest.mark.parametrize("keys", [{"kind": "recommender"}, {"kind": "fm", "candidates": {}}])
+def test_a_feed_takes_tables_slots_and_the_selection_of_other_models(keys):
+    model = trilith.Model(
+        **keys,
+        label="click",
+        features={"user": {"slot": 9}, "item": {"table": "items"}},
+        tables={"items": {}},
+        serve={"recommend": {"item": "item", "selection": {"user": "user", "repeats": True}}},
+    ).fit({"user": [1, 1, 1, 2], "item": [7, 8, 9, 9], "click": [1, None, 1, 0]})
+    [shard] = model._require_engine("test").shards
+    assert [len(shard.table(name)) for name in ("default", "items")] == [2, 3]
+    assert {*model.recommend(1).items} == {"7", "8"}

@@ -60,6 +60,10 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
         "features.*",
         lambda feature: feature.get("attribute_of") and feature.get("ttl"),
     ),
+    "attribute with slot": (
+        "features.*",
+        lambda feature: feature.get("attribute_of") and feature.get("slot"),
+    ),
     "stateful feature": "history feature, stored attribute, statistics, serve.recommend.selection",
     "pair counts": ("pairs", lambda pairs: pairs != "off"),
     "stacking off": (
@@ -119,9 +123,7 @@ REJECTED = {
         "negatives, explode, calibration": "a recommender trains on positive events, and on one record for each "
         "impression",
         "join.policy: fake_negatives|two_windows": "a recommender counts clicks at once, and trains on final labels",
-        "serve.recommend.selection.user|repeats": "a recommender has this setting in `model` or `candidates`; set it there",
-        "base, serve.uncertainty, features.*.slot, features.*.in_requests": "a recommender derives its state, initial "
-        "scores, uncertainty and position bias from its own counts",
+        "serve.uncertainty": "a recommender explores only as a feed, which has its own uncertainty",
         "train.replay, train.passes > 1, stages.passes > 1": "a recommender counts each event once",
         "train.max_drift": "workers that drift apart would read counts from an event's future",
         "slates.column, train.metrics.impression": "a recommender's metrics cover all items, not a slate",
@@ -137,12 +139,11 @@ REJECTED = {
     },
     "model.kind: recommender": {
         "statistics": "a recommender keeps its own counts; leave statistics out, or use deepfm with `candidates`",
-        "dense.optimizer, tables.*.optimizer, tables.*.initializer, train.initial_bias, features.*.table, "
+        "dense.optimizer, tables.*.optimizer, tables.*.initializer, train.initial_bias, "
         "features.*.learning_rate, train.keep_adapting": "a recommender has no embeddings or layers to configure",
     },
     "candidates": {
         "model.kind: recommender|counting": "this kind cannot rescore candidates; use fm, deepfm or torch, or leave candidates out",
-        "no feed": "the model trains on impressions; add label: {column: click}, or use the model kind recommender",
         "statistics.mean": "a feed averages its labels itself; list the column in labels instead",
     },
     "recommender and no feed": {
@@ -162,7 +163,7 @@ REJECTED = {
         "recommender with a label, or leave one of them out",
     },
     "base": {
-        "model.kind: deepfm, batch-only model": "a model on top of a base model must be logistic or fm; put "
+        "model.kind: deepfm, batch-only model": "a model on top of a base model must be logistic or fm, without `candidates`; put "
         "layers into the base",
         "labels": "base supports only one label; leave out labels or base",
         "train.initial_bias": "the base model gives the initial prediction",
@@ -313,6 +314,7 @@ IGNORED = {
     "model.kind: recommender": {
         "serve.recommend.shortlist": "a recommender ranks all its candidates",
         "features.*.pooling": "a recommender has no embeddings to pool",
+        "quantization": "a recommender has no embeddings to quantize",
     },
     "recommender and no feed": {
         "features.*.transform|mean|scale|missing": "a recommender without a label uses numbers only in filters",
@@ -320,8 +322,7 @@ IGNORED = {
     "model.kind: logistic": {
         "random initializer, tables.*.optimizer.interaction": "logistic regression has no embedding vectors",
     },
-    "model.kind: recommender": {
-        "quantization": "a recommender has no embeddings to quantize",
+    "recommender": {
         "cluster.staleness > 0": "a recommender's worker always reads its own latest updates",
     },
     "bandit": {"serve.uncertainty": "a bandit always has its own uncertainty"},
@@ -382,8 +383,9 @@ IGNORED = {
 
 # These settings work, but with a limit that would surprise.
 LIMITED = {
-    "recommender": {
-        "attribute with ttl": "an attribute expires with its item; set the item's ttl instead"
+    "model.kind: recommender": {
+        "attribute with slot": "a recommender has no embeddings for an attribute to share; leave slot out",
+        "attribute with ttl": "an attribute expires with its item; set the item's ttl instead",
     },
     "join": {
         "explode, negatives.draw": "the metrics score new predictions, not those that were served",
@@ -391,7 +393,7 @@ LIMITED = {
         "backtest": "the join's label windows are not replayed; backtest a copy of the job that has label.delay "
         "instead of join",
     },
-    "feed": {
+    "feed and no model.kind: deepfm|torch": {
         "labels.*.weight": "each label of a feed has its own regression; to weight the ranking, set serve.recommend.value"
     },
     "labels": {

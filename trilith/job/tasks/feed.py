@@ -42,6 +42,9 @@ class Feed(NextItem):
 
     def check(self) -> None:
         super().check()
+        if (rules := super().selection) is not None and rules.user not in (None, self.user):
+            problem = f"it must equal {self._section}.user, {self.user}"
+            self.errors.reject(("serve", "recommend", "selection", "user"), problem)
         join, name = self.job.settings.join, self._click.column
         joined = None if join is None else join.labels.get(name)
         if joined is not None and joined.value not in ("occurred", "ignored"):
@@ -136,7 +139,7 @@ class Feed(NextItem):
     @property
     def selection(self) -> SelectionRules:
         rules = super().selection or SelectionRules()
-        return replace(rules, user=self.user, repeats=self._options.repeats)
+        return replace(rules, user=self.user, repeats=rules.repeats or self._options.repeats)
 
     @property
     def outside_events(self) -> EventWeights:

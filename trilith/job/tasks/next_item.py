@@ -100,11 +100,22 @@ class NextItem(Task):
             errors.reject(
                 (self._section, "guest"), "guest must be a different feature than user and item"
             )
+        slots = []
         for place, feature in enumerate(features):
-            if (
-                feature.name not in ids.values()
-                and getattr(feature, "attribute_of", None) != model.item
-            ):
+            keys = dict(feature)
+            is_id = feature.name in ids.values()
+            if keys.get("in_requests") is not None and (is_id or keys.get("attribute_of")):
+                problem = (
+                    "the sources read the real IDs and attributes; set in_requests only on context"
+                )
+                errors.reject(("features", place, "in_requests"), problem)
+            if is_id and keys["slot"] is not None:
+                if keys["slot"] in slots:
+                    errors.reject(
+                        ("features", place, "slot"), "give the user, item and guest different slots"
+                    )
+                slots.append(keys["slot"])
+            if not is_id and keys.get("attribute_of") != model.item:
                 self._check_context(place, plain)
             if feature.name != model.item and getattr(feature, "admission", None) is not None:
                 reason = "in a recommender, admission applies only to items"
@@ -164,6 +175,8 @@ class NextItem(Task):
         model, stages = self._options, self.job.settings.stages
         if stages is not None and (stages.catalog or stages.items):
             model = replace(model, has_catalog=True)
+        if self.selection is not None:
+            model = replace(model, repeats=self.selection.repeats)
         # Only real times tell a reload from a later visit.
         if model.repeats and not has_traits(self.job.document, "timestamps"):
             model = replace(model, count_reloads=True)

@@ -53,6 +53,14 @@ class ScoredFeed(Feed):
     def _options(self) -> RecommenderModel:
         return RecommenderModel(**section_to_dict(self.job.settings.candidates), kind="recommender")
 
+    def check(self) -> None:
+        if not (self.job.settings.label or self.job.settings.labels):
+            self.errors.reject(
+                ("label",),
+                "is missing; the model trains on impressions, so add label: {column: click}",
+            )
+        super().check()
+
     def heads(self) -> tuple[Head, ...]:
         """Return the scorer's labels. A kind without heads scores only the click."""
         return model_heads(self.job) if self.job.settings.model.has_heads else ()
