@@ -134,6 +134,7 @@ needs:
   candidates\.weights: {candidates: {event: action}}
   model\.event: {model: {weights: {view: 1, cart: 3}}}
   model\.weights: {model: {event: action}}
+  tables\.default\.optimizer\.(decay|momentum): {train: {batch_size: 100}}  # they need several steps
   tables\.default\.initializer\..*: {tables: {default: {initializer: {kind: normal, scale: 0.1}}}}
   tables\.default\.(remembered_fids|admission_window): {features: {item: {admission: {after: 2}}}}
   tables\.default\.on_full: {tables: {default: {capacity_rows: 16}}}

@@ -57,8 +57,7 @@ REJECTED = [
     ({"features": [USER, ITEM, COOKIE]}, "attribute_of: item, add a label .* or leave cookie out"),
     ({"features": [USER, ITEM, COOKIE | {"attribute_of": "user"}]}, "leave cookie out"),
     ({"features": [USER | {"learning_rate": 0.1}, ITEM]}, "leave learning_rate out"),
-    ({"features": [USER | {"slot": 9}, ITEM]}, "different slots"),
-    ({"features": [USER | {"table": "own"}, ITEM]}, "leave table out"),
+    ({"features": [USER | {"slot": 9}, ITEM | {"slot": 9}]}, "different slots"),
     ({"features": [USER | {"in_requests": "1"}, ITEM]}, "in_requests only on context"),
     ({"features": [USER | {"admission": {"after": 2}}, ITEM]}, "admission: .*only to items"),
 ]

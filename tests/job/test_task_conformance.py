@@ -163,6 +163,7 @@ def outcome(name, before, after):
     path = name.split()[0].removesuffix(".name")
     for warning in config.warnings:
         key = re.split("[ :]", warning)[0].replace("[", ".").replace("]", "")
+        key = key.replace("labels.1", "labels.x")
         if path.startswith(key) or key.startswith(path):
             return "warns"
     try:

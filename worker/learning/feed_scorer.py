@@ -1,4 +1,4 @@
-"""Train a feed's scorer on the impressions of a batch (docs/design/retrieval.md#scorer)."""
+"""Train a feed's scorer on the impressions of a batch (docs/design/models.md#scorer)."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
+from trilith.model.pipeline import Pipeline
 from trilith.model.recommender.impressions import CLICK, INPUTS
 from trilith.worker.learning.step import (
     Compensation,
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Enricher
-    from trilith.model.pipeline import Pipeline
+    from trilith.model.model import Model
     from trilith.model.recommender.clicks import ClickModel
     from trilith.ps.client import RoutingClient
     from trilith.worker.learning.step import TrainingStep
@@ -41,12 +42,12 @@ class ScorerTraining:
 
     def __init__(
         self,
-        model: Pipeline,
+        scorer: Model,
         clicks: ClickModel,
         client: RoutingClient,
         enrichers: Sequence[Enricher],
     ) -> None:
-        self._model = model
+        self._model = model = Pipeline.from_model(scorer)
         self._client = client
         self._enrichers = enrichers
         self._lookups = LookupBuilder(model.spec.layout.tables)

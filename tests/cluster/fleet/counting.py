@@ -67,7 +67,7 @@ def write_job(folder: Path, *, rest_s: float = 0.0, **sections: Any) -> Path:
     if rest_s:
         (folder / "rested.py").write_text(_RESTED.format(rest_s=rest_s))
         rested = {"function": "rested:unchanged", "of": {"item_id": "number"}}
-        job["computed"] = {"item_id": rested}
+        job["computed"] = {"rested" if "candidates" in job else "item_id": rested}
     file = folder / "job.yaml"
     file.write_text(json.dumps(job))
     return file

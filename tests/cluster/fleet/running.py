@@ -126,7 +126,12 @@ def running_locally(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
 
 @contextmanager
 def running_on_cluster(
-    folder: Path, cluster: Cluster, memory: int | None = None, replicas: int = 1, **sections: Any
+    folder: Path,
+    cluster: Cluster,
+    memory: int | None = None,
+    replicas: int = 1,
+    standbys: int = 1,
+    **sections: Any,
 ) -> Iterator[RunningCounts]:
     """On the Ray fleet. memory: The bytes to reserve for each shard."""
     from trilith.cluster.fleet.ray.launch import launch_job
@@ -136,7 +141,7 @@ def running_on_cluster(
     needs["shard"]["memory"] = memory
     spread = {
         "shards": SHARDS,
-        "standbys": 1,
+        "standbys": standbys,
         "workers": 2,
         "replicas": replicas,
         "resources": needs,

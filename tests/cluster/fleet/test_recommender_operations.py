@@ -9,7 +9,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.cluster.fleet.counting import Occurrences, recommender_events, restored_client
+from tests.cluster.fleet.counting import (
+    STATISTICS_OF_ITEMS,
+    Occurrences,
+    item_statistics,
+    recommender_events,
+    restored_client,
+)
 from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, running_locally, running_on_cluster
 from tests.ports import free_port
 from trilith import Client
@@ -118,12 +124,12 @@ def test_a_feed_with_a_torch_model_and_two_labels_counts_once_after_a_shard_is_k
         "model": {"kind": "torch", "module": "scorers:Product", "dim": 4, "served_by": "torch"},
         "candidates": {"user": "user", "item": "item", "count_reloads": True},
         "labels": [{"column": "click"}, like],
+        "statistics": STATISTICS_OF_ITEMS,
     }
-    with running_on_cluster(tmp_path, cluster, **settings) as job:
+    with running_on_cluster(tmp_path, cluster, standbys=0, **settings) as job:
         job.learn()
-        wait_for_standbys(job)
         generation = job.target.status().shards[1].generation
-        kill(instance_name(1, 0), instance_name(1, 1))
+        kill(instance_name(1, 0))
         job.until(
             "the shard is restored",
             lambda: any(shard.generation > generation for shard in job.target.status().shards[1:]),
@@ -147,12 +153,12 @@ def test_a_feed_with_a_torch_model_and_two_labels_counts_once_after_a_shard_is_k
 
     manifest = CheckpointCatalog(open_location(str(tmp_path / "kept"))).read_epoch(epoch)
     views, clicks = Occurrences(job.plan).of_items(manifest.positions)
+    assert item_statistics(tmp_path, job.plan, manifest) == (views, clicks)
     items, users = recommender_events(tmp_path, job.plan, manifest)
     assert (+items, users.total()) == (clicks, clicks.total())
     fids, shards = np.array([*views], np.uint64), restored_client(tmp_path, job.plan, manifest)
     pulled = shards.begin_pull({OUTCOMES: fids}, dense=True).result()
     outcomes = Outcomes.from_rows(pulled.rows[OUTCOMES])
-    assert outcomes.views.tolist() == [*views.values()]
     assert outcomes.clicks.tolist() == [clicks[fid] for fid in views]
     # The module's loss counts the labels that it has trained on.
     [trained] = (value for name, value in pulled.dense.items() if name.startswith("labels."))

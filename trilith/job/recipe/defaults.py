@@ -264,4 +264,6 @@ class Defaults:
         name = self.learned.description.tables[table].optimizer
         if name == self._model_default_optimizer().name or name not in OPTIMIZERS:
             return None
+        if not task_of(self.job).keeps_optimizer(name):
+            return None
         return FtrlProximal(alpha=0.1) if name == FtrlProximal.name else OPTIMIZERS[name]()

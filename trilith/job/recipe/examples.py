@@ -175,7 +175,8 @@ def _recommended_feature_name(
     """Return the name of the item feature for top-k retrieval, or None without retrieval. Raises
     JobFileError.
     """
-    settings, path = job.settings, ("serve", "recommend")
+    settings = job.settings
+    path = ("serve", "recommend") if settings.serve.recommend else ("candidates",)
     _check_availability_key(job, features, errors)
     item = task_of(job).item
     # The task checks an item that the model's own section names.

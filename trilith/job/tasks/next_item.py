@@ -171,6 +171,9 @@ class NextItem(Task):
         # Larger batches are faster, but train the ranker on fewer requests.
         return replace(Presets.for_counts("recommender"), slates=NO_SLATES, batch_size=256)
 
+    def keeps_optimizer(self, stored: str) -> bool:
+        return False
+
     def model_options(self) -> RecommenderModel:
         model, stages = self._options, self.job.settings.stages
         if stages is not None and (stages.catalog or stages.items):

@@ -1,4 +1,4 @@
-"""The task of a job with a `candidates` section (docs/design/retrieval.md#scorer)."""
+"""The task of a job with a `candidates` section (docs/design/models.md#scorer)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from trilith.job.tasks.labels import model_heads
 from trilith.job.tasks.task import IN_ORDER
 from trilith.model.models.recommender import RecommenderCore, RecommenderModel
 from trilith.model.pipeline import STAGES, Pipeline
-from trilith.model.recommender.position_bias import PositionBias
+from trilith.model.stages.position_bias import PositionBias
+from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -65,6 +66,9 @@ class ScoredFeed(Feed):
         """Return the scorer's labels. A kind without heads scores only the click."""
         return model_heads(self.job) if self.job.settings.model.has_heads else ()
 
+    def keeps_optimizer(self, stored: str) -> bool:
+        return stored != Sgd.name  # a feed without a scorer has counted with it
+
     def counted_labels(self) -> tuple[str, ...]:
         return (self._click.column,)  # the feed has its own means of the other labels
 
@@ -90,7 +94,9 @@ class ScoredFeed(Feed):
         make_core = partial(scorer.build, heads=spec.loss.heads)
         make_scorer = partial(Pipeline, make_core, spec, [*STAGES, PositionBias])
         sources = self.model_options().with_job_settings(folder, seed)
-        return partial(RecommenderCore, spec.layout, sources, make_scorer)
+        return partial(
+            RecommenderCore, spec.layout, sources, make_scorer, spec.loss.heads or ("click",)
+        )
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
         return replace(super().metrics(spec, is_timed=is_timed), heads=())

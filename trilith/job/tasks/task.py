@@ -211,6 +211,10 @@ class Task:
     def presets(self) -> Presets:
         return Presets()
 
+    def keeps_optimizer(self, stored: str) -> bool:
+        """Return whether a stored table's optimizer becomes the default of the job that opens it."""
+        return True
+
     def model_options(self) -> ModelOptions:
         """Return the model's options, with what they need from the job's other sections."""
         return self.job.settings.model

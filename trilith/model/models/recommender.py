@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 import numpy as np
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.model import DenseShape, Model
-    from trilith.model.pipeline import Pipeline
     from trilith.model.recommender.tables import RecommenderState
 
 
@@ -28,7 +27,8 @@ class RecommenderCore:
     """A recommender's sources and ranker. The embedding table only counts the events of each user and item.
 
     That gives users and items the admission, expiry, capacity and stored names of any other model.
-    With `make_scorer`, the tables instead hold the embeddings of the `scorer`, whose logits are inputs of a feed.
+    With `make_scorer`, the tables instead hold the embeddings of the `scorer`, whose logits of the labels `scored`
+    are inputs of a feed.
     """
 
     def __init__(
@@ -36,16 +36,16 @@ class RecommenderCore:
         layout: FeatureLayout,
         options: RecommenderModel,
         make_scorer: Callable[[], Model] | None = None,
+        scored: Sequence[str] = (),
     ) -> None:
         from trilith.model.recommender.retrieval import Retrieval
 
         self.options = options
         self.layout = layout
         self.make_scorer = make_scorer
-        self.scorer = scorer = None if make_scorer is None else cast("Pipeline", make_scorer())
+        self.scorer = scorer = None if make_scorer is None else make_scorer()
         self.row_width = 1 if scorer is None else scorer.row_width
         self.leading_zeros = 1 if scorer is None else scorer.leading_zeros
-        scored = () if scorer is None else scorer.loss.heads or ("click",)
         self.retrieval = Retrieval(options.state(layout), scored)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
