@@ -46,6 +46,11 @@ def test_released_feed_adds_revenue_without_delaying_its_clicks(tmp_path):
             )
         feed.flush()
 
+    def user_rows():
+        return sum(
+            map(len, feed._run.fleet.replica_processes[0].replica.row_readers("@user_labels"))
+        )
+
     # Item 1 has sold, and 3 and 5 share its shelf.
     def is_learned():
         slate = slate_after(73)
@@ -58,7 +63,10 @@ def test_released_feed_adds_revenue_without_delaying_its_clicks(tmp_path):
             lambda: quarantine.exists() and "is negative" in quarantine.read_text(),
             "the negative amount is quarantined",
         )
-    records = records_of(tmp_path / "events" / "examples")
+        until(lambda: user_rows() == USERS - 1, "all valid labels are counted")
+        records = records_of(tmp_path / "events" / "examples")
+        feed.forget("user", [3])
+        until(lambda: user_rows() == USERS - 2, "the user's sums are deleted")
     clicks = [record["click"] for record in records if record["tally"] == "not"]
     assert (len(clicks), sum(clicks)) == (USERS * ITEMS, USERS)
     amounts = [record["revenue"] for record in records if record["tally"] == "labeled"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -11,7 +12,7 @@ from hypothesis import strategies as st
 
 from tests.worker.streams import TIMED, UNTIMED, assert_chunk_consistent, timed_source
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, iter_timed_chunks
+from trilith.ingest.stream.event_times import BEFORE_ALL, _flag_implausible_times, iter_timed_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -243,3 +244,13 @@ def test_truncated_partition_is_a_source_error() -> None:
 
     with pytest.raises(SourceError, match="ends at 1990"):
         list(iter_timed_chunks(opened, 1_995, TIMED, JUMP))
+
+
+def test_records_of_a_long_deferred_label_do_not_discredit_fresh_ones():
+    day_us, offsets = 86_400_000_000, np.arange(600)
+    is_deferred = offsets % 10 > 0
+    times = (20_000 - 45 * is_deferred) * day_us + offsets
+    context = SimpleNamespace(now_us=lambda: 20_001 * day_us)
+    around = np.stack([offsets, times, 7 * is_deferred])
+    flagged = _flag_implausible_times(around, 5, 500, 30 * day_us, context)
+    assert flagged.tolist() == times[5:505].tolist()

@@ -205,7 +205,11 @@ def _flag_implausible_times(
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
-    absurd = implausible_time_mask(around[:2], first, count, max_jump_us)
+    # A deferred label's record is as old as its window, which must not make its neighbors look far ahead.
+    is_judged, absurd = has_waited <= 1, np.zeros(count, np.bool_)
+    absurd[is_judged[own]] = implausible_time_mask(
+        around[:2, is_judged], int(is_judged[:first].sum()), int(is_judged[own].sum()), max_jump_us
+    )
     believed = np.where(absurd, NO_TIME, times[own])
     return np.where(corrected[own] == BELIEVED, believed, ~corrected[own])
 
