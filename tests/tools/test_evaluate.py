@@ -224,10 +224,11 @@ def test_empty_log_is_reported_as_having_no_records(tmp_path: Path) -> None:
         assert "the log has no records" in " ".join(result.output.split())
 
 
-def test_multi_partition_stream_is_evaluated_as_one_log(tmp_path: Path) -> None:
+@pytest.mark.parametrize("first", ["0", ""])
+def test_multi_partition_stream_is_evaluated_as_one_log(tmp_path: Path, first: str) -> None:
     """As several joiners write it; the folder of all streams is none."""
     for part in range(2):
-        with LogWriter(tmp_path / "examples" / str(part), ManualClock(0)) as log:
+        with LogWriter(tmp_path / "examples" / str(part or first), ManualClock(0)) as log:
             log.append(pa.RecordBatch.from_pydict({"click": [part, 1], "propensity": [0.5] * 2}))
     found = run(tmp_path / "examples", "--target", 0.5)
     assert (found["requests"], found["logged"][0]) == (4, 0.75)
@@ -297,3 +298,26 @@ def test_a_binary_reward_is_read_as_in_training(rewards, mean, warning, tmp_path
     assert [warning.partition(",")[0] for warning in found["warnings"]] == (
         [warning] if warning else []
     )
+
+
+def test_deferred_reward_counts_for_the_requests_whose_window_has_ended(tmp_path):
+    buy = LabelSpec("buy", "buy", 1_000, is_deferred=True, given=("click",))
+    spec = JoinSpec((LabelSpec("click", "click", 100), buy), tallied=frozenset({"item"}))
+    rows = [
+        record(request, 500 * (request == "e"), item=0, propensity=1, greedy=1)
+        for request in "abcde"
+    ]
+    rows += [record(request, 9, item=0, action="click") for request in "ab"]
+    rows.append(record("a", 900, item=0, action="buy"))
+    with LogWriter(tmp_path, ManualClock(0)) as log:
+        log.append(step(Joiner(spec), rows, 1_200).examples)
+    for reward, expected in {"click": (5, 2 / 5), "buy": (4, 1 / 4)}.items():
+        found = run(tmp_path, "--reward", reward)
+        assert (found["requests"], found["logged"][0]) == expected
+
+
+def test_requests_of_a_model_that_ranks_by_value_count_without_a_greedy_score(tmp_path):
+    rows = ["click,propensity,greedy,score,greedy_score", *["0,1,1,0.2,0.2", "1,1,1,0.7,"] * 2]
+    (tmp_path / "log.csv").write_text("\n".join(rows))
+    found = run(tmp_path / "log.csv")
+    assert (found["requests"], found["doubly_robust"][0]) == (4, 0.5)

@@ -109,9 +109,11 @@ def evaluate(
 def _model_columns(
     given: str | None, target: str, known: frozenset[str]
 ) -> tuple[str | None, str | None]:
-    usual = ("score", "greedy_score")
+    from trilith.tools.evaluation.choice_log import SERVED_SCORES
+
     if given is None:
-        return usual if target == "greedy" and known.issuperset(usual) else (None, None)
+        is_logged = target == "greedy" and known.issuperset(SERVED_SCORES)
+        return SERVED_SCORES if is_logged else (None, None)
     predicted, comma, expected = given.partition(",")
     if not comma:
         raise typer.BadParameter(

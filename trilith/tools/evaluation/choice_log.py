@@ -12,10 +12,10 @@ import pyarrow as pa
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.joiner.keys import compute_join_keys
-from trilith.ingest.joiner.spec import CORRECTS, PLANNED, REQUEST
+from trilith.ingest.joiner.spec import CORRECTS, PLANNED, REQUEST, TIME
 from trilith.ingest.log.reader import LogCursor, LogReader, is_log_folder
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.stream.events import ACTED, COUNTER, LABELED, SHOWN
+from trilith.ingest.stream.events import ACTED, COUNTER, LABELED, OUTSIDE, SHOWN, final_label_mask
 from trilith.job.opening.file import all_columns_reader
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.columns.numbers import parse_numbers
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F64, I64, U64, Bool
 
+# The columns in which servers log their predictions for the shown item and for the greedy choice.
+SERVED_SCORES = ("score", "greedy_score")
 _ROWS = 65_536
 # A column with a larger share of values outside [0, 1] holds no probabilities.
 _MOST_INVALID = 0.05
@@ -95,12 +97,17 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
     SourceSpecError if a column is missing or holds no probabilities, or if too few requests remain. Also raises
     SourceError or CorruptSegmentError.
     """
-    wanted = dict.fromkeys((*columns.numeric_columns, CORRECTS, PLANNED))
+    wanted = dict.fromkeys((*columns.numeric_columns, CORRECTS, PLANNED, TIME))
     keys: list[U64] = []
     numbers: dict[str, list[F64]] = {name: [] for name in wanted}
     requests: list[Any] = []
     known: set[str] = set()
-    for records in map(_drop_count_only_records, _read_records(path)):
+    finals: list[Bool] = []
+    has_reward: list[Bool] = []
+    for batch in _read_records(path):
+        records = _drop_count_only_records(batch, columns.reward)
+        finals.append(final_label_mask(records, columns.reward))
+        has_reward.append(np.full(records.num_rows, columns.reward in records.schema.names))
         known.update(records.schema.names)
         keys.append(compute_join_keys(records)[0][:, 0])
         for name in wanted:
@@ -129,21 +136,31 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
         request = encoded.indices.fill_null(-1).to_numpy()
     corrects = (values[CORRECTS] == 1) & (REQUEST in known)
     rewards, notes = values[columns.reward], []
+    if (is_final := np.concatenate(finals)).any():
+        # A deferred label has no record if nothing happened, so it is 0 once its window has ended.
+        has_ended = np.concatenate(has_reward) & (values[TIME] <= values[TIME][is_final].max())
+        rewards = np.where(has_ended & np.isnan(rewards), 0, rewards)
+        corrects |= is_final
     binary, encoding = binary_labels(pa.array(rewards))
     if encoding not in (None, USUAL_ENCODING) and (np.isnan(binary) == np.isnan(rewards)).all():
         rewards, notes = binary, [f"{columns.reward} has {encoding}, read as 0/1 as in training"]
     values[columns.reward] = _apply_reward_corrections(rewards, np.concatenate(keys), corrects)
     firsts = {name: values[name][~corrects] for name in columns.numeric_columns}
+    if (columns.predicted, columns.expected) == SERVED_SCORES:
+        # Models that rank by value log no greedy_score. With predictions of 0, their requests count as in IPS.
+        is_unscored = np.isnan(firsts[SERVED_SCORES[1]])
+        firsts |= {name: np.where(is_unscored, 0, firsts[name]) for name in SERVED_SCORES}
     log, coverage = _build_choices(columns, firsts, request[~corrects], values[PLANNED][~corrects])
     return log, coverage._replace(warnings=(*notes, *coverage.warnings))
 
 
-def _drop_count_only_records(records: pa.RecordBatch) -> pa.RecordBatch:
-    """Drop the joiner's count-only records."""
+def _drop_count_only_records(records: pa.RecordBatch, reward: str) -> pa.RecordBatch:
+    """Keep only the joiner's examples, and the records of the reward if it is a deferred label."""
     if COUNTER not in records.schema.names:
         return records
     kinds = as_strings(records[COUNTER])[0].to_numpy(zero_copy_only=False)
-    return filter_rows(records, (kinds != SHOWN) & (kinds != ACTED) & (kinds != LABELED))
+    is_example = (kinds != SHOWN) & (kinds != ACTED) & (kinds != LABELED) & (kinds != OUTSIDE)
+    return filter_rows(records, is_example | final_label_mask(records, reward))
 
 
 def _apply_reward_corrections(rewards: F64, keys: U64, corrects: Bool) -> F64:
@@ -262,9 +279,9 @@ def _partition_folders(folder: Path) -> list[Path]:
     """Return the partition folders of an event stream, or [] if `folder` is not a stream."""
     if not folder.is_dir():
         return []
-    if is_log_folder(folder):
-        return [folder]
     inside = sorted(path for path in folder.iterdir() if path.is_dir() and is_log_folder(path))
+    if is_log_folder(folder):  # the first partition contains the others
+        return [folder, *(path for path in inside if path.name.isdecimal())]
     streams = [path.name for path in inside if not path.name.isdecimal()]
     if streams:
         likely = "examples" if "examples" in streams else streams[0]
