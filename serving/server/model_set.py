@@ -119,7 +119,9 @@ class ModelSet:
             fault = model.predictor.replica.describe_fault(fault)
             status = model_status(model.predictor, answers.get(model.predictor.name, 0))
             # A model is ready only after its warm-up prediction.
-            statuses.append(replace(status, ready=bool(model.answers), fault=fault))
+            statuses.append(
+                replace(status, ready=status.ready and bool(model.answers), fault=fault)
+            )
         return ModelsReport(wanted.version, live, tuple(statuses))
 
     def stop(self) -> None:
@@ -159,8 +161,8 @@ class ModelSet:
         predictor.withdrawals = own.withdrawals
         followed = _FollowedModelState(model, predictor)
         # The warm-up loads a catalog, which must delay neither heartbeats nor model updates.
-        warm_up = threading.Thread(target=self._warm_up_and_serve, args=(followed,), daemon=True)
-        own.replica.when_ready(warm_up.start)
+        # It must not wait for the replica, which loads only after the live model is prepared.
+        threading.Thread(target=self._warm_up_and_serve, args=(followed,), daemon=True).start()
         return followed
 
     def _apply_pinned_checkpoint(self, model: _FollowedModelState) -> None:
@@ -170,7 +172,7 @@ class ModelSet:
             model.replication.set_publishing(publishing=held is None, checkpoint=checkpoint)
 
     def _warm_up_and_serve(self, model: _FollowedModelState) -> None:
-        """Warm up a fully loaded model and start serving it. Runs in a thread of that model."""
+        """Warm up a model and start serving it. Runs in a thread of that model."""
         answers = None
         try:
             answers = self._server.prepare(model.predictor)

@@ -83,7 +83,7 @@ class ModelRouter:
         if not request.model:
             chosen, assignment = live, None
             if models.split.shares:
-                key = self._split_key(request)
+                key = self._split_key(request, models.split)
                 chosen = models.by_name[models.split.choose(key, body)]
                 assignment = models.split.logged_assignment(key, body, "predict")
             if "Predict" not in chosen.calls:
@@ -110,7 +110,7 @@ class ModelRouter:
         models = self._models
         if not request.model:
             body = request.SerializeToString(deterministic=True)
-            key = self._split_key(request)
+            key = self._split_key(request, models.split)
             chosen = models.by_name[models.split.choose(key, body)]
             if chosen.recommender is None:
                 return self._own.recommend(request, caller)
@@ -122,11 +122,11 @@ class ModelRouter:
             request.model = ""
         return (found or models.live).recommend(request, caller)
 
-    def _split_key(self, request: Request | pb.RecommendRequest) -> str:
-        if not self._split_by:
+    def _split_key(self, request: Request | pb.RecommendRequest, split: TrafficSplit) -> str:
+        if not (self._split_by and split.shares):
             return request.request_id
         message = request.to_protobuf() if isinstance(request, WireRequest) else request
-        return split_key(message, self._split_by, self._missing)
+        return split.salted(split_key(message, self._split_by, self._missing))
 
     def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
         """Describe or list the items of the live model, or of the job's own if that has none."""

@@ -135,9 +135,12 @@ class PredictServer(ModelServer):
     def prepare(self, predictor: Predictor) -> ModelHandlers:
         """Warm up another model, and return its handlers for serve().
 
-        Its replica must be ready. Raises the same errors as Predictor.predict().
+        Its replica must be ready, unless it is the server's own. Raises the same errors as Predictor.predict().
         """
         answers = self._build_handlers(predictor, self._own_handlers.turns)
+        if predictor.replica is self._predictor.replica and not predictor.replica.ready:
+            predictor.replica.when_ready(answers.start)  # the server's own warm-up covers it
+            return answers
         answers.warm_up_model()
         answers.start(wait=True)
         return answers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -29,7 +30,7 @@ _GROUPS = 100
 class TrafficSplit:
     """The shares of traffic by model name, which sum to at most 1. The `live` model gets the rest.
 
-    version: That of the ServedModels from which the shares come.
+    version: The ServedModels version that set the shares.
     """
 
     live: str
@@ -51,6 +52,10 @@ class TrafficSplit:
                 return name
         return self.live
 
+    def salted(self, key: str) -> str:
+        """Prefix a user's key with the first challenger's name, so that each test draws other users."""
+        return f"{next(iter(self.shares))}/{key}"
+
     def logged_assignment(self, key: str, body: bytes, method: str) -> dict[str, Any]:
         """Return the impression columns by which outcomes are compared, for a request that choose() assigned."""
         if not self.shares:
@@ -69,7 +74,8 @@ def split_key(
         text = canonical_text(as_string(_first_value(request, column)) or "")
         if text and text not in PLACEHOLDERS and text not in missing.texts:
             return text
-    return request.request_id
+    # The requests of anonymous visitors are often equal, so their bytes would send them all to one model.
+    return request.request_id or secrets.token_hex(8)
 
 
 def _first_value(request: pb.PredictRequest | pb.RecommendRequest, column: str) -> object:

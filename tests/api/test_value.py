@@ -92,3 +92,11 @@ def test_score_writes_the_value(model, tmp_path):
     result = CliRunner().invoke(app, ["score", job, rows, "-o", out])
     assert result.exit_code == 0, result.output
     assert pq.read_table(out)["expected_value"].to_numpy() == pytest.approx(best.values, rel=1e-4)
+
+
+def test_a_trained_label_cannot_change_its_condition(model, tmp_path):
+    model.save(tmp_path)
+    job = tmp_path / "job.yaml"
+    job.write_text(job.read_text().replace("given: buy", "given: click"))
+    with pytest.raises(trilith.TrilithError, match="no longer matches"):
+        trilith.load(tmp_path)

@@ -10,6 +10,7 @@ from tests.conditions import until
 from tests.e2e.test_http_loop import records_of
 from trilith.cli.app import app
 from trilith.serving.client import PredictClient
+from trilith.serving.server import model_set
 
 pytestmark = pytest.mark.system
 
@@ -30,7 +31,7 @@ JOB = {
 START_US = 1_700_000_000_000_000
 
 
-def test_a_challenger_with_other_weights_is_compared_by_value_and_promoted(tmp_path):
+def test_a_challenger_with_other_weights_is_compared_by_value_and_promoted(tmp_path, monkeypatch):
     def write(name, **keys):
         (tmp_path / name).write_text(json.dumps(JOB | {"job": name} | keys))
         return str(tmp_path / name)
@@ -75,3 +76,7 @@ def test_a_challenger_with_other_weights_is_compared_by_value_and_promoted(tmp_p
         until(lambda: loop.progress.loop.get("loop_value_per_request") == overall)
         until(lambda: run("promote", "other").exit_code == 0)
         assert loop.predict({"user": models.index("shop")}, ITEMS).model == "other"
+    # A restart serves the promoted weights from the first request, and does not wait for this timeout.
+    monkeypatch.setattr(model_set, "_LIVE_FIRST_S", 1e9)
+    with trilith.Job(write("shop")).serve() as loop:
+        assert loop.predict({"user": 0}, ITEMS).model == "other"

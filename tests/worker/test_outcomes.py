@@ -1,5 +1,7 @@
 """A closed loop reports its realized value, and compares it between the models of an A/B test."""
 
+import json
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -9,6 +11,7 @@ from tests.worker.test_served import plan_of
 from trilith.cluster.status_page.metrics import _closed_loop_metrics
 from trilith.job.errors import JobFileError
 from trilith.model.columns.missing import USUAL_MISSING
+from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.requests import compact_request, row_wise_request
 from trilith.serving.server.traffic_split import TrafficSplit, split_key
 from trilith.worker.metrics.earnings import Earnings
@@ -54,6 +57,18 @@ def test_value_counts_late_labels_once_and_follows_new_weights(tmp_path):
     )
     gauges = {metric.name: metric.samples for metric in _closed_loop_metrics(metrics)}
     assert [sample.value for sample in gauges["trilith_loop_value_per_request"]] == [19.25] * 2
+    one_label = Earnings(LoopSpec("click"))
+    one_label.update([log.drop_columns("tally_label")])
+    assert one_label.metrics()["loop_clicks"] == 3
+
+
+def test_value_omits_requests_that_await_a_label_even_if_they_are_the_majority():
+    earnings = Earnings(LoopSpec("click", labels=(LoopLabel("buy", "buy", pending_s=3_600),)))
+    times_us = START + np.array([0, 10, 11, 11, 11]) * 3_600_000_000
+    earnings.update(
+        [pa.record_batch({"request_id": range(5), "event_ts_us": times_us, "buy": [1, 0, 0, 0, 0]})]
+    )
+    assert earnings.metrics()["loop_value_per_request"] == 1
 
 
 @pytest.mark.parametrize(("click", "buy", "lift"), [(1, 1, 1), (-2, 1, 5), (1, 0, -1)])
@@ -110,3 +125,31 @@ def test_a_user_has_one_key_in_every_form_of_request(build, ids, key):
 def test_traffic_cannot_be_split_by_an_unknown_column(tmp_path):
     with pytest.raises(JobFileError, match="found user, which is not the column"):
         plan_of(tmp_path, serve={"split_by": "user"})
+
+
+def test_each_test_draws_other_users_and_equal_anonymous_requests_are_spread():
+    def users_of(name, share):
+        split = TrafficSplit("old", {name: share})
+        return {n for n in range(1_000) if split.choose(split.salted(str(n)), b"") == name}
+
+    assert users_of("a", 0.1) < users_of("a", 0.2)
+    assert len(users_of("a", 0.1) & users_of("b", 0.1)) < 30
+    request = row_wise_request({}, [{"item": 1}])
+    assert len({split_key(request, ["user"], USUAL_MISSING) for _ in range(3)}) == 3
+
+
+def test_other_weights_suit_computed_columns_and_outlast_edits_of_the_serving_job(tmp_path):
+    keys = {"label": None, "model": {"kind": "deepfm"}, "store": {"url": "store"}}
+    keys["computed"] = {"sign": {"function": "numpy:sign", "of": {"price": "number"}}}
+    keys["features"] = [{"name": "sign", "kind": "categorical"}]
+    plan = plan_of(tmp_path, labels=LABELS, **keys)
+    copy = json.loads((tmp_path / "job.yaml").read_text())
+    text = json.dumps(copy | {"job": "other", "serve": {"value": {"buy": 2}}})
+    assert plan.follow_model(
+        ModelSource("", text, folder=str(tmp_path))
+    ).features.value.weights == (0, 2)
+    edited = plan_of(
+        tmp_path, labels=[LABELS[0], {"column": "click", "name": "view"}, LABELS[1]], **keys
+    )
+    stored = ModelSource("other", text, folder=str(tmp_path), added=1)
+    assert edited.follow_model(stored).features.value.weights == (0, 0, 2)

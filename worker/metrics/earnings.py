@@ -179,15 +179,19 @@ class Earnings:
         complete: Leave out the periods that may still get clicks, unless they have most of the requests.
             Otherwise, a young loop would be judged by its cold start.
         """
-        return self._settled_periods(self.spec.pending_s if complete else 0.0)
+        periods = list(self._periods.items())
+        if not complete or not self.spec.pending_s:
+            return periods
+        settled = self._settled_periods(self.spec.pending_s)
+        requests = [period.requests for _, period in periods]
+        return settled if 2 * sum(requests[: len(settled)]) > sum(requests) else periods
 
     def _settled_periods(self, pending_s: float) -> list[tuple[int, Traffic]]:
-        found = list(self._periods.items())
+        """Return the periods that have all labels that arrive within `pending_s`."""
+        periods = list(self._periods.items())
         if not pending_s:
-            return found
-        ended = sum(start <= found[-1][0] - pending_s for start, _ in found[1:])
-        requests = [period.requests for _, period in found]
-        return found[:ended] if sum(requests[:ended]) > sum(requests[ended:]) else found
+            return periods
+        return periods[: sum(start <= periods[-1][0] - pending_s for start, _ in periods[1:])]
 
     def recent(self, *, complete: bool = False, clicks: float = -np.inf) -> Traffic:
         """Return the traffic of the latest periods, going back until it has this many clicks."""
@@ -239,7 +243,7 @@ class Earnings:
         values: dict[str, float] = defaultdict(float)
         for label in self.spec.labels:
             if label.weight:
-                periods = self._settled_periods(label.pending_s)
+                periods = self._settled_periods(label.pending_s) or self.periods()
                 for prefix, counted in (
                     ("loop", combine_traffic(period for _, period in periods)),
                     ("loop_recent", self._latest_traffic(periods)),

@@ -356,8 +356,7 @@ def count_only_mask(columns: pa.RecordBatch) -> Bool | None:
     at = columns.schema.get_field_index(COUNTER)
     if at < 0 or not pt.is_string(columns.column(at).type):
         return None
-    mask = counting_mode_mask(columns, SHOWN) | counting_mode_mask(columns, ACTED)
-    return mask | counting_mode_mask(columns, LABELED) if has_final_labels(columns) else mask
+    return np.asarray(pc.is_in(columns.column(at), pa.array([SHOWN, ACTED, LABELED])))
 
 
 def has_final_labels(columns: pa.RecordBatch) -> bool:

@@ -14,6 +14,7 @@ from trilith.job.opening.base import read_base_model_source
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.job.opening.runtime import resolve_store_section
 from trilith.job.recipe.definition import model_definition
+from trilith.job.recipe.examples import resolve_value
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.job_file import parse_job
@@ -52,16 +53,23 @@ def describe_followed_model(
     Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
+    store = resolve_store_section(job, ErrorLocations(job.document), source.store)
+    if host is not None and store is not None and store.url == host_store:
+        # After it was added, it supplies only weights, so that they outlast edits of the host's file.
+        if not source.added:
+            _check_same_model(job, host, store.url)
+        settings = job.settings.model_copy(update={"labels": host.settings.labels})
+        value = resolve_value(replace(job, settings=settings))
+        spec = build_spec(host)
+        model = replace(spec.examples.features, value=value), spec.make_model, spec.shards
+        return FollowedModel(job.name, store.url, *model, source.added, shares_replica=True)
     require_compatible(job.document, "challenger", SpecError)
     _check_imports_allowed(
         job, () if host is None else (*_imported_code_names(host), *host.settings.serve.modules)
     )
     base = _base_model_source(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
-    spec, store = (
-        build_spec(job, base),
-        resolve_store_section(job, ErrorLocations(job.document), source.store),
-    )
+    spec = build_spec(job, base)
     for name in job.settings.model.dependencies:
         if other := conflicting_source_path(name, job.document.folder):
             raise SpecError(
@@ -70,15 +78,6 @@ def describe_followed_model(
             )
     if store is None:
         raise NoStoreError(f"serving model {job.name}")
-    if host is not None and store.url == host_store:
-        keys, host_keys = _serving_keys(job), _serving_keys(host)
-        if changed := [key for key in keys | host_keys if keys.get(key) != host_keys.get(key)]:
-            raise SpecError(
-                f"store {redact_url(store.url)} belongs to this job, from which {job.name} differs in "
-                f"{', '.join(changed)}; change only its name and its value, or give it a separate store"
-            )
-        model = spec.examples.features, spec.make_model, spec.shards
-        return FollowedModel(job.name, store.url, *model, source.added, shares_replica=True)
     url, location = store.url, open_location(store.url)
     manifest = CheckpointCatalog(location).newest_intact()
     if manifest is None or not manifest.has_trained_model:
@@ -108,6 +107,15 @@ def describe_followed_model(
         specs=tuple(replace(shard, model=manifest.model) for shard in specs),
         added=source.added,
     )
+
+
+def _check_same_model(job: LoadedJob, host: LoadedJob, store: str) -> None:
+    keys, host_keys = _serving_keys(job), _serving_keys(host)
+    if changed := [key for key in keys | host_keys if keys.get(key) != host_keys.get(key)]:
+        raise SpecError(
+            f"store {redact_url(store)} belongs to this job, from which {job.name} differs in "
+            f"{', '.join(changed)}; change only its name and its value, or give it a separate store"
+        )
 
 
 def _serving_keys(job: LoadedJob) -> dict[str, Any]:
