@@ -103,6 +103,7 @@ recommender: {model: {kind: recommender, user: user, item: item}, label: null}
 feed: {model: {kind: recommender, user: user, item: item}}
 features.*.admission: {features: {item: {admission: {after: 2}}}}
 labels: &two {labels: [{column: label}, {column: z}], label: null, model: {kind: deepfm}}
+empty slates: {slates: {}}
 different delays: {labels: [{column: label, delay: 1h}, {column: z}]}
 labels.*.given: {<<: *two, labels: [{column: label}, {column: z, given: label}]}
 two known_at: {<<: *two, labels: [{column: label, known_at: a}, {column: z, known_at: b}]}

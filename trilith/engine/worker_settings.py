@@ -46,7 +46,7 @@ def worker_settings(spec: ModelSpec) -> WorkerSettings:
 
 
 def _make_recommender(spec: ModelSpec, settings: RecommendSettings) -> TrainingRecommender:
-    """Return what computes the top-k metrics of a model that retrieves by its embeddings."""
+    """Return the recommender for the top-k metrics of a model that retrieves by its embeddings."""
     from trilith.serving.recommend.in_training import TrainingRecommender
 
     features = spec.examples.features

@@ -1,4 +1,4 @@
-"""Diagnose a weak model with the settings and the task of its spec."""
+"""Diagnose a weak model, given its job's settings and task."""
 
 from __future__ import annotations
 

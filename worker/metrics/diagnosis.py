@@ -81,9 +81,10 @@ def _likely_cause(
             "frequent; judge the loop by its lift (serve.random_share)"
         )
     if recent.calibration is not None and abs(recent.calibration - 1) > _MISCALIBRATED:
+        bias = ", and check train.initial_bias" if metrics.spec.takes_initial_bias else ""
         return (
             f"the mean prediction is {recent.calibration:.2f} times the mean label; check whether the "
-            "label rate has changed, and check train.initial_bias"
+            f"label rate has changed{bias}"
         )
     if setup.per_example_without_statistics:
         # See "Training example by example" in docs/concepts/parallel-training.md.

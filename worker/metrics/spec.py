@@ -91,6 +91,8 @@ class MetricsSpec:
     expects_repeats: bool = False
     # Whether recommendations are ranked by value, so that their hit rate on clicks does not judge them.
     ranks_by_value: bool = False
+    # Whether the job may set train.initial_bias, so that advice may name it.
+    takes_initial_bias: bool = True
 
     window_s: Duration | None = key(
         "Length of the event-time windows that get their own metrics. null: no windows.",
@@ -166,7 +168,7 @@ class MetricsSpec:
         """Return the settings as numbers, strings and lists, for from_dict()."""
         found = asdict(self)
         # Only the verdict reads these, from the job's own spec.
-        del found["expects_repeats"], found["ranks_by_value"]
+        del found["expects_repeats"], found["ranks_by_value"], found["takes_initial_bias"]
         # Leave out defaults that older releases do not know.
         for name, default in (
             *(("of_numbers", False), ("heads", ()), ("shown", None)),

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.freshness import Freshness
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.retrieval import RetrievalMetrics
+    from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
 # Report a larger calibration error even if the log loss is good.
@@ -76,7 +77,7 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     now = latest if latest is not None and latest.share_of_baseline is not None else total
     is_good, was_good = (own < other for own, other in map(_model_and_base_loss, (now, total)))
     baseline = "the base-rate baseline" if total.errors is None else "the mean baseline"
-    notes = _calibration_warning(now, total)
+    notes = _calibration_warning(now, total, metrics.spec)
     if (share := min(metrics.shrunk / total.examples, 1)) > _OFTEN_SHRUNK:
         notes += f" The model was losing to the base rate, so train.floor shrank {share:.0%} of its predictions."
     if is_good and not was_good:
@@ -269,7 +270,7 @@ def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None 
     return f"log loss {own:.4f} against {other:.4f}"
 
 
-def _calibration_warning(metrics: MetricSummary, total: MetricSummary) -> str:
+def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: MetricsSpec) -> str:
     """Return a sentence that warns of a miscalibrated model, or "" if the model is calibrated."""
     if metrics.errors is not None and metrics.click_rate is not None:
         mean, label = metrics.mean_prediction or 0.0, metrics.click_rate
@@ -282,7 +283,7 @@ def _calibration_warning(metrics: MetricSummary, total: MetricSummary) -> str:
     when = " It predicts" if metrics is total else " Over the latest half it predicts"
     text = f"{when} {found:.3g} times as many positives as there were."
     rate = total.click_rate or 0.0
-    if found < _FAR_TOO_MANY or not 0 < rate < _RARE:
+    if found < _FAR_TOO_MANY or not 0 < rate < _RARE or not spec.takes_initial_bias:
         return text
     return (
         f"{text} Set train.initial_bias: {math.log(rate / (1 - rate)):.1f} to start a new model at the "

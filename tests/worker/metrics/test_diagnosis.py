@@ -8,11 +8,13 @@ import numpy as np
 import pytest
 
 from tests.cluster.status_page.synthetic import job_at
+from tests.job.test_task_conformance import TASKS, job_text, resolve
 from tests.worker.counted import Page, Stream
 from trilith.cluster.status_page.health import find_problems
 from trilith.job.training_setup import training_setup
 from trilith.worker.metrics.diagnosis import diagnose_underperformance
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.metrics.verdict import assess_job_quality
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
 HOUR = 10_000
@@ -103,3 +105,16 @@ def test_high_staleness_is_diagnosed_and_the_status_page_warns():
     [problem] = [problem for problem in find_problems(job) if problem.kind == "quality"]
     assert "above the base-rate baseline over the last 50,000 examples" in problem.text
     assert found.cause in problem.advice
+
+
+@pytest.mark.parametrize("task", ["Task", "Bandit", "Feed"])
+def test_advice_names_the_initial_bias_only_if_the_job_may_set_it(task):
+    config, size = resolve(job_text(TASKS[task])), 6 * HOUR
+    metrics = ProgressiveMetrics(config.train.metrics)
+    labels = (np.arange(size) % 500 == 0).astype(np.float32)
+    metrics.update(np.full(size, 0.1, np.float32), labels, np.zeros(size, np.int64))
+    found = diagnose_underperformance(
+        metrics, WorkerSkew(), training_setup(config, in_one_process=True)
+    )
+    for advice in (found.cause, assess_job_quality(metrics).text):
+        assert ("initial_bias" in advice) == (task == "Task")

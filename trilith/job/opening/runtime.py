@@ -75,6 +75,9 @@ def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSectio
             of_numbers=loss.of_numbers,
             top_k=train.metrics.ndcg_at if task.item else None,
             ranks_by_value=resolve_value(job) is not None,
+            takes_initial_bias=not (
+                task.presets.initial_bias or job.settings.base or loss.heads or loss.of_numbers
+            ),
             heads=heads if loss.heads else (),
         )
     if train.max_wait_s < 1:

@@ -52,6 +52,7 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "timestamps": f"event_time.column, source.format: {'|'.join(EVENT_TIMES)} and no event_time.records_per_s",
     "Kafka": "source.format: kafka, stages.history.format: kafka",
     "slates": "slates.column, train.metrics.impression, explode, negatives.draw, join",
+    "empty slates": ("slates", lambda slates: slates == {}),
     "retrieval": "serve.recommend, recommender",
     "downsampling": ("negatives.keep", lambda keep: keep < 1),
     "history feature": ("features.*", lambda feature: feature.get("kind") == "history"),
@@ -323,6 +324,7 @@ IGNORED = {
         "random initializer, tables.*.optimizer.interaction": "logistic regression has no embedding vectors",
     },
     "recommender": {
+        "empty slates": "a recommender compares no items within a slate",
         "cluster.staleness > 0": "a recommender's worker always reads its own latest updates",
     },
     "bandit": {"serve.uncertainty": "a bandit always has its own uncertainty"},

@@ -1,4 +1,4 @@
-"""The decisions that depend on a job's task, with the answers of supervised learning."""
+"""The decisions that depend on a job's task. The defaults are those of supervised learning."""
 
 from __future__ import annotations
 

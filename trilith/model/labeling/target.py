@@ -1,4 +1,4 @@
-"""The base class of the readers of what a model trains on."""
+"""The base class of the readers of labels and event weights."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Target:
-    """What the assembly of a batch needs besides extract(). The defaults suit records that all have labels."""
+    """The columns and rules of a training target. The defaults suit records that all have labels."""
 
     __slots__ = ()
 
