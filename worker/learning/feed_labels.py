@@ -16,6 +16,7 @@ from trilith.model.recommender.impressions import INPUTS, POSITION
 from trilith.model.recommender.label_model import Pairs
 from trilith.model.recommender.label_sums import LABEL_SUMS
 from trilith.model.recommender.tables import PROMISING
+from trilith.model.recommender.updates import concat_updates
 from trilith.worker.learning.feed import extract_exposures
 
 if TYPE_CHECKING:
@@ -66,7 +67,8 @@ def label_step(
     if seen.views is not None:
         # A label's own record is days old, and must not count as an event or a login.
         seen = seen.without_examples(seen.places[rows[~seen.views[rows]]], np.arange(len(learned)))
-    samples, updates = model.train(pairs, labels[rows], pull)
+    samples, parts = model.train(pairs, labels[rows], pull)
+    updates = concat_updates(*parts)
     updates[PROMISING] = model.list_update(
         counted.items, counted.outcomes, updates[LABEL_SUMS], pull
     )

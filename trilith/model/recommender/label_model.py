@@ -25,7 +25,6 @@ from trilith.model.recommender.label_sums import (
 )
 from trilith.model.recommender.requests import matching_key_indices
 from trilith.model.recommender.tables import PROMISING, as_float64, pack_entries
-from trilith.model.recommender.updates import concat_updates
 from trilith.ps.messages import StateUpdate
 from trilith.ps.optimizers.kernels import stacking as terms
 from trilith.ps.optimizers.stacking import StackedRegression, add_terms_to_logits, pack_examples
@@ -177,7 +176,7 @@ class LabelModel:
 
     def train(
         self, pairs: Pairs, labels: F32, pull: Pull
-    ) -> tuple[dict[str, F32], dict[str, StateUpdate]]:
+    ) -> tuple[dict[str, F32], list[dict[str, StateUpdate]]]:
         """Return the pushes for the regressions and for the sums. `labels` is float32[n, labels], or NaN."""
         groups = self._groups(pairs)
         sharing, owning = np.split(groups.pairs, [groups.shared])
@@ -208,7 +207,7 @@ class LabelModel:
             updates.append(
                 {USER_LABELS: StateUpdate(pairs.users[owning[owned]], added.astype(np.float32))}
             )
-        return samples, concat_updates(*updates)
+        return samples, updates
 
     def occurrences(self, pull: Pull) -> F64:
         """Return how often each label has recently been other than 0."""
