@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import math
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.model.recommender.exposure import OUTCOMES, Outcomes
+from trilith.model.recommender.kernels.merges import LATEST
 from trilith.model.recommender.tables import ITEMS, as_float64
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F64
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.retrieval import Retrieval
@@ -26,18 +29,43 @@ _FULL_DISPERSION, _FULL_CLICKS = 0.3, 10
 _ABUNDANT_CLICKS = 1_000
 # A promising item is credited with this many more views, because a young feed has not yet exploited it.
 _COMING_VIEWS = 100
+# An item can still become popular at this age, whatever its outside events so far.
+_YOUNG_S = 7 * 86_400
+# The bonus that old items lose raises that of young items by up to this factor.
+_MOST_RAISE = 1.5
+
+
+class Payoff(NamedTuple):
+    """How much exploration pays.
+
+    overall: From LEAST_PAYOFF to 1. by_arrival: Ascending times of arrival, and a factor of the bonus for each.
+    """
+
+    overall: float = 1.0
+    by_arrival: tuple[F64, F64] | None = None
+
+    def scale_deviations(self, deviations: F64, outcomes: Outcomes) -> F64:
+        """Return the deviations by which the default policy chooses among some candidates."""
+        if self.by_arrival is not None:
+            deviations = deviations * np.interp(outcomes.first_seen_s, *self.by_arrival)
+        return deviations if self.overall == 1 else deviations * self.overall**2
+
+    @property
+    def trial_factor(self) -> float:
+        """The factor of the default trials. They cost only the last position, so they fall less than the bonus."""
+        return math.sqrt(self.overall)
 
 
 class ExplorationPayoff:
-    """How much a feed gains by exploring, from LEAST_PAYOFF to 1. It is computed once for each model version."""
+    """Estimates a feed's Payoff once for each model version."""
 
     def __init__(self, retrieval: Retrieval, pull: Pull) -> None:
         self._retrieval = retrieval
         self._pull = pull
         # Threads replace the version and its payoff together.
-        self._cached: tuple[object, float] = None, 1.0
+        self._cached: tuple[object, Payoff] = None, Payoff()
 
-    def read(self, requests: Requests) -> float:
+    def read(self, requests: Requests) -> Payoff:
         """Return the payoff at the model version of some requests, which must have the inputs of a feed."""
         version, payoff = self._cached
         if version is not requests.version:
@@ -45,7 +73,7 @@ class ExplorationPayoff:
             self._cached = requests.version, payoff
         return payoff
 
-    def _estimate(self, requests: Requests) -> float:
+    def _estimate(self, requests: Requests) -> Payoff:
         feed, exposure = requests.feed, self._retrieval.exposure
         assert feed is not None  # noqa: S101  # the caller has a feed
         assert exposure is not None  # noqa: S101
@@ -57,7 +85,7 @@ class ExplorationPayoff:
         rows = self._pull({OUTCOMES: keys, ITEMS: fids[: len(promising)]})
         outcomes = Outcomes.from_rows(rows[OUTCOMES])
         if not outcomes.views[-1]:
-            return 1.0
+            return Payoff()
         # An item's first click is the discovery, and its later clicks are the return. An expired item has none.
         clicks = outcomes.clicks[: len(promising)]
         later = clicks[clicks > 0] - 1
@@ -69,7 +97,22 @@ class ExplorationPayoff:
         traffic = min(earned / _FULL_CLICKS + own_share, 1)
         dispersion = rate_dispersion(Outcomes(outcomes.rows[len(promising) :]))
         differences = min(dispersion / _FULL_DISPERSION + earned / _ABUNDANT_CLICKS, 1)
-        return float(max(traffic * differences, LEAST_PAYOFF))
+        outside = self._retrieval.total_event_weight(self._pull) - outcomes.clicks[-1]
+        return Payoff(
+            float(max(traffic * differences, LEAST_PAYOFF)),
+            _factors_by_arrival(outcomes, outside / (feed.arrivals + 1)),
+        )
+
+
+def _factors_by_arrival(outcomes: Outcomes, outside_per_item: float) -> tuple[F64, F64] | None:
+    """Move the bonus from old items, whose appeal the outside events have already shown, to young ones."""
+    young_since_s = outcomes.rows[-1, 0, LATEST] - _YOUNG_S
+    span_s = young_since_s - outcomes.first_seen_s[-1]
+    if span_s <= 0 or outside_per_item <= 0:
+        return None
+    ages = _SAMPLED_AGES[::-1]
+    certainty = np.sqrt(1 + outside_per_item * ages**2)
+    return young_since_s - span_s * ages, min(certainty[0], _MOST_RAISE) / certainty
 
 
 def rate_dispersion(outcomes: Outcomes) -> float:

@@ -110,12 +110,9 @@ def select_items(
     allowed, wanted = shortlist.allowed, search.slate
     if wanted is None or not len(allowed):
         return SelectedItems(caps.within_caps(allowed)[: search.k])
-    scores, deviations = shortlist.scores, shortlist.deviations
-    # A bonus can cost every position and a trial only the last, so the bonus falls faster.
-    if search.payoff < 1 and deviations is not None and not search.request.HasField("explore"):
-        deviations = deviations * search.payoff**2
+    scores, deviations = shortlist.scores, search.policy_deviations(shortlist)
     if trial_share is None:
-        trial_share = _TRIAL_SHARE * search.payoff**0.5
+        trial_share = _TRIAL_SHARE * (search.payoff.trial_factor if search.payoff else 1)
     if search.request.max_per:
         bounds = scores if deviations is None else scores + deviations
         allowed = allowed[np.argsort(-bounds[allowed], kind="stable")]

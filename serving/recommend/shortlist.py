@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.serving.recommend.filters import AttributeFilter
     from trilith.serving.recommend.keeper import CatalogKeeper
     from trilith.serving.recommend.messages import TopItems
+    from trilith.serving.recommend.payoff import Payoff
 
 DEFAULT_K = 10
 
@@ -35,7 +36,7 @@ class Search:
     seed: Seeds the random draws of the sources and the trials, as uint64[1].
     only: The identities of the only items to consider, if the request filters by item.
     kept, unwanted: If caps left the last slate short, its items, and filters against the values that are used up.
-    payoff: How much exploration pays, in (0, 1]. A retriever that estimates it sets it before its first shortlist.
+    payoff: How much exploration pays. A retriever that estimates it sets it before its first shortlist.
     """
 
     request: pb.RecommendRequest
@@ -48,7 +49,16 @@ class Search:
     only: I64 | None = None
     kept: U64 = field(default_factory=lambda: np.empty(0, np.uint64))
     unwanted: list[AttributeFilter] = field(default_factory=list)
-    payoff: float = 1.0
+    payoff: Payoff | None = None
+
+    def policy_deviations(self, shortlist: Shortlist) -> F64 | None:
+        """Return the deviations by which the policy chooses. The payoff scales only those of the default policy."""
+        deviations, outcomes = shortlist.deviations, shortlist.outcomes
+        if self.payoff is None or deviations is None or outcomes is None:
+            return deviations
+        if self.request.HasField("explore"):
+            return deviations
+        return self.payoff.scale_deviations(deviations, outcomes)
 
 
 class Shortlist(ABC):

@@ -339,7 +339,7 @@ class _SourcedShortlist(Shortlist):
         served, clicks = self._retriever, self._retrieval.clicks
         if served.scorer is None or clicks is None or self._inputs is None or not len(self.allowed):
             return
-        bounds = self.scores + search.payoff**2 * np.asarray(self.deviations)
+        bounds = self.scores + np.asarray(search.policy_deviations(self))
         best = self.allowed[np.argsort(-bounds[self.allowed], kind="stable")[: served.rescored]]
         _, logits = self._run_scorer(served.scorer, self._item_names(self.fids[best])[0])
         # Trials and caps may still need the other candidates, which must not gain from having no logits.

@@ -25,9 +25,9 @@ def show(model, clicks, views=20):
     return model.partial_fit({"user": users, "item": items, "position": 0 * items, "click": labels})
 
 
-def bonus(model, explore=None):
+def bonus(model, explore=None, exclude=()):
     """Return the bonus of a slate's first item, in its standard deviations."""
-    top = model.recommend("ada", 10, explore=explore, request_id="r")
+    top = model.recommend("ada", 10, explore=explore, exclude=exclude, request_id="r")
     chances = np.array([top.slate.scores[0], top.probabilities[0]])
     bound, logit = np.log(chances / (1 - chances))
     return pytest.approx((bound - logit) / top.deviations[0], abs=0.002)
@@ -75,3 +75,16 @@ def test_only_the_default_share_of_trials_falls(share, expected):
     slates = [model.recommend("ada", 10, explore=GREEDY, request_id=n).slate for n in range(200)]
     has_trial = [slate.propensities[-1] < 1 for slate in slates]
     assert np.mean(has_trial) == pytest.approx(expected, abs=0.1)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("days", "old", "young"), [(5, 0.85, 0.85), (30, 0.425, 1.275)])
+def test_outside_events_move_the_bonus_from_old_items_to_young_ones(days, old, young):
+    model = trilith.Model("recommender", label="click", time="time")
+    times_s = 1_700_000_000 + np.linspace(0, days * 86_400, 24).astype(int)
+    model.fit({"user": range(24), "item": ["old"] * 24, "time": times_s})
+    shown = {"item": "young", "time": int(times_s[-1]), "position": 0, "click": 1}
+    model.partial_fit([{"user": "bo", **shown}])
+    assert bonus(model, exclude=["young"]) == old
+    assert bonus(model, exclude=["old"]) == young
+    assert bonus(model, FULL, exclude=["young"]) == 0.85
