@@ -7,9 +7,12 @@ import pyarrow as pa
 import pytest
 
 import trilith
+from tests.ingest.kafka.broker import broker, make_topic, produce
+from trilith.ingest.arrow import concat_batches
 from trilith.job.data_notes.data_facts import profile_data
 from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import load_job
+from trilith.model.recommender.impressions import INPUTS
 
 pytestmark = pytest.mark.system
 
@@ -49,6 +52,34 @@ def test_a_record_with_a_position_is_quarantined_if_its_file_has_no_label(tmp_pa
     examples = job.model._require_engine("test").spec.examples
     records = pa.RecordBatch.from_pydict({"user": [1], "item": [1], "position": [0]})
     assert len(examples.assemble(records, np.zeros(1, np.int64)).bad_rows) == 1
+
+
+def test_served_inputs_are_read_from_a_kafka_topic(tmp_path):
+    pytest.importorskip("confluent_kafka")
+    with broker() as servers:
+        make_topic(servers, "examples", 1)
+        job = job_of(tmp_path) | {
+            "source": {"format": "kafka", "servers": servers, "topic": "examples", "follow": False},
+            "event_time": {"column": "event_ts_us", "unit": "us"},
+            "label": None,
+            "labels": [{"column": "click"}, {"column": "buy"}],
+            "join": {
+                "kafka": {"servers": servers},
+                "labels": {"click": {"window": "1m"}, "buy": {"window": "1d"}},
+            },
+            "serve": {"impressions": {}},
+        }
+        record = {"user": 1, "item": 2, "click": 1, "event_ts_us": 1, "feed: position": -0.5}
+        records = [record | {"feed: next event": value} for value in (3, None, 1e99)]
+        produce(servers, "examples", [json.dumps(record).encode() for record in records])
+        (path := tmp_path / "job.yaml").write_text(json.dumps(job))
+        plan = resolve_plan(load_job(path))
+        columns = concat_batches([chunk.columns for chunk in plan.source.read("examples/0", 0)])
+    assert columns.schema.names.count("tally_label") == 1
+    assembled = plan.examples.assemble(columns, np.zeros(3, np.int64))
+    inputs = assembled.batch.impressions[:, INPUTS : INPUTS + 2]
+    np.testing.assert_array_equal(inputs, [[-0.5, 3], [-0.5, np.nan]])
+    assert [bad.row for bad in assembled.bad_rows] == [2]
 
 
 def test_na_is_treated_as_a_missing_label_and_position(tmp_path):

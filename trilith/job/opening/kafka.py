@@ -49,7 +49,7 @@ def open_kafka(
         ),
         KafkaSettings(
             payload=section.payload,
-            columns=tuple(columns),
+            columns=tuple(dict.fromkeys(columns)),
             follow=follow if section.follow is None else section.follow,
             begin=section.begin,
             skip_lost=section.on_lost == "skip",

@@ -41,6 +41,7 @@ from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, Pa
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import is_list
+from trilith.model.columns.packed import packed_statistic_names
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -98,6 +99,8 @@ def open_source(
             case KafkaSourceSection():
                 from trilith.job.opening.kafka import open_kafka
 
+                # A topic has one member for each value of a packed column.
+                also = [part for name in also for part in packed_statistic_names(name) or [name]]
                 both = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
                 _check_columns(job, wanted, topic.known_columns(), errors)

@@ -57,9 +57,22 @@ class ImpressionReader:
             rows.reject(~(is_valid | positions.missing_mask), "selection", POSITION_COLUMN, problem)
             found[is_valid, POSITION] = positions.values[is_valid]
         end = INPUTS + len(self.inputs)
+        if self.inputs and rows.has_typed_column(self.inputs[0]):
+            self._read_unpacked_inputs(rows, found[:, INPUTS:end])
         read_packed_values(rows, self.inputs, found[:, INPUTS:end])
         if self.labels:
             from trilith.model.recommender.further_labels import read_further_labels
 
             found[:, end:] = read_further_labels(rows, found[:, CLICK], self.labels)
         return found
+
+    def _read_unpacked_inputs(self, rows: InputRows, out: F32) -> None:
+        """Copy the inputs that have a column each, as in a Kafka topic, and reject invalid rows."""
+        for name, column in zip(self.inputs, out.T, strict=True):
+            if rows.has_typed_column(name):
+                numbers = rows.numeric_column("feed", name)
+                is_valid = np.abs(numbers.values) <= np.finfo(np.float32).max
+                rows.reject(
+                    ~(is_valid | numbers.missing_mask), "feed", name, "is not a finite number"
+                )
+                column[is_valid] = numbers.values[is_valid]
