@@ -54,6 +54,15 @@ def test_ignored_view_counts_exclude_clicks_and_decay_with_age():
     assert out == pytest.approx(np.array(wanted))
 
 
+def test_counts_that_are_newer_than_the_totals_do_not_grow():
+    rows, out = np.zeros((2, 28), np.float32), np.empty(10, np.float32)
+    entries = np.array([[30.0 * DAY_S, 1, 1], [1, 1, 1]])
+    AddOutcomes().add(rows, np.arange(2), entries.view(np.float32))
+    counts = Outcomes.from_rows(rows).rows.reshape(-1)
+    write_click_rates(counts, HALF_LIVES_S, np.ones(1), np.array([0]), out)
+    assert out == pytest.approx([0] * 5 + [np.log(2)] * 5)
+
+
 def test_rates_are_ratios_of_decayed_to_expected_clicks():
     random = np.random.default_rng(1)
     items, times_s = random.integers(0, 3, 200), random.uniform(1, 3 * DAY_S, 200)

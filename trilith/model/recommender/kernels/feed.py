@@ -87,7 +87,8 @@ def write_ignored_view_inputs(
 @inlined
 def _decayed_count(rows: F64, at: Int, h: Int, half_life_s: float, now_s: float) -> float:
     count, halvings = load(rows, at + COUNTS + h), (now_s - load(rows, at + LATEST)) / half_life_s
-    return 0.0 if count == 0 or halvings > 40 else float(count * 2.0**-halvings)
+    # An item's shard may be ahead of the one that gives the time.
+    return 0.0 if count == 0 or halvings > 40 else float(count * 2.0 ** -max(halvings, 0.0))
 
 
 @kernel
