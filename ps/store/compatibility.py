@@ -20,6 +20,7 @@ _SET_BY = {
     "@users": "model.history",
     "@logins": "model.history",
 }
+_LABEL_TABLES = ("@label_sums", "@user_labels")
 
 
 def find_incompatibilities(
@@ -49,7 +50,9 @@ def find_incompatibilities(
         if name in reset or filter_name_tables([name]):  # see dropped_raw_id_slots()
             continue
         if name not in job.tables:
-            found.append(f"table {name} is in the store, not in the job")
+            advice = f" (it holds a feed's labels after the click; to keep only the click, start once with --reset {name})"
+            hint = advice if name in _LABEL_TABLES else ""
+            found.append(f"table {name} is in the store, not in the job{hint}")
             continue
         hint = f" (set by {_SET_BY[name]}; to empty it: --reset {name})" if name in _SET_BY else ""
         found += [

@@ -185,7 +185,11 @@ def test_a_model_with_candidates_trains_on_what_it_served(tmp_path, monkeypatch)
     with served(job, changes) as (site, page):
         site.wait_for_items(len(ITEMS))
         site.post(EVENTS, [{"user": "ada", "age": 30}, {"user": "ada", "item": "i1"}])
-        until(lambda: "i1" not in site.eligible_items("ada"), "the outside event counts")
+        others = {*ITEMS} - {"i1"}
+        until(lambda: {*site.eligible_items("ada")} == others, "the outside event counts")
+        # A replica updates one table at a time, so only a later version shows that it has all of this one.
+        site.post(EVENTS, [{"user": "bob", "item": "i1"}])
+        until(lambda: {*site.eligible_items("bob")} == others, "a later version is served")
         slate = site.slate("ada", 4)
         for action in ("click", "buy"):
             site.post(

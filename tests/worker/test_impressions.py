@@ -12,7 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
+from trilith.job import parse_job
+from trilith.job.spec_builder import build_spec
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.assembly.explode import ExplodeSpec
@@ -64,6 +67,17 @@ def make_micro_batch(begin: int, records: Sequence[Prices]) -> MicroBatch:
     return MicroBatch(
         begin, begin + len(at), ("p",), (begin,), None, at, pa.RecordBatch.from_pydict(columns), at
     )
+
+
+def test_a_model_warns_that_it_cannot_train_on_the_later_labels_of_a_feed() -> None:
+    labels = [{"column": "click"}, {"column": "buy", "given": "click"}]
+    features = [{"name": "item", "kind": "categorical"}]
+    text = job_text(label=None, labels=labels, features=features, model={"kind": "deepfm"})
+    columns = {"item": [1, 1], "click": [1, 1], "buy": [None, 1], "tally": ["not", "labeled"]}
+    raw = replace(make_micro_batch(0, [[], []]), columns=pa.RecordBatch.from_pydict(columns))
+    [prepared] = prepare_batches([raw], build_spec(parse_job(text)).examples, ManualClock())
+    assert prepared.batch.size == 1
+    assert any("only the click is trained" in note for note in prepared.notes)
 
 
 sizes = st.lists(st.integers(0, 25), min_size=1, max_size=40)

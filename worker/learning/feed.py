@@ -89,6 +89,11 @@ def feed_updates(
         views = pull({VIEWS: known})[VIEWS].view(np.uint32)
         at = np.flatnonzero(views[:, HISTORY_USED])
         moves[VIEWS] = guest_history_transfers(views[at], known[at], users[logins[first[at]]])
+        if retrieval.labels is not None:
+            from trilith.model.recommender.label_sums import USER_LABELS, guest_sum_transfers
+
+            sums = pull({USER_LABELS: known})[USER_LABELS]
+            moves[USER_LABELS] = guest_sum_transfers(sums, known, users[logins[first]])
     counted = retrieval.exposure.count_impressions(shown, pull)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
     sources = (source for source in retrieval.sources if isinstance(source, FeedSource))

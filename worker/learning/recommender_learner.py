@@ -13,7 +13,7 @@ from trilith.model.features.entries import is_missing
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.contexts import context_fids
-from trilith.model.recommender.guests import login_changes
+from trilith.model.recommender.guests import event_owners, login_changes
 from trilith.model.recommender.impressions import CLICK
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
@@ -191,7 +191,9 @@ class RecommenderLearner(SynchronousLearner):
             if retrieval.labels is not None:
                 from trilith.worker.learning.feed_labels import label_step
 
-                users, items = self._owner_and_item_ids(seen.batch)
+                users, guests, items = self._user_guest_item_ids(seen.batch)
+                if guests is not None:
+                    users, _, _ = event_owners(users, guests)
                 samples, updates, seen = label_step(
                     retrieval, seen, users, items, found[0], pulled.dense, self._client.pull
                 )

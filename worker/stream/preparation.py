@@ -296,7 +296,10 @@ def _prepare_batch(
     ):
         notes = [
             *notes,
-            "these examples come from a feed, whose labels after the click only a feed can train on",
+            (
+                "only the click is trained, because these examples come from a feed, which sends its other labels "
+                "later; add a `candidates` section to train them, or keep only the click in labels"
+            ),
         ]
     if bad and (rule := examples.catalog_update_rule) is not None:
         records, bad, described = _extract_catalog_updates(

@@ -81,6 +81,29 @@ def test_one_absurd_amount_does_not_decide_the_ranking():
     assert parities(best(model.fit(LOG | {"watch": watch}))) == {1}
 
 
+@pytest.mark.parametrize("loss", ["poisson", "squared"])
+@pytest.mark.parametrize("first", [[1e11], [5, 1e11], [1e-9]])
+def test_an_absurd_first_amount_does_not_spoil_the_means(loss, first):
+    model = feed({"watch": 1}, {"column": "watch", "loss": loss, "given": "click"})
+    for amount in first:
+        model.partial_fit([{"user": 0, "item": 0, "click": True, "watch": float(amount)}])
+    slate = best(model.partial_fit(LOG | {"watch": np.where(IS_ODD, 90.0, 5)}))
+    assert slate.heads["watch"] == pytest.approx(90, rel=0.15)
+
+
+def test_a_login_moves_the_sums_of_a_guest_once():
+    model = feed({"buy": 1}, BOUGHT, guest="cookie")
+    bought = {"user": None, "cookie": 5, "item": 1, "click": 1, "buy": 1}
+    login = bought | {"user": 7, "buy": 0}
+    for batch in ([login | {"cookie": None}, bought], [bought, login], [login | {"click": 0}]):
+        model.partial_fit(batch)
+    [shard] = model._require_engine("test").shards
+    table = shard.table("@user_labels")
+    fids = table.export().fids
+    sums = dict(zip((fids & 0xFF).tolist(), table.pull(fids)[:, 1:3].tolist(), strict=True))
+    assert sums == {5: [0, 0], 7: [4, 2]}
+
+
 def test_users_get_the_kind_of_item_that_they_buy():
     users = np.arange(SIZE) % 100
     log = LOG | {"user": users, "kind": ITEM % 2, "buy": users % 2 == ITEM % 2}

@@ -122,6 +122,12 @@ def test_each_difference_is_described_in_a_sentence(job: ShardSpec, sentences: l
     assert differences_to(job) == sentences
 
 
+def test_a_feed_that_removes_its_further_labels_is_told_what_to_reset() -> None:
+    stored = describe_model([spec((USERS, ITEMS, TableSpec("@label_sums", 8, Sgd())))])
+    [sentence] = find_incompatibilities(stored, STORED)
+    assert "to keep only the click, start once with --reset @label_sums" in sentence
+
+
 def test_reset_tables_slots_and_variables_are_not_reported_as_differences() -> None:
     job = spec((dataclasses.replace(USERS, width=3),), (BIAS,))
     assert len(differences_to(job)) == 3

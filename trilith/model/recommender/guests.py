@@ -31,7 +31,7 @@ from trilith.ps.messages import StateUpdate
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.tables import RecommenderState
@@ -77,11 +77,8 @@ class LoginChanges:
         return both
 
 
-def login_changes(
-    state: RecommenderState, batch: Batch, users: U64, guests: U64, items: U64, pull: Pull
-) -> LoginChanges:
-    """Return the changes for a batch's guests. Each record with both IDs moves what its guest has gathered."""
-    assert batch.labels is not None  # noqa: S101  # it is a training batch
+def event_owners(users: U64, guests: U64) -> tuple[U64, I64, Bool]:
+    """Return each record's owner, the records with a guest in order of guest, and which of those a user owns."""
     has_user, own = ~is_anonymous(users), np.flatnonzero(~is_anonymous(guests))
     own = own[np.argsort(guests[own], kind="stable")]
     # An event goes straight to the user who next logs in with its guest ID within the batch.
@@ -90,7 +87,15 @@ def login_changes(
     is_users = has_user[login] & (guests[login] == guests[own])
     owners = users.copy()
     owners[own] = np.where(is_users, users[login], guests[own])
+    return owners, own, is_users
 
+
+def login_changes(
+    state: RecommenderState, batch: Batch, users: U64, guests: U64, items: U64, pull: Pull
+) -> LoginChanges:
+    """Return the changes for a batch's guests. Each record with both IDs moves what its guest has gathered."""
+    assert batch.labels is not None  # noqa: S101  # it is a training batch
+    owners, own, is_users = event_owners(users, guests)
     known, first = np.unique(guests[own], return_index=True)
     moves = is_users[first]
     pulled = pull({USERS: known, LOGINS: known[moves]})

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.features.entries import fids_to_values
-from trilith.model.fids import is_anonymous
+from trilith.model.fids import IDENTITY_MASK, is_anonymous
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape
 from trilith.model.recommender.feed_sources import HighCtrItems
@@ -18,6 +18,7 @@ from trilith.model.recommender.label_sums import (
     NONZERO,
     TOTAL,
     USER_LABELS,
+    has_early_outlier,
     label_entries,
     limit_amounts,
     read_user_sums,
@@ -148,6 +149,7 @@ class LabelModel:
         self._weights[1 : 1 + len(attributes)] = min(_OF_ATTRIBUTE, 1 / max(len(attributes), 1))
         # The row of all labels, and that of the logarithms of the amounts.
         self._overall_keys = np.append(state.global_row_key("all"), state.global_row_key("logs"))
+        self._reset_keys = state.global_row_key("resets") ^ self._salts
 
     def dense_shapes(self) -> dict[str, DenseShape]:
         parts = (("", terms.INPUTS), *((name, 1) for name in self._names), ("stumps\t", _STUMPS))
@@ -165,7 +167,8 @@ class LabelModel:
         """Return each label's mean given its condition, as float32[n, labels]. It is 0 until the label has occurred."""
         groups = self._groups(pairs)
         predictions = np.zeros((len(pairs.users), len(self.labels)), np.float32)
-        for at, (overall, sums, _) in enumerate(self._read_sums(pairs, groups, pull)):
+        salts = self._current_salts(pull)
+        for at, (overall, sums, _) in enumerate(self._read_sums(pairs, groups, salts, pull)):
             if overall[0, NONZERO]:
                 label = self.labels[at]
                 scale = _Scale(label.spec.loss.link, overall[0])
@@ -180,15 +183,19 @@ class LabelModel:
         """Return the pushes for the regressions and for the sums. `labels` is float32[n, labels], or NaN."""
         groups = self._groups(pairs)
         sharing, owning = np.split(groups.pairs, [groups.shared])
-        samples, updates = {}, []
-        for at, (overall, sums, tags) in enumerate(self._read_sums(pairs, groups, pull)):
+        amounts = np.nan_to_num(labels.T.astype(np.float64))
+        stored = self._pull_sums(self._overall_keys, self._current_salts(pull), pull)
+        resets = np.zeros_like(stored[:, 0])
+        resets[:, COUNT] = [*map(has_early_outlier, amounts, stored[:, 0], stored[:, 1])]
+        salts = self._current_salts(pull, resets[:, COUNT])
+        samples = {}
+        updates = [{LABEL_SUMS: StateUpdate(self._reset_keys, resets.view(np.float32))}]
+        for at, (overall, sums, tags) in enumerate(self._read_sums(pairs, groups, salts, pull)):
             label, is_known = self.labels[at], ~np.isnan(labels[:, at])
             if not is_known.any():
                 continue
             counts = _counts(label, pairs)
-            values, logs = limit_amounts(
-                np.nan_to_num(labels[:, at].astype(np.float64)), overall[1]
-            )
+            values, logs = limit_amounts(amounts[at], overall[1])
             entries = label_entries(counts, values)
             total = entries[is_known].sum(axis=0)
             if overall[0, NONZERO] or total[NONZERO]:
@@ -199,7 +206,7 @@ class LabelModel:
                     inputs[is_known], self._columns, logits[is_known], *targets
                 )
             shared = np.flatnonzero(is_known[sharing])
-            keys = np.append(self._overall_keys, groups.keys[shared]) ^ self._salts[at]
+            keys = np.append(self._overall_keys, groups.keys[shared]) ^ salts[at]
             added = np.vstack([total, logs, entries[sharing[shared]]])
             updates.append({LABEL_SUMS: StateUpdate(keys, added.view(np.float32))})
             owned = (is_known & ~is_anonymous(pairs.users))[owning]
@@ -211,7 +218,9 @@ class LabelModel:
 
     def occurrences(self, pull: Pull) -> F64:
         """Return how often each label has recently been other than 0."""
-        return self._pull_sums(self._overall_keys[:1], pull)[:, 0, NONZERO]
+        return self._pull_sums(self._overall_keys[:1], self._current_salts(pull), pull)[
+            :, 0, NONZERO
+        ]
 
     def list_update(
         self, items: U64, outcomes: Outcomes, added: StateUpdate | None, pull: Pull
@@ -220,20 +229,22 @@ class LabelModel:
 
         items, outcomes: See ExposureUpdates. added: The batch's update of @label_sums, if any.
         """
-        totals = self._pull_sums(items, pull)[..., TOTAL].flatten()
+        salts = self._current_salts(pull)
+        totals = self._pull_sums(items, salts, pull)[..., TOTAL].flatten()
         if added is not None:
-            keys = (items ^ self._salts[:, None]).ravel().view(np.int64)
+            keys = (items ^ salts[:, None]).ravel().view(np.int64)
             entries, places = matching_key_indices(keys, added.fids.view(np.int64))
             np.add.at(totals, places, as_float64(added.rows)[entries, TOTAL])
         labels, at = np.divmod(np.flatnonzero(totals > 0), len(items))
         listed = fids_to_values(items[at])
         scores = HighCtrItems.list_scores(totals[totals > 0], at, outcomes)
-        lists = self._state.high_ctr_list_keys[listed % 2] ^ self._salts[labels]
+        lists = self._state.high_ctr_list_keys[listed % 2] ^ salts[labels]
         return StateUpdate(lists, pack_entries(listed + 1, scores))
 
     def valuable_items(self, weights: Sequence[float], pull: Pull) -> I64:
         """Return the identities of the listed items, by falling value per view. `weights` begins with the click's."""
-        keys = self._state.high_ctr_list_keys ^ np.append(np.uint64(0), self._salts)[:, None]
+        salts = np.append(np.uint64(0), self._current_salts(pull))
+        keys = self._state.high_ctr_list_keys ^ salts[:, None]
         lists = as_float64(pull({PROMISING: keys.ravel()})[PROMISING]).reshape(len(keys), -1, 2)
         labels, cells = np.nonzero(lists[..., 0])
         listed, scores = lists[labels, cells].T
@@ -256,20 +267,28 @@ class LabelModel:
         cells = indices * len(keys) + np.arange(len(keys)).repeat(sizes)
         return _Groups(np.concatenate(keys), sum(sizes[: len(shared)]), indices, cells)
 
-    def _pull_sums(self, keys: U64, pull: Pull) -> F64:
-        rows = pull({LABEL_SUMS: (keys ^ self._salts[:, None]).ravel()})[LABEL_SUMS]
+    def _current_salts(self, pull: Pull, new_resets: F64 | int = 0) -> U64:
+        """Return the salt of each label's keys, which changes with every reset."""
+        resets = as_float64(pull({LABEL_SUMS: self._reset_keys})[LABEL_SUMS])[:, COUNT] + new_resets
+        salts: U64 = self._salts * (2 * resets + 1).astype(np.uint64) & np.uint64(IDENTITY_MASK)
+        return salts
+
+    def _pull_sums(self, keys: U64, salts: U64, pull: Pull) -> F64:
+        rows = pull({LABEL_SUMS: (keys ^ salts[:, None]).ravel()})[LABEL_SUMS]
         return as_float64(rows).reshape(len(self.labels), len(keys), -1)
 
     def _read_sums(
-        self, pairs: Pairs, groups: _Groups, pull: Pull
+        self, pairs: Pairs, groups: _Groups, salts: U64, pull: Pull
     ) -> Iterator[tuple[F64, F64, I64]]:
         """Yield each label's two overall rows, its count and total for each membership, and the users' tags."""
         keys, places = np.unique(groups.keys[: groups.shared], return_inverse=True)
         users, owners = np.unique(pairs.users, return_inverse=True)
         user_rows = pull({USER_LABELS: users})[USER_LABELS]
         owners = owners[groups.pairs[groups.shared :]]
-        for at, rows in enumerate(self._pull_sums(np.append(keys, self._overall_keys), pull)):
-            tags = user_tags(groups.keys[groups.shared :] ^ self._salts[at], len(pairs.users), at)
+        for at, rows in enumerate(
+            self._pull_sums(np.append(keys, self._overall_keys), salts, pull)
+        ):
+            tags = user_tags(groups.keys[groups.shared :] ^ salts[at], len(pairs.users), at)
             sums = rows[:, :2].take(places, axis=0), read_user_sums(user_rows, owners, tags)
             yield rows[-2:], np.concatenate(sums), tags
 

@@ -4,7 +4,8 @@
                pair of those with a context
 @user_labels   one row for each user, with the sums of all labels, overall and by attribute value
 
-Keys and tags include a hash of the label's definition, so labels can be added, changed and reordered.
+Keys and tags include a hash of the label's definition, so labels can be added, changed and reordered. They also
+include the number of its resets, by which a label discards sums that one of its first amounts has spoiled.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import numpy as np
 
 from trilith.model.recommender.tables import as_float64
 from trilith.ps.merge_rules import EntryRule
+from trilith.ps.messages import StateUpdate
 from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
@@ -97,18 +99,45 @@ def read_user_sums(rows: F32, places: I64, tags: I64) -> F32:
     return sums
 
 
-def limit_amounts(amounts: F64, stored: F64) -> tuple[F64, F64]:
+def guest_sum_transfers(rows: F32, guests: U64, users: U64) -> StateUpdate:
+    """Return the entries that move the guests' rows of @user_labels to the users."""
+    cells = rows.reshape(len(rows), _CELLS, 3)
+    owners, used = np.nonzero(cells[..., 1])
+    entries = cells[owners, used]
+    # Another tag empties a cell. A subtraction could leave negative counts if two workers saw the login.
+    removals = np.zeros_like(entries)
+    removals[:, 0] = entries[:, 0].astype(np.int64) ^ _CELLS
+    return StateUpdate(np.append(guests[owners], users[owners]), np.vstack([removals, entries]))
+
+
+def limit_amounts(amounts: F64, logs: F64) -> tuple[F64, F64]:
     """Limit outliers, given the row with the logarithms of earlier amounts. Also return the entry for that row."""
-    logs = np.log(np.abs(amounts[amounts != 0]))
-    entry = np.array([len(logs), logs.sum(), logs @ logs, len(logs)])
-    if not len(logs):
+    entry = _log_entry(amounts)
+    if not entry[COUNT]:
         return amounts, entry
-    count, total, squares, _ = stored if stored[COUNT] >= _ENOUGH_AMOUNTS else stored + entry
+    typical, limit = _typical_and_limit(logs if logs[COUNT] >= _ENOUGH_AMOUNTS else logs + entry)
+    limits = np.where(np.abs(amounts) > _GROSS * limit, typical, limit)
+    return amounts.clip(-limits, limits), entry
+
+
+def has_early_outlier(amounts: F64, sums: F64, logs: F64) -> bool:
+    """Return whether new amounts show that a label's overall `sums` hold an outlier, which came too early to be limited."""
+    if not 0 < logs[COUNT] < _ENOUGH_AMOUNTS:
+        return False
+    _, limit = _typical_and_limit(logs + _log_entry(amounts))
+    return bool(math.sqrt(sums[SQUARES]) > math.sqrt(sums[NONZERO]) * limit)
+
+
+def _log_entry(amounts: F64) -> F64:
+    logs = np.log(np.abs(amounts[amounts != 0]))
+    return np.array([len(logs), logs.sum(), logs @ logs, len(logs)])
+
+
+def _typical_and_limit(logs: F64) -> tuple[float, float]:
+    count, total, squares, _ = logs
     margin = math.log(_LARGEST_FACTOR)
     if count >= _ENOUGH_AMOUNTS:
         variance = max(squares / count - (total / count) ** 2, 0)
         margin = max(margin, _LARGEST_DEVIATIONS * math.sqrt(variance))
     typical = math.exp(total / count)
-    limit = typical * math.exp(margin)
-    limits = np.where(np.abs(amounts) > _GROSS * limit, typical, limit)
-    return amounts.clip(-limits, limits), entry
+    return typical, typical * math.exp(margin)
