@@ -55,6 +55,8 @@ def find_incompatibilities(
             found.append(f"table {name} is in the store, not in the job{hint}")
             continue
         hint = f" (set by {_SET_BY[name]}; to empty it: --reset {name})" if name in _SET_BY else ""
+        if name in scorer_tables(stored, job):
+            hint = f" (start once with --reset {name}, which keeps the feed's items and counts)"
         found += [
             f"table {name}: {how}{hint}"
             for how in _table_differences(migrate_table(name, table), job.tables[name])
@@ -77,6 +79,17 @@ def find_incompatibilities(
         before, now = migrate_dense_description(name, variable), job.dense[name]
         found += [f"dense variable {name}: {how}" for how in _dense_differences(before, now, names)]
     return found
+
+
+def scorer_tables(stored: ModelDescription, job: ModelDescription) -> set[str]:
+    """Return a recommender's tables that have or get a scorer's embeddings. Their IDs are its catalog."""
+    shared = stored.tables.keys() & job.tables.keys()
+    return {
+        name
+        for name in shared - stored.state_tables
+        for table in (stored.tables[name], job.tables[name])
+        if "@neighbors" in shared and (table.width, table.optimizer) != (1, "sgd")
+    }
 
 
 def expand_reset_names(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:

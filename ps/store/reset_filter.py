@@ -13,13 +13,16 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.dense.slices import join_deltas, split_deltas, variable_name
+from trilith.ps.features import feature_differences
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.store.compatibility import (
     dropped_raw_id_slots,
     dropped_regressions,
     expand_reset_names,
+    scorer_tables,
 )
 from trilith.ps.store.dense_fit import DenseFit, PartNames
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.migration import migrate_table, pad_rows
 from trilith.ps.store.rows import select_rows
 
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.table.spec import TableSpec
 
 _SLOT_SHIFT = np.uint64(48)
 
@@ -45,6 +49,8 @@ class ResetFilter:
         sliced: Collection[str] | None = None,
         reslices: bool = False,
         widths: Mapping[str, int] | None = None,
+        renewed: Iterable[TableSpec] = (),
+        seed: int = 0,
     ) -> None:
         """Create a filter that drops the tables, slots and dense variables in `names`.
 
@@ -52,11 +58,13 @@ class ResetFilter:
             checkpoint.
         reslices: Whether dense weights move between shards. If so, use convert_headers() to get the dense variables.
         widths: The new width of each migrated table.
+        renewed: The tables that keep their IDs, with the initial rows for `seed`.
         """
         self._names = frozenset(names)
         self._fit = fit
         self._widths = widths or {}
         self._sliced = sliced
+        self._renewed, self._seed = {table.name: table for table in renewed}, seed
         self.reslices = reslices
         self._slots: dict[str, list[int]] = {}
         for name in sorted(self._names):
@@ -72,15 +80,24 @@ class ResetFilter:
     def changes_anything(self) -> bool:
         """Whether this filter drops or converts anything when a checkpoint is loaded."""
         is_fitted = self._fit is not None and bool(self._fit.changed_variables)
-        return bool(self._names or self._widths) or is_fitted or self.reslices
+        return bool(self._names or self._widths or self._renewed) or is_fitted or self.reslices
 
     def converted_widths(self, table: str, width: int, state_width: int) -> tuple[int, int]:
         """Return the number of weights and of optimizer state values in a table's rows after conversion."""
+        if spec := self._renewed.get(table):
+            return spec.width, spec.state_width
         return self._widths.get(table, width), state_width
 
     def convert(self, table: str, rows: TableDelta) -> TableDelta:
         """Migrate a table's rows and drop its reset slots. Return `rows` itself if nothing changes."""
         rows = pad_rows(rows, self._widths.get(table, 0))
+        if spec := self._renewed.get(table):
+            # Imported lazily, because loading their kernels is too slow for offline commands.
+            from trilith.ps.optimizers.initial_state import initial_state
+            from trilith.ps.table.table import Table
+
+            weights = Table(spec, seed=self._seed).pull(rows.fids)
+            rows = replace(rows, weights=weights, state=initial_state(spec.optimizer, weights))
         slots = self._slots.get(table)
         if slots is None:
             return rows
@@ -136,17 +153,29 @@ NO_RESET = ResetFilter()
 
 
 def build_reset_filter(
-    manifest: Manifest, specs: Sequence[ShardSpec], reset: Collection[str] = ()
+    manifest: Manifest,
+    specs: Sequence[ShardSpec],
+    reset: Collection[str] = (),
+    *,
+    resumes: bool = False,
 ) -> ResetFilter:
     """Build the filter that converts a checkpoint for these shards of a job.
 
     reset: The features, tables, slots (TABLE.SLOT) and dense variables that start empty.
+    resumes: Whether the reset tables of a feed's scorer keep the IDs of unchanged features.
     """
     stored = manifest.description
     if not specs:
         return ResetFilter(expand_reset_names(stored, reset))
     names = PartNames(stored.features, specs[0].features, reset)
     dropped = expand_reset_names(stored, reset)
+    renewed, seed = [], specs[0].seed
+    if resumes and (tables := scorer_tables(stored, job := describe_model(specs)) & dropped):
+        changed = feature_differences(stored.features or (), job.features or ())
+        same = {f.reset_name for f in job.features or () if f.in_use and f.name not in changed}
+        slots = {f"{name}.{slot}" for name in tables for slot in stored.tables[name].slots}
+        dropped = (dropped - tables) | (slots - same)
+        renewed = [table for table in specs[0].tables if table.name in tables]
     kept = {
         policy.slot
         for table in specs[0].tables
@@ -167,7 +196,9 @@ def build_reset_filter(
         for name, table in stored.tables.items()
         if (new := migrate_table(name, table)).width != table.width
     }
-    return ResetFilter(dropped, fit, sliced=now, reslices=reslices, widths=widths)
+    return ResetFilter(
+        dropped, fit, sliced=now, reslices=reslices, widths=widths, renewed=renewed, seed=seed
+    )
 
 
 def _sliced_variables(description: ModelDescription) -> set[str]:

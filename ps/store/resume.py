@@ -236,7 +236,7 @@ class Restorer:
         self, manifest: Manifest, specs: Sequence[ShardSpec], at: Cursor, reset: Sequence[str]
     ) -> Manifest:
         """Convert a checkpoint into new base snapshots that match these shard specs."""
-        reset_filter = build_reset_filter(manifest, specs, reset)
+        reset_filter = build_reset_filter(manifest, specs, reset, resumes=True)
         chains = self.reshard(manifest, len(specs), at, reset_filter)
         return replace(manifest, shards=chains, description=describe_model(specs))
 
