@@ -193,7 +193,9 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
         dense.add_row(variable.name, shape, f"{variable.size:,}", owner)
     if variables:
         total = sum(variable.size for variable in variables)
-        print_line("dense", f"{total:,} floats, {variables[0].optimizer}")
+        shapes = plan.make_model().dense_shapes()  # a shape's own optimizer is not the job's
+        first = min(variables, key=lambda v: v.name not in shapes or bool(shapes[v.name].optimizer))
+        print_line("dense", f"{total:,} floats, {first.optimizer}")
         screen.print(dense)
     if train.standbys:
         print_line("standbys", f"{train.standbys} for each shard")

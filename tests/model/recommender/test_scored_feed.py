@@ -1,11 +1,14 @@
 """A feed with a `candidates` section, whose model rescores the best candidates."""
 
+import json
 import pickle
 
 import numpy as np
 import pytest
+from typer.testing import CliRunner
 
 import trilith
+from trilith.cli.app import app
 from trilith.job.errors import JobFileError
 
 pytestmark = pytest.mark.system
@@ -122,3 +125,43 @@ def test_a_feed_takes_tables_slots_and_the_selection_of_other_models(keys):
     [shard] = model._require_engine("test").shards
     assert [len(shard.table(name)) for name in ("default", "items")] == [2, 3]
     assert {*model.recommend(1).items} == {"7", "8"}
+
+
+def test_a_feed_keeps_its_items_when_it_gets_a_scorer(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    ids = {"user": "user", "item": "item"}
+    job = {
+        "job": "feed",
+        "source": {"format": "csv", "path": "*.csv"},
+        "event_time": {"column": "ts", "unit": "s"},
+        "features": [{"name": name, "kind": "categorical"} for name in ids],
+        "label": {"column": "click"},
+        "model": {"kind": "recommender", **ids},
+        "store": {"url": "store"},
+        "admin": "off",
+        "status_page": "off",
+    }
+
+    def run(*words, exit_code=0):
+        (tmp_path / "job.yaml").write_text(json.dumps(job))
+        result = CliRunner().invoke(app, [*words, "job.yaml"])
+        assert result.exit_code == exit_code, result.output
+        return " ".join(result.output.split())
+
+    rows = "".join(f"u{n},i{n},{n % 2},{1_700_000_000 + n}\n" for n in range(20))
+    (tmp_path / "log.csv").write_text("user,item,click,ts\n" + rows)
+    run("train")
+    job |= {"model": {"kind": "fm"}, "candidates": ids, "train": {"shards": 2}}
+    assert "--reset default, which keeps" in run("train", exit_code=2)
+    run("train", "--reset", "default")
+    model = trilith.load("store")
+    assert {*model.recommend("u1", 30).items} == {f"i{n}" for n in range(20)} - {"i1"}
+    for shard in model._require_engine("test").shards:
+        weights = shard.table("default").export().weights
+        assert not weights[:, 0].any()  # the counts were here
+        assert weights[:, 1:].all()
+
+    job |= {"store": None, "train": {}, "dense": {"optimizer": {"kind": "adam"}}}
+    summary = run("job", "validate")
+    assert "floats, adam" in summary
+    assert "a feed trains its model together" in summary

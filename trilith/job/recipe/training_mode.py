@@ -88,6 +88,8 @@ def _decide_grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decis
     settings, defaults, sampling = job.settings, Defaults(job), resolve_negative_sampling(job)
     if settings.train.grain:
         return Decision(settings.train.grain, "the job sets it", "train.grain")
+    if defaults.supports_per_example and task_of(job).outside_events is not None:
+        return Decision("batch", "a feed trains its model together with its counts", "candidates")
     if not defaults.supports_per_example or task_of(job).presets.grain == "batch":
         key = "labels" if settings.labels else "model.kind"
         return Decision("batch", "this model has no per-example updates", key)
