@@ -210,6 +210,16 @@ def test_a_model_with_candidates_trains_on_what_it_served(tmp_path, monkeypatch)
     assert batch.dense[0, 0] > 0
 
 
+def test_a_weight_or_group_that_servers_do_not_log_causes_a_warning(tmp_path):
+    groups = {"metrics": {"group_by": ["author", "position", "user"]}}
+    job = load_job(
+        init_from_items(tmp_path), changes={("weight",): {"column": "w"}, ("train",): groups}
+    )
+    plan = resolve_plan(job, follow=True)
+    notes = plan.data_notes(plan.source)
+    assert [note.split()[4] for note in notes if "do not log" in note] == ["author", "w"]
+
+
 def test_feedback_with_value_0_is_not_a_click(tmp_path, caplog):
     job = init_from_items(tmp_path, "--window", "2m")
     with served(job) as (site, page):

@@ -26,7 +26,6 @@ REJECTED = [
     ({"negatives": {"keep": 0.5}}, "negatives: .*positive events"),
     ({"explode": {"columns": ["item"]}}, "explode: .*positive events"),
     ({"calibration": {}}, "calibration: .*positive events"),
-    ({"weight": {"column": "w"}}, "weight: .*model.weights"),
     ({"statistics": "auto"}, "statistics: .*its own counts"),
     ({"base": {"job": "other.yaml"}}, "on top of a base model"),
     ({"dense": {"optimizer": SGD}}, "dense.optimizer: .*no embeddings"),

@@ -91,7 +91,7 @@ class TableData:
         draw = job.settings.negatives and job.settings.negatives.draw
         names = [*source_columns(spec.examples, spec.train)]
         names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
-        for name in self._omitted_columns(spec.examples, names):
+        for name in self._omitted_columns(spec, names):
             self.frame.add(name, pa.nulls(self.frame.rows))
         self._check_columns(names)
         source = self._build_source(job, [*names, *spec.examples.optional_columns])
@@ -145,13 +145,10 @@ class TableData:
                     f"the data has no column {click}, so its rows are positive events; if {min(unread)} is the label, rename it"
                 )
 
-    def _omitted_columns(self, examples: ExampleSpec, names: Sequence[str]) -> list[str]:
+    def _omitted_columns(self, spec: ModelSpec, names: Sequence[str]) -> list[str]:
         """Return the absent columns that events or a catalog need not have, unless they seem misspelled."""
-        unknown, label, may = (
-            {*self.frame.names} - {*names},
-            examples.label,
-            _optional_columns(examples),
-        )
+        examples, unknown = spec.examples, {*self.frame.names} - {*names}
+        label, weight, may = examples.label, examples.weight, _optional_columns(examples)
         if isinstance(label, EventWeights) and self._has_column(label.column):
             users = {label.user, label.guest or label.user}
             if label.click is not None:
@@ -172,6 +169,9 @@ class TableData:
         has_profiles = examples.impressions and not unknown and any(map(self._has_column, owned))
         if has_profiles and not any(map(self._has_column, label.example_columns)):
             may |= {*examples.features.columns, *label.columns}
+        is_unlabeled = not any(map(self._has_column, label.label_columns))
+        if is_unlabeled and (examples.impressions or may >= {*label.columns}):
+            may.update(spec.train.metrics.group_by, [weight.column] if weight else [])
         may -= {
             feature["name"] for feature in self._keys.get("features", ()) if "kind" not in feature
         }

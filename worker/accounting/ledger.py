@@ -243,6 +243,7 @@ class Ledger:
                 replace(select_rows(batch, rows), labels=labels),
                 records.select_rows(rows),
             )
+            groups = self.group_keys(records)
             at_training, unshrunk, scored = at_training[rows], unshrunk[rows], probabilities[rows]
         else:
             scored = probabilities
@@ -306,7 +307,8 @@ class Ledger:
         if self._observer is not None:
             events = batch if weights.all() else select_rows(batch, np.flatnonzero(weights))
             zeros = np.zeros(events.size, np.float32)
-            self._observer.observe(replace(events, labels=zeros), zeros, gradients=None)
+            events = replace(events, labels=zeros, weights=None)
+            self._observer.observe(events, zeros, gradients=None)
 
     def _record_predictions(
         self,

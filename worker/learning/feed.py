@@ -135,7 +135,8 @@ def click_model_step(
         return predictions, {}
     inputs = clicks.with_positions(inputs[rows], batch.impressions[rows, POSITION])
     predictions[rows] = clicks.probabilities(dense[CLICKS], inputs)
-    return predictions, {CLICKS: clicks.training_samples(inputs, labels[rows])}
+    weights = None if batch.weights is None else batch.weights[rows]
+    return predictions, {CLICKS: clicks.training_samples(inputs, labels[rows], weights)}
 
 
 def _recompute_inputs(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -9,10 +10,12 @@ import numpy as np
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import FidColumn
 from trilith.model.features.entries import fids_to_values
+from trilith.model.labeling.sample_weights import scale_sample_weights
+from trilith.model.loss import LOGISTIC
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.contexts import context_fids, counted_values
 from trilith.model.recommender.exposure import position_bias_weights
-from trilith.model.recommender.impressions import INPUTS, POSITION
+from trilith.model.recommender.impressions import CLICK, INPUTS, POSITION
 from trilith.model.recommender.label_model import Pairs
 from trilith.model.recommender.label_sums import LABEL_SUMS
 from trilith.model.recommender.tables import PROMISING
@@ -67,7 +70,8 @@ def label_step(
     if seen.views is not None:
         # A label's own record is days old, and must not count as an event or a login.
         seen = seen.without_examples(seen.places[rows[~seen.views[rows]]], np.arange(len(learned)))
-    samples, parts = model.train(pairs, labels[rows], pull)
+    scaled = scale_sample_weights(replace(batch, labels=impressions[rows, CLICK]), LOGISTIC, dense)
+    samples, parts = model.train(pairs, labels[rows], pull, scaled.batch.weights)
     updates = concat_updates(*parts)
     updates[PROMISING] = model.list_update(
         counted.items, counted.outcomes, updates[LABEL_SUMS], pull

@@ -11,6 +11,8 @@ import numpy as np
 
 from trilith.model.features.entries import is_missing
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
+from trilith.model.labeling.sample_weights import scale_sample_weights
+from trilith.model.loss import LOGISTIC
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.contexts import context_fids
 from trilith.model.recommender.guests import event_owners, login_changes
@@ -181,6 +183,10 @@ class RecommenderLearner(SynchronousLearner):
         users, items = self._owner_and_item_ids(batch)
         if self._scorer is not None:
             step = self._scorer.train(step, prepared)
+        batch, histogram, unit = scale_sample_weights(batch, LOGISTIC, pulled.dense)
+        if histogram:
+            prepared = replace(prepared, batch=batch)
+            step = replace(step, dense={**step.dense, **histogram}, metrics_unit=unit)
         found = click_model_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
         step = replace(step, probabilities=found[0], dense={**step.dense, **found[1]})
         updates: dict[str, StateUpdate] = {}
@@ -317,7 +323,7 @@ class RecommenderLearner(SynchronousLearner):
         if (impressions := ready.prepared.batch.impressions) is not None:
             result = replace(result, labels=impressions[:, CLICK])
         # Even if the call fails, it may have reached some shards.
-        self._in_doubt = BatchOutcome(ready.prepared, result)
+        self._in_doubt = BatchOutcome.from_result(ready.prepared, result)
         with self._stages.measure("push"):
             receipt = self._client.push(step.to_push(self._generation, state))
         return result if receipt.applied else step.to_result(applied=False)

@@ -250,7 +250,8 @@ def _can_merge_batches(plan: Plan, stage: Stage | None) -> bool:
 
 
 def _may_have_count_weights(plan: Plan) -> bool:
-    return plan.examples.weight is not None and plan.examples.weight.counts is not False
+    weight = plan.examples.weight
+    return weight is not None and weight.counts is not False and plan.task.events is None
 
 
 def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> Counting:

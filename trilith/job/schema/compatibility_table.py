@@ -119,8 +119,6 @@ REJECTED = {
         "Model.embeddings": "a bandit has no embeddings; use predict or choose",
     },
     "recommender": {
-        "weight": "a recommender weights its events by type; use model.event and model.weights instead, or to "
-        "rank a feed by an amount, labels and serve.recommend.value",
         "negatives, explode, calibration": "a recommender trains on positive events, and on one record for each "
         "impression",
         "join.policy: fake_negatives|two_windows": "a recommender counts clicks at once, and trains on final labels",
@@ -128,7 +126,6 @@ REJECTED = {
         "train.replay, train.passes > 1, stages.passes > 1": "a recommender counts each event once",
         "train.max_drift": "workers that drift apart would read counts from an event's future",
         "slates.column, train.metrics.impression": "a recommender's metrics cover all items, not a slate",
-        "train.metrics.group_by": "a recommender's metrics cannot be grouped",
         "serve.parts > 1, --parts": "a recommender needs all its state in each server; serve it without parts",
         "no event time": "a recommender needs the time of each event; add event_time: {column: ...}, or "
         "{records_per_s: 1} if the records only have an order",
@@ -150,6 +147,7 @@ REJECTED = {
     "recommender and no feed": {
         "join, serve.impressions, serve.random_share, serve.recommend.selection": "a recommender without a label "
         "does not know what it has shown; add label: {column: click}, or leave this key out",
+        "train.metrics.group_by": "top-k metrics cannot be grouped, and this recommender has no label",
         "argument y": "this recommender trains on positive events and has no label; omit y, or pass label to Model",
     },
     "feed": {
@@ -324,6 +322,7 @@ IGNORED = {
         "random initializer, tables.*.optimizer.interaction": "logistic regression has no embedding vectors",
     },
     "recommender": {
+        "weight.counts": "a recommender trains once on each record",
         "empty slates": "a recommender compares no items within a slate",
         "cluster.staleness > 0": "a recommender's worker always reads its own latest updates",
     },

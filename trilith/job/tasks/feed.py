@@ -14,6 +14,7 @@ from trilith.model.features import Cross, History
 from trilith.model.fids import IDENTITY_MASK
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.recommender.impressions import ImpressionReader
+from trilith.model.recommender.logged import SOURCE
 from trilith.model.selection import SelectionRules
 
 if TYPE_CHECKING:
@@ -125,12 +126,26 @@ class Feed(NextItem):
         keys = self.job.document.root
         owners = {entry.get("attribute_of") for entry in keys["features"]}
         owners |= {self.user, self.item, self._options.guest}
-        return [
+        unlogged = [
+            f"servers do not log {name} for weight or group_by; use a context feature's column"
+            for name in (self._unlogged_columns() if self.job.settings.serve.impressions else ())
+        ]
+        return unlogged + [
             f"features[{entry['name']}].ttl is ignored: a feed keeps no rows for its context; leave ttl out"
             for entry in keys["features"]
             if entry.get("ttl") and not entry.get("attribute_of") and entry["name"] not in owners
             if keys["model"]["kind"] == "recommender"
         ]
+
+    def _unlogged_columns(self) -> list[str]:
+        from trilith.serving.server.impressions import POSITION, RESERVED
+
+        settings, logged = self.job.settings, {*RESERVED, POSITION, SOURCE}
+        features = (f for f in settings.features if f.name not in self.unlogged_features())
+        logged.update(settings.computed or (), *(f.to_feature().columns for f in features))
+        logged.update(settings.join.labels if settings.join else ())
+        weights = [settings.weight.column] if settings.weight else []
+        return sorted({*weights, *settings.train.metrics.group_by} - logged)
 
     def target(self) -> EventWeights:
         click = LabelSpec(self._click.column, self._click.positive_if)
@@ -159,8 +174,9 @@ class Feed(NextItem):
 
     def omissible_columns(self) -> set[str]:
         """Return the columns that only events or only impressions have."""
-        events = self.events
-        further = (label.column for label in self.job.settings.labels or ())
+        events, settings = self.events, self.job.settings
+        further = [own.column for own in (*(settings.labels or ()), settings.weight) if own]
+        further += settings.train.metrics.group_by
         return {*events.label_columns, *further, *filter(None, [events.event, events.guest])}
 
     @property

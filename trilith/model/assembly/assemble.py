@@ -161,7 +161,7 @@ class ExampleSpec:
         rows = InputRows(columns, event_ts_us, self.features.missing)
         rows.encodings = self.encodings
         labels = self.label.extract(rows)
-        weights = None if self.weight is None else self.weight.extract(rows)
+        weights = self.label.read_weights(self.weight, rows, labels) if self.weight else None
         for name, check in self.checks.items():
             check.apply(name, rows)
         statistics, numbers = self.features.statistics, None

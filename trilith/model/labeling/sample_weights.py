@@ -56,7 +56,7 @@ class WeightSpec:
 
     column: Text = key(
         "Column that holds the example weight, a finite number from 0 (ignored in training and metrics). "
-        "Records without a weight are quarantined.",
+        "Examples without one are quarantined.",
         "importance",
     )
     counts: bool | None = key(

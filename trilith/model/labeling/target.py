@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, Bool
     from trilith.model.features.rows import InputRows
+    from trilith.model.labeling.sample_weights import WeightSpec
 
 
 class Target:
@@ -53,6 +54,10 @@ class Target:
     def clicks(self, rows: InputRows) -> F32 | np.float32:
         """Return the column CLICK of Batch.impressions."""
         return np.float32(0)
+
+    def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
+        """Return Batch.weights. A subclass may also apply the weights to `labels`, in place."""
+        return weight.extract(rows)
 
     def update_mask(self, labels: F32, clicks: F32 | np.float32) -> Bool | None:
         """Return which rows are catalog updates, or None if extract() rejects such rows."""

@@ -107,9 +107,9 @@ class ClickModel:
     def probabilities(self, parameters: F32, inputs: F32) -> F32:
         return LOGISTIC.predictions(self.logits(parameters, inputs))
 
-    def training_samples(self, inputs: F32, clicks: F32) -> F32:
+    def training_samples(self, inputs: F32, clicks: F32, weights: F32 | None) -> F32:
         """Return the push that trains the regression on some impressions."""
-        return pack_examples(inputs, self._columns, self._prior_logits(inputs), clicks, None)
+        return pack_examples(inputs, self._columns, self._prior_logits(inputs), clicks, weights)
 
     @staticmethod
     def logit_std_devs(listed: Candidates) -> F64:

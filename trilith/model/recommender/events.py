@@ -18,8 +18,10 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64, Bool
     from trilith.model.features.rows import InputRows
+    from trilith.model.labeling.sample_weights import WeightSpec
 
 _SUBJECT = "model"
+_LARGEST_WEIGHT = 100  # as in model.weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +95,20 @@ class EventWeights(LabelSpec):
             )
         found: F32 = np.where(has_user, weights[is_type.argmax(axis=1)], others)
         return found
+
+    def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
+        """Multiply the events that have a weight by it, and return the weights of impressions, with 0 elsewhere."""
+        is_event = np.isnan(self.clicks(rows))
+        weights = weight.extract(aside := rows.isolated_view())
+        for at, rejection in aside.rejections.items():
+            if is_event[at] and rejection.is_missing:
+                weights[at] = 1
+            else:
+                rows.rejections.setdefault(at, rejection)
+        labels[is_event] *= weights[is_event]
+        problem = f"gives an event a weight above {_LARGEST_WEIGHT}; scale the column down"
+        rows.reject(labels > _LARGEST_WEIGHT, "weight", weight.column, problem)
+        return np.where(is_event, np.float32(0), weights)
 
     def has_user(self, rows: InputRows) -> Bool:
         """Return a mask of the records that have a user or a guest."""

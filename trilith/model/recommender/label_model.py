@@ -178,9 +178,9 @@ class LabelModel:
         return predictions
 
     def train(
-        self, pairs: Pairs, labels: F32, pull: Pull
+        self, pairs: Pairs, labels: F32, pull: Pull, weights: F32 | None = None
     ) -> tuple[dict[str, F32], list[dict[str, StateUpdate]]]:
-        """Return the pushes for the regressions and for the sums. `labels` is float32[n, labels], or NaN."""
+        """Return the pushes for the regressions and the unweighted sums. `labels` is float32[n, labels], or NaN."""
         groups = self._groups(pairs)
         sharing, owning = np.split(groups.pairs, [groups.shared])
         amounts = np.nan_to_num(labels.T.astype(np.float64))
@@ -201,9 +201,11 @@ class LabelModel:
             if overall[0, NONZERO] or total[NONZERO]:
                 scale = _Scale(label.spec.loss.link, overall[0] + total)
                 inputs, logits = self._inputs(at, pairs, groups, scale, sums)
-                targets = scale.targets(values[is_known], counts[is_known])
+                targets, importance = scale.targets(values[is_known], counts[is_known])
+                if weights is not None:
+                    importance = weights[is_known] * (1 if importance is None else importance)
                 samples[_variable_name(label)] = pack_examples(
-                    inputs[is_known], self._columns, logits[is_known], *targets
+                    inputs[is_known], self._columns, logits[is_known], targets, importance
                 )
             shared = np.flatnonzero(is_known[sharing])
             keys = np.append(self._overall_keys, groups.keys[shared]) ^ salts[at]
