@@ -18,6 +18,7 @@ from trilith.model.selection import SelectionRules
 from trilith.serving.errors import ConfigError
 
 _PORTS = range(65_536)
+_SYNC_INTERVAL_S = 0.25
 ValueWeights = dict[str, Annotated[float, bounded(ge=-1e12, le=1e12)]]
 
 
@@ -176,7 +177,7 @@ class ServingConfig:
         "shards waits at least 1/64 second per shard.",
         "50ms",
         name="sync_interval",
-        default=0.25,
+        default=_SYNC_INTERVAL_S,
     )
     threads: int = key("Number of request threads per replica.", 8, ge=1, le=1_024, default=4)
     processes: int | None = key(
@@ -327,6 +328,14 @@ class ServingConfig:
                 "authentication; add tokens or tls.client_ca, set anonymous if a proxy authenticates "
                 "clients, or listen on 127.0.0.1"
             )
+
+    @property
+    def gather_s(self) -> float:
+        """How long the closed loop gathers records under load, since smaller steps reach no replica sooner.
+
+        A longer sync interval than the default does not raise it, because a crash loses gathered impressions.
+        """
+        return min(self.sync_interval_s, _SYNC_INTERVAL_S)
 
     @property
     def split_columns(self) -> tuple[str, ...]:

@@ -52,14 +52,18 @@ class ReportResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     WRITES_IMPRESSIONS_FIELD_NUMBER: builtins.int
+    PAUSE_MS_FIELD_NUMBER: builtins.int
     writes_impressions: builtins.bool
     """If false, this server needs no receipts."""
+    pause_ms: builtins.int
+    """How long the client can gather further receipts without delaying their impressions."""
     def __init__(
         self,
         *,
         writes_impressions: builtins.bool = ...,
+        pause_ms: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["writes_impressions", b"writes_impressions"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["pause_ms", b"pause_ms", "writes_impressions", b"writes_impressions"]) -> None: ...
 
 Global___ReportResponse: typing_extensions.TypeAlias = ReportResponse
 

@@ -14,7 +14,9 @@ _Held = TypeVar("_Held")
 # The gRPC metadata key under which a request announces its receipt.
 RECEIPT_KEY = "trilith-receipt"
 LONGEST_RECEIPT = 64
-# A client sends a receipt within milliseconds, unless it has died or cannot reach this process.
+# The shortest pause between a client's batches of receipts. The server may suggest a longer one.
+RECEIPT_PAUSE_S = 0.05
+# A client sends a receipt within a second, unless it has died or cannot reach this process.
 RECEIPT_TIMEOUT_S = 10.0
 _MOST_REMEMBERED = 100_000
 

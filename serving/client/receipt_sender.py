@@ -12,15 +12,12 @@ import grpc
 
 from trilith.serving import predict_pb2 as pb
 from trilith.serving import predict_pb2_grpc as pb_grpc
+from trilith.serving.receipts import RECEIPT_PAUSE_S
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tokens import ClientToken
 
-# The pause between batches. It limits the request rate, and delays impressions.
-_PAUSE_S = 0.05
-# After a batch of this many receipts, the pause is twice as long, because the server writes each batch to disk.
-_MANY = 10
 _CALL_S = 1.0
 # A server that was paused for this long still learns which of the requests in its queue were abandoned.
 _RETRY_S = 180.0
@@ -38,6 +35,7 @@ class ReceiptSender:
         self._report = stub.Report
         self._token = token
         self._clock = clock
+        self._pause_s = RECEIPT_PAUSE_S
         self._prefix, self._numbers = uuid.uuid4().hex, count()
         self._has_request_ids = self._accepts_receipts = True
         self._queue: deque[tuple[str, bool]] = deque(maxlen=_MOST_WAITING)
@@ -88,7 +86,7 @@ class ReceiptSender:
                 size = min(len(self._queue), _BATCH)
                 self._send_batch([self._queue.popleft() for _ in range(size)])
                 if size < _BATCH:
-                    self._closed.wait(_PAUSE_S if size < _MANY else 2 * _PAUSE_S)
+                    self._closed.wait(self._pause_s)
 
     def _send_batch(self, batch: list[tuple[str, bool]]) -> None:
         request = pb.ReportRequest(
@@ -109,7 +107,8 @@ class ReceiptSender:
                     return
             else:
                 self._accepts_receipts = response.writes_impressions
+                self._pause_s = min(max(response.pause_ms / 1e3, RECEIPT_PAUSE_S), _CALL_S)
                 return
             if is_last:
                 return
-            self._closed.wait(_PAUSE_S)
+            self._closed.wait(RECEIPT_PAUSE_S)

@@ -28,7 +28,7 @@ from trilith.serving.errors import TooLateError
 from trilith.serving.predict.cells import WireRequest, cells_to_columns
 from trilith.serving.predict.query import Query
 from trilith.serving.prediction import ServedFeatures
-from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, AwaitedReceipts
+from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, RECEIPT_PAUSE_S, AwaitedReceipts
 from trilith.serving.server.request_counts import INVALID, QUEUE_FULL, TOO_LARGE, WRITE_FAILED
 
 if TYPE_CHECKING:
@@ -64,10 +64,10 @@ RESERVED = frozenset(
 _MOST_WAITING, _MOST_BYTES = 20_000, 256 << 20
 # The size limit for one candidate with its context. The joiner and workers hold thousands at once.
 _LONGEST_BYTES = 256 << 10
-# The number of requests written per batch, and how long to wait for a batch to fill.
+# The number of requests written per batch, and the shortest wait for a batch to fill.
 _AT_ONCE, _GATHER_S = 2_000, 0.02
-# Every stage after this one has a cost per batch, so a batch of this many requests makes the next wait longer.
-_BUSY, _BUSY_GATHER_S = 4, 0.1
+# A batch of this many requests halves the next wait. Larger batches save little, and hold up requests.
+_BUSY = 64
 # How long shutdown waits for queued impressions.
 _CLOSE_S = 5.0
 # How often responses that wait for a receipt are checked for their timeout.
@@ -111,8 +111,11 @@ class ImpressionLog:
         sink: ImpressionSink,
         metrics: ServingMetrics,
         clock: Clock | None = None,
+        gather_s: float = 0.0,
     ) -> None:
-        """Start the writer thread."""
+        """Start the writer thread, which writes a lone request at once, and otherwise every `gather_s`."""
+        self._gather_s = self._interval_s = gather_s
+        self._write_at_s = float("-inf")
         self._settings = sink.settings
         self._append = sink.append
         self._metrics = metrics
@@ -188,8 +191,11 @@ class ImpressionLog:
             self._has_work.set()
         return request_id
 
-    def apply_receipts(self, used: Iterable[str], unused: Iterable[str]) -> None:
-        """Write the impressions of the responses that a client used, and discard the others."""
+    def apply_receipts(self, used: Iterable[str], unused: Iterable[str]) -> float:
+        """Write the impressions of the responses that a client used, and discard the others.
+
+        Return the seconds after which the client's next receipts would arrive just before a write.
+        """
         for receipt in used:
             with self._count_lock:
                 self._queue.extend(self._awaited_receipts.take(receipt, used=True))
@@ -197,6 +203,8 @@ class ImpressionLog:
             with self._count_lock:
                 self._discard_unused(self._awaited_receipts.take(receipt, used=False))
         self._has_work.set()
+        left_s = max(self._write_at_s - self._clock.monotonic_s(), 0.0) - _GATHER_S
+        return left_s if left_s > RECEIPT_PAUSE_S else max(left_s + self._interval_s, 0.0)
 
     def close(self) -> None:
         """Flush queued impressions for up to a few seconds, then stop. Idempotent."""
@@ -241,15 +249,15 @@ class ImpressionLog:
                 )
 
     def _writer_loop(self) -> None:
-        is_busy = False
         while self._queue or self._awaited_receipts or not self._closed.is_set():
             if not self._queue:
                 self._has_work.wait(_POLL_S if self._awaited_receipts else None)
-            self._closed.wait(_BUSY_GATHER_S if is_busy else _GATHER_S)
+            self._closed.wait(max(self._write_at_s - self._clock.monotonic_s(), _GATHER_S))
             self._has_work.clear()
             self._release_overdue_responses()
-            left = len(self._queue)
-            is_busy = left >= _BUSY
+            if left := len(self._queue):
+                self._interval_s = self._gather_s / (2 if left >= _BUSY else 1)
+                self._write_at_s = self._clock.monotonic_s() + self._interval_s
             while left:
                 count = min(left, _AT_ONCE)
                 left -= count

@@ -59,7 +59,9 @@ class PredictServer(ModelServer):
         self._is_warmed_up = is_warmed_up
         self._page: WebServer | None = None
         self._impressions = (
-            None if impressions is None else ImpressionLog(impressions, self.metrics, clock=clock)
+            None
+            if impressions is None
+            else ImpressionLog(impressions, self.metrics, clock, self.config.gather_s)
         )
         self._clock = clock
         self._own_handlers = self._build_handlers(predictor)

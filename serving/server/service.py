@@ -123,9 +123,10 @@ class ReceiptsService:
             rejection = self._tokens.rejection_reason(bearer_token(context.invocation_metadata()))
             if rejection is not None:
                 context.abort(grpc.StatusCode.UNAUTHENTICATED, rejection.why)
-        if self._impressions is not None:
-            self._impressions.apply_receipts(request.used, request.unused)
-        return pb.ReportResponse(writes_impressions=self._impressions is not None)
+        if self._impressions is None:
+            return pb.ReportResponse(writes_impressions=False)
+        pause_s = self._impressions.apply_receipts(request.used, request.unused)
+        return pb.ReportResponse(writes_impressions=True, pause_ms=round(1e3 * pause_s))
 
 
 def _abort(context: grpc.ServicerContext, error: ServingError) -> NoReturn:

@@ -172,6 +172,23 @@ def test_clients_that_send_no_receipt_keep_their_impressions() -> None:
 
 
 @pytest.mark.system
+@pytest.mark.parametrize(
+    ("sync_interval_s", "passed_s", "pause_ms"),
+    [(0.25, 0.1, 130), (0.25, 0.24, 240), (0.25, 9.0, 230), (300.0, 0.1, 130), (0.002, 0.1, 0)],
+)
+def test_server_requests_the_next_receipts_just_before_a_write(
+    sync_interval_s: float, passed_s: float, pause_ms: int
+) -> None:
+    config = ServingConfig(sync_interval_s=sync_interval_s)
+    with logging_server(config) as served, grpc.insecure_channel(served.server.target) as channel:
+        pb_grpc.PredictStub(channel).Predict(row_wise_request(CONTEXT, ITEMS), timeout=DEADLINE_S)
+        until(lambda: served.written, "the first write")
+        served.world.clock.advance_s(passed_s)
+        response = pb_grpc.ReceiptsStub(channel).Report(pb.ReportRequest(), timeout=DEADLINE_S)
+    assert response.pause_ms == pause_ms
+
+
+@pytest.mark.system
 def test_receipts_require_the_token_but_bypass_its_rate_limit() -> None:
     token = "a-token-that-is-long-enough"  # noqa: S105
     config = ServingConfig(tokens=(TokenSource(token, calls_per_s=0.001),))
