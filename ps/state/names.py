@@ -30,6 +30,7 @@ _FIRST, *_CONTINUATIONS = _WIDTHS
 _FLOAT_BYTES = 3
 # UTF-8 has neither byte. One ends each name that fills the first table, and the other stands for NUL, which pads rows.
 _END, _NUL = b"\xff", b"\xfe"
+_RESTORE_NUL = bytes.maketrans(_NUL, b"\0")
 _FIRST_BYTES = _WIDTHS[_FIRST] * _FLOAT_BYTES
 # Longer names are cut off.
 MOST_NAME_BYTES = sum(_WIDTHS.values()) * _FLOAT_BYTES - len(_END)
@@ -93,6 +94,14 @@ def decode_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
 
     A missing string is empty, and a truncated string ends in an ellipsis.
     """
+    if not len(fids):
+        return [], []
+    # If all names are short, dropping the zero bytes unpacks them at once.
+    rows = read(_FIRST, fids).astype("<u4", order="C")
+    if not np.count_nonzero(rows[:, -1]):
+        rows[:, -1] = _END[0]
+        packed = rows.tobytes().translate(_RESTORE_NUL, b"\0").split(_END)[:-1]
+        return [text.decode(errors="ignore") for text in packed], [*map(bool, packed)]
     texts = [b""] * len(fids)
     for _, places, raw in _iter_name_chunks(fids, read):
         for at, part in zip(

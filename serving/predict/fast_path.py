@@ -354,7 +354,7 @@ def _cells_to_numbers(kinds: U8, words: I64) -> F64:
 
 
 def _broadcast_column(column: FidColumn, size: int) -> FidColumn:
-    return FidColumn(np.repeat(column.fids, size)) if len(column.fids) == 1 else column
+    return column.repeat(size) if len(column.fids) == 1 else column
 
 
 class _CellRows(InputRows):

@@ -6,21 +6,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pyarrow as pa
 
 from trilith.model.batch import FidColumn
-from trilith.model.columns.arrow import as_lists
-from trilith.model.columns.values import to_identifiers
 from trilith.model.features.entries import is_missing
 from trilith.model.features.history import Histories, History
-from trilith.model.fids import column_fids, slot_prefix
+from trilith.model.fids import slot_prefix, text_identities
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.arrays import U64
     from trilith.model.batch import Batch
-    from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
     from trilith.model.features.enricher import Pull
+    from trilith.serving.predict.context import Context
     from trilith.serving.predict.query import Query
 
 
@@ -39,23 +38,27 @@ def guest_user_fids(spec: FeatureSpec, guest: str) -> U64:
         for feature in spec.fid_features
         if feature.name == user_history_features(spec)[0].by
     )
-    return _hash_to_fids(spec, slot_prefix(user.name, user.slot), pa.array([guest]))
+    return _hash_to_fids(spec, slot_prefix(user.name, user.slot), [guest])
 
 
-def query_history_items(spec: FeatureSpec, history: History, query: Query) -> U64:
+def query_history_items(spec: FeatureSpec, history: History, query: Query | Context) -> U64:
     """Return the feature IDs of the items that a query brings for a history, latest first."""
     fids = [np.empty(0, np.uint64)]
     prefix = slot_prefix(history.name, history.slot)
     if query.session and history in user_history_features(spec):
-        fids.append(_hash_to_fids(spec, prefix, pa.array(query.session[::-1], pa.string())))
+        fids.append(_hash_to_fids(spec, prefix, query.session[::-1]))
     if history.name in query.histories:
-        fids.append(_hash_to_fids(spec, prefix, as_lists(query.histories[history.name]).values))
+        fids.append(_hash_to_fids(spec, prefix, query.histories[history.name]))
     found = np.concatenate(fids)
     return found[~is_missing(found)]
 
 
-def add_query_histories(spec: FeatureSpec, batch: Batch, query: Query, pull: Pull) -> Batch:
+def add_query_histories(
+    spec: FeatureSpec, batch: Batch, query: Query | Context, pull: Pull
+) -> Batch:
     """Return a query's completed batch with the items that the query adds to its histories."""
+    if not (query.histories or query.session or query.guest):
+        return batch
     columns = dict(batch.columns)
     for histories in (enricher for enricher in spec.enrichers if isinstance(enricher, Histories)):
         for feature in histories.features:
@@ -82,5 +85,5 @@ def _prepend_items(given: U64, stored: FidColumn, most: int) -> FidColumn:
     return FidColumn(fids[np.argsort(owners, kind="stable")], offsets).take(indexes, most)
 
 
-def _hash_to_fids(spec: FeatureSpec, prefix: np.uint64, values: Column) -> U64:
-    return column_fids(prefix, to_identifiers(values)[0], spec.missing)
+def _hash_to_fids(spec: FeatureSpec, prefix: np.uint64, texts: Sequence[str]) -> U64:
+    return text_identities(texts, spec.missing).view(np.uint64) | prefix

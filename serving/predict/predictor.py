@@ -189,6 +189,11 @@ class Predictor:
 
     def build_batch(self, query: Query) -> Batch:
         """Extract and fill in the features of a query. Raises BadRequestError or FeatureValueError."""
+        batch = self.enrich_batch(self.extract_batch(query))
+        return add_query_histories(self.spec, batch, query, self.pull)
+
+    def extract_batch(self, query: Query) -> Batch:
+        """Extract the features of a query, without stored state. Raises like build_batch()."""
         event_ts_us = np.full(query.size, query.event_ts_us, dtype=np.int64)
         try:
             candidates, context = self.spec.with_computed_columns(query.candidates, query.context)
@@ -199,12 +204,7 @@ class Predictor:
             raise BadRequestError(str(error)) from error
         if extracted.rejections and not query.synthetic:
             raise _invalid_candidate_error(extracted, candidates, context or query.context)
-        batch = self.enrich_batch(
-            Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
-        )
-        if query.histories or query.session or query.guest:
-            return add_query_histories(self.spec, batch, query, self.pull)
-        return batch
+        return Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
 
     def enrich_batch(self, batch: Batch, slates: I64 | None = None) -> Batch:
         """Return the batch with its statistics, histories and attributes. Raises NotReadyError.

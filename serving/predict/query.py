@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -30,7 +31,7 @@ _COUNT = "\0"
 MOST_COLUMNS = 10_000
 
 # The fields of Value that hold several values, and the type of each.
-_PLURALS = {"strings": "string", "ints": "int", "numbers": "number", "bools": "bool"}
+PLURALS = {"strings": "string", "ints": "int", "numbers": "number", "bools": "bool"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +41,7 @@ class Query:
     candidates: One row per candidate. context: One shared row. event_ts_us: The time of the prediction.
     max_ids: A limit on the total number of feature IDs.
     synthetic: True for a synthetic warm-up query, whose invalid values are not rejected.
-    histories: The items that the context brings for a history feature, by its name: one row, latest first.
+    histories: The items that the context brings for a history feature, by its name, latest first.
     session, guest: As in a Recommend request, for a model with a history feature.
     is_ordered: Whether the candidates are shown in their own order, rather than in that of their scores.
     """
@@ -50,7 +51,7 @@ class Query:
     event_ts_us: int
     max_ids: int | None = None
     synthetic: bool = False
-    histories: Mapping[str, Column] = field(default_factory=dict)
+    histories: Mapping[str, Sequence[str]] = field(default_factory=dict)
     session: tuple[str, ...] = ()
     guest: str = ""
     is_ordered: bool = False
@@ -77,6 +78,34 @@ class QueryRules:
     max_ids: int | None = None
     also: frozenset[str] = frozenset()
     histories: frozenset[str] = frozenset()
+
+    def accepts_column(
+        self, name: str, candidate: int | None = None, *, ignore_unknown: bool
+    ) -> bool:
+        """Return whether the model accepts a column. Raises FeatureValueError unless unknowns are ignored."""
+        if name in self.fields or name in self.also or name in self.histories:
+            return True
+        if ignore_unknown:
+            return False
+        known = ", ".join(sorted(self.fields))
+        read = [
+            column for column, input_field in self.fields.items() if name in input_field.features
+        ]
+        instead = (
+            f"; it is computed from {' and '.join(read)}, so send that instead" if read else ""
+        )
+        raise FeatureValueError(
+            name, f"is not an input of this model, which accepts {known}{instead}", candidate
+        )
+
+    def history_items(self, name: str, values: Sequence[object]) -> list[str]:
+        """Return the items that a context brings for a history, as strings. Raises FeatureValueError."""
+        if len(values) > self.max_candidates:
+            raise FeatureValueError(
+                name,
+                f"has {len(values)} items, but this server accepts at most {self.max_candidates}",
+            )
+        return [as_string(value) or "" for value in values]
 
 
 def build_query_rules(spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> QueryRules:
@@ -113,17 +142,13 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
                 name, "is a history; send it in the context, not with candidates"
             )
         if name in context:
-            histories[name] = context.pop(name)
-            if (count := len(as_lists(histories[name]).values)) > rules.max_candidates:
-                raise FeatureValueError(
-                    name,
-                    f"has {count} items, but this server accepts at most {rules.max_candidates}",
-                )
+            items = as_lists(context.pop(name)).values.to_pylist()
+            histories[name] = rules.history_items(name, items)
     for name in rules.fields:
         if name not in context and name not in candidates:
             context[name] = pa.nulls(1)
     candidates[_COUNT] = pa.nulls(size)
-    time_us = _event_time(request, now_us)
+    time_us = event_time(request, now_us)
     return Query(
         _to_record_batch(candidates),
         _to_record_batch(context),
@@ -164,11 +189,18 @@ def check_column_count(count: int) -> None:
         )
 
 
+def no_value_error(name: str, candidate: int | None = None) -> FeatureValueError:
+    return FeatureValueError(
+        name, "the feature was sent without a value; omit a feature if it is missing", candidate
+    )
+
+
 def _to_record_batch(columns: Mapping[str, Column]) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
 
 
-def _event_time(request: pb.PredictRequest, now_us: int) -> int:
+def event_time(request: pb.PredictRequest | pb.RecommendRequest, now_us: int) -> int:
+    """Return the time of a request, which defaults to `now_us`. Raises BadRequestError."""
     if not request.HasField("event_ts_us"):
         return now_us
     if is_wrong_unit(request.event_ts_us):
@@ -178,10 +210,8 @@ def _event_time(request: pb.PredictRequest, now_us: int) -> int:
 
 class _RequestReader:
     def __init__(self, rules: QueryRules, *, ignore_unknown: bool) -> None:
-        self._fields = rules.fields
-        self._extra_fields, self._histories = rules.also, rules.histories
+        self._accepts_column = partial(rules.accepts_column, ignore_unknown=ignore_unknown)
         self._max_candidates = rules.max_candidates
-        self._ignore_unknown = ignore_unknown
 
     def parse_row_wise(
         self, context: Mapping[str, pb.Value], candidates: Sequence[pb.Candidate]
@@ -218,23 +248,6 @@ class _RequestReader:
                 )
         return self._packed_columns(packed.context), self._packed_columns(packed.candidates), size
 
-    def _accepts_column(self, name: str, candidate: int | None) -> bool:
-        """Return whether the model accepts a column. Raises FeatureValueError unless unknowns are ignored."""
-        if name in self._fields or name in self._extra_fields or name in self._histories:
-            return True
-        if self._ignore_unknown:
-            return False
-        known = ", ".join(sorted(self._fields))
-        read = [
-            column for column, input_field in self._fields.items() if name in input_field.features
-        ]
-        instead = (
-            f"; it is computed from {' and '.join(read)}, so send that instead" if read else ""
-        )
-        raise FeatureValueError(
-            name, f"is not an input of this model, which accepts {known}{instead}", candidate
-        )
-
     def _examples_to_columns(
         self, examples: Iterable[Mapping[str, pb.Value]], *, size: int = 1, shared: bool = False
     ) -> dict[str, Column]:
@@ -249,11 +262,7 @@ class _RequestReader:
                     gathered = found[name] = _FeatureValues(size)
                 arm = value.WhichOneof("kind")
                 if arm is None:
-                    raise FeatureValueError(
-                        name,
-                        "the feature was sent without a value; omit a feature if it is missing",
-                        None if shared else i,
-                    )
+                    raise no_value_error(name, None if shared else i)
                 gathered.put(i, arm, getattr(value, arm))
         return {name: gathered.column() for name, gathered in found.items()}
 
@@ -284,14 +293,14 @@ class _FeatureValues:
 
     def column(self) -> Column:
         """Return the values as a typed column. Mixed types become strings."""
-        if self._oneof_cases.isdisjoint(_PLURALS):
+        if self._oneof_cases.isdisjoint(PLURALS):
             if len(self._oneof_cases) == 1:
                 return build_column(next(iter(self._oneof_cases)), self._values)
             return build_column("string", [as_string(value) for value in self._values])
         several = [_as_sequence(value) for value in self._values]
         lengths = np.fromiter(map(len, several), dtype=np.int64, count=len(several))
         flat = [value for values in several for value in values]
-        kinds = {_PLURALS.get(arm, arm) for arm in self._oneof_cases}
+        kinds = {PLURALS.get(arm, arm) for arm in self._oneof_cases}
         if len(kinds) == 1:
             (kind,) = kinds
             values = build_column(kind, flat)
@@ -312,7 +321,7 @@ def _packed_values(column: pb.Column) -> tuple[str, Sequence[Any]]:
     arm = column.WhichOneof("values")
     if arm is None:
         raise FeatureValueError(column.name, "the column has no values; omit the column instead")
-    return _PLURALS[arm], getattr(column, arm).values
+    return PLURALS[arm], getattr(column, arm).values
 
 
 def _example_count(column: pb.Column) -> int:

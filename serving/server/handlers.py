@@ -22,6 +22,7 @@ from trilith.serving.errors import (
 from trilith.serving.exploration.messages import decode_exploration
 from trilith.serving.exploration.policies import Explore, SlateRequest
 from trilith.serving.predict.cells import WireRequest
+from trilith.serving.predict.context import Context
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import TYPES
 from trilith.serving.predict.query import build_query_rules, ensure_fields, read_query
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
     from trilith.serving.prediction import Prediction
     from trilith.serving.replica.replica import Replica
     from trilith.serving.server.caller import Caller
-    from trilith.serving.server.impressions import ImpressionLog
+    from trilith.serving.server.impressions import ImpressionLog, LoggedQuery
     from trilith.serving.server.metrics import ServingMetrics
 
     Turns = threading.Lock | threading.BoundedSemaphore
@@ -63,6 +64,8 @@ _LONGEST_WAIT_S = 60.0
 # How long a request waits for the item catalog to load before the client must try another server.
 _LOADING_S = 0.25
 _LONGEST_LOAD_S = 600.0
+# A Recommend request takes milliseconds if it returns and scans at most this many items.
+_BRIEF_K, _BRIEF_SCAN = 100, 100_000
 
 # The limit on running plus waiting explanations, each of which occupies a thread.
 MOST_EXPLANATIONS = 64
@@ -128,6 +131,8 @@ class ModelHandlers:
         self.recommender = build_recommender(
             predictor, recommend, clock, max_candidates, random_share
         )
+        # Whether the catalog is known to have loaded, so that no request will wait for it.
+        self._has_catalog = False
         self.calls = ("Predict",) if self.recommender is None else self.recommender.retriever.calls
 
     def start(self, *, wait: bool = False) -> None:
@@ -179,7 +184,7 @@ class ModelHandlers:
             return set()
         return {feature.name for own in self._predictor.spec.enrichers for feature in own.features}
 
-    def _other_model_features(self, query: Query | WireRequest) -> Iterator[ServedFeatures]:
+    def _other_model_features(self, query: LoggedQuery) -> Iterator[ServedFeatures]:
         """Yield the features that other models would have filled in, because they train on the impressions too."""
         for other in self._other_models:
             try:
@@ -192,9 +197,11 @@ class ModelHandlers:
             else:
                 yield ServedFeatures(other._predictor.spec, batch.columns, batch.dense)  # noqa: SLF001
 
-    def _query_to_batch(self, query: Query | WireRequest) -> Batch:
+    def _query_to_batch(self, query: LoggedQuery) -> Batch:
         """Return this model's inputs for a request that another model has parsed."""
         predictor = self._predictor
+        if isinstance(query, Context):
+            query = query.to_query()
         if not isinstance(query, WireRequest):
             return predictor.build_batch(ensure_fields(query, predictor.fields))
         own, time_us = self.decode(query.body), query.event_ts_us or 0
@@ -254,6 +261,19 @@ class ModelHandlers:
     ) -> pb.RecommendResponse:
         """Return the top-k items for the request's context."""
         return self._run_with_metrics("Recommend", self._recommend, request, caller, assignment)
+
+    def recommends_briefly(self, request: pb.RecommendRequest) -> bool:
+        """Return whether a request cannot wait for the catalog, and takes about as long as any other."""
+        if self.recommender is None:
+            return True
+        if (
+            not self._has_catalog
+            or request.max_per
+            or max(request.k, request.explore.places) > _BRIEF_K
+        ):
+            return False
+        may_scan = request.where or request.similar_to
+        return not may_scan or len(self.recommender.keeper.catalog) <= _BRIEF_SCAN
 
     def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
         """Describe or list the model's items."""
@@ -335,7 +355,9 @@ class ModelHandlers:
                 f"model {self.name!r} is not configured for recommendations; add serve: "
                 f"{{recommend: {{item: FEATURE}}}} to its job file, or send candidates to Predict"
             )
-        self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
+        if not self._has_catalog:
+            self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
+            self._has_catalog = self.recommender.retriever.needs_catalog
         self._acquire_compute_lock("", caller, self.turns)
         try:
             best = self.recommender.recommend(
@@ -359,16 +381,11 @@ class ModelHandlers:
             )
         if self._response_counter is not None and not request.dry_run:
             self._response_counter.inc()
-        prediction = pb.PredictResponse.FromString(
-            self._response_writer(best.prediction, request_id)
+        response = pb.RecommendResponse(
+            items=best.items, among=best.among, reasons=best.reasons, next_page=best.next_page
         )
-        return pb.RecommendResponse(
-            items=best.items,
-            prediction=prediction,
-            among=best.among,
-            reasons=best.reasons,
-            next_page=best.next_page,
-        )
+        response.prediction.MergeFromString(self._response_writer(best.prediction, request_id))
+        return response
 
     def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         self._check_can_predict(request.model)

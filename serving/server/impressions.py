@@ -26,6 +26,7 @@ from trilith.model.columns.packed import pack_column, packed_statistic_names
 from trilith.model.features.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
 from trilith.serving.predict.cells import WireRequest, cells_to_columns
+from trilith.serving.predict.context import Context, contexts_to_columns
 from trilith.serving.predict.query import Query
 from trilith.serving.prediction import ServedFeatures
 from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, RECEIPT_PAUSE_S, AwaitedReceipts
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
     from trilith.serving.prediction import Prediction
     from trilith.serving.server.caller import Caller
     from trilith.serving.server.metrics import ServingMetrics
+
+    LoggedQuery = Query | WireRequest | Context
 
 logger = logging.getLogger(__name__)
 _CHECKED_REQUESTS = 200
@@ -91,7 +94,7 @@ class ImpressionSink:
 
 class _LoggedResponse(NamedTuple):
     request_id: str
-    query: Query | WireRequest
+    query: LoggedQuery
     prediction: Prediction
     size: int  # approximate bytes of its records
     will_report: bool
@@ -135,7 +138,7 @@ class ImpressionLog:
 
     def enqueue(
         self,
-        query: Query | WireRequest,
+        query: LoggedQuery,
         prediction: Prediction,
         request_id: str,
         caller: Caller,
@@ -218,7 +221,7 @@ class ImpressionLog:
         share = self._settings.sample
         return share >= 1.0 or xxhash.xxh3_64_intdigest(request_id.encode()) < share * 2.0**64
 
-    def _shown_count(self, query: Query | WireRequest, prediction: Prediction) -> int:
+    def _shown_count(self, query: LoggedQuery, prediction: Prediction) -> int:
         if prediction.slate is not None:
             return len(prediction.slate.candidates)
         return min(query.size, self._settings.top or query.size)
@@ -342,6 +345,8 @@ def build_impressions(
         query = response.query
         if isinstance(query, WireRequest):
             alike[query.columns, kind].append(response)
+        elif isinstance(query, Context):
+            alike[query.item, *query.kinds.items(), kind].append(response)
         else:
             alike[query.context.schema, query.candidates.schema, kind].append(response)
     for several in alike.values():
@@ -366,7 +371,8 @@ def _impression_batch(
         # Sort by request, then by descending score. Ties go to the earlier candidate.
         requests = np.repeat(np.arange(len(responded)), sizes)
         is_ordered = [
-            isinstance(response.query, Query) and response.query.is_ordered
+            isinstance(response.query, Context)
+            or (isinstance(response.query, Query) and response.query.is_ordered)
             for response in responded
         ]
         ranking = np.concatenate([response.prediction.ranking_scores for response in responded])
@@ -432,11 +438,18 @@ def _impression_batch(
 
 
 def _request_columns(
-    queries: Sequence[Query | WireRequest], of: I64, order: I64, firsts: I64
+    queries: Sequence[LoggedQuery], of: I64, order: I64, firsts: I64
 ) -> dict[str, Column]:
     """Return the values that the requests gave, for the candidates `order` of the requests `of`."""
     if parsed := [query for query in queries if isinstance(query, WireRequest)]:
         return cells_to_columns(parsed, of, order - firsts[of])
+    if contexts := [query for query in queries if isinstance(query, Context)]:
+        items = [item for context in contexts for item in context.items]
+        rows: Any = pa.array(of)
+        given = {name: column.take(rows) for name, column in contexts_to_columns(contexts).items()}
+        return given | {
+            contexts[0].item: pa.array([items[at] for at in order.tolist()], pa.string())
+        }
     own = [query for query in queries if isinstance(query, Query)]
     columns = {}
     for parts, rows in ([q.context for q in own], of), ([q.candidates for q in own], order):

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from google.protobuf.message import DecodeError
+
+from trilith.serving import predict_pb2 as pb
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit, split_key
 
@@ -11,7 +14,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.model.columns.missing import MissingStrings
-    from trilith.serving import predict_pb2 as pb
     from trilith.serving.server.caller import Caller
     from trilith.serving.server.handlers import ModelHandlers
 
@@ -72,6 +74,16 @@ class ModelRouter:
         self.never_waits = all(model.never_waits for model in by_name.values())
         self._models = _RoutingState(by_name[split.live], by_name, split)
 
+    def may_be_brief(self, method: str, body: bytes) -> bool:
+        """Return whether a gRPC call may run in the accepting thread (base.rpc.brief_calls)."""
+        if method != "Recommend" or not self.never_waits:
+            return method == "Predict" and self.never_waits
+        try:
+            request = pb.RecommendRequest.FromString(body)
+        except DecodeError:
+            return False
+        return all(model.recommends_briefly(request) for model in self._models.by_name.values())
+
     def decode(self, body: bytes) -> Routed:
         """Choose the model for a serialized PredictRequest, and return it with the decoded request.
 
@@ -108,6 +120,8 @@ class ModelRouter:
     def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
         """Route a Recommend request. If the traffic split picks a model without retrieval, use the job's own."""
         models = self._models
+        if len(models.by_name) == 1 and not request.model:
+            return self._own.recommend(request, caller)
         if not request.model:
             body = request.SerializeToString(deterministic=True)
             key = self._split_key(request, models.split)

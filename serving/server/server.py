@@ -83,7 +83,7 @@ class PredictServer(ModelServer):
             ),
             self._register_services,
             rejected=self.metrics.observe_rejection,
-            never_waits=lambda method: method == "Predict" and router.never_waits,
+            never_waits=router.may_be_brief,
         )
         self._http = None if self.config.http_port is None else self._http_server()
 

@@ -60,6 +60,12 @@ class FidColumn:
         within = np.arange(offsets[-1]) - np.repeat(offsets[:-1], lengths)
         return FidColumn(self.fids[np.repeat(begins, lengths) + within], offsets)
 
+    def repeat(self, size: int) -> FidColumn:
+        """Return `size` copies of the column's only example."""
+        if self.offsets is None:
+            return FidColumn(self.fids.repeat(size))
+        return FidColumn(np.tile(self.fids, size), np.arange(size + 1) * len(self.fids))
+
     def filter_ids(self, kept: Bool) -> FidColumn:
         """Return a multi-valued column with only the IDs that the mask `kept` (bool[m]) selects."""
         if kept.all():

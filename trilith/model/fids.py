@@ -35,6 +35,8 @@ from trilith.model.errors import FeatureError
 from trilith.model.kernels.fids import ALIAS_SLOTS, integers_to_fids, texts_to_fids
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.arrays import I64, U64, Bool
     from trilith.model.columns.arrow import Column
     from trilith.model.columns.missing import MissingStrings
@@ -43,6 +45,8 @@ IDENTITY_BITS = 48
 IDENTITY_MASK = (1 << IDENTITY_BITS) - 1
 SLOTS = 1 << 16
 MISSING_IDENTITY = xxh3_64_intdigest(b"") & IDENTITY_MASK
+# Python hashes this many strings in less time than it takes to pass them to a kernel.
+_FEW_TEXTS = 32
 
 
 def make_fid(slot: int, identity: int | str | None) -> int:
@@ -64,6 +68,15 @@ def value_identity(value: object) -> int | None:
     if not text.isascii() and not text.isprintable():
         return None  # it may have surrogates
     return MISSING_IDENTITY if text in USUAL_MISSING.texts else _to_identity(canonical_text(text))
+
+
+def text_identities(texts: Sequence[str], missing: MissingStrings = USUAL_MISSING) -> I64:
+    """Return the identities (int64[n]) of strings."""
+    if len(texts) <= _FEW_TEXTS and missing == USUAL_MISSING:
+        identities = [*map(value_identity, texts)]
+        if None not in identities:
+            return np.array(identities, np.int64)
+    return column_fids(np.uint64(0), pa.array([*texts], pa.string()), missing).view(np.int64)
 
 
 def slot_prefix(feature: str, slot: int) -> np.uint64:

@@ -34,7 +34,7 @@ class Calls:
     def __init__(self) -> None:
         self.clock, self.threads = ManualClock(), CallThreadPool(1, 1, "pool")
         self.brief = FastCallDispatcher(
-            self.threads, self.clock, lambda method: method == "Predict"
+            self.threads, self.clock, lambda method, _body: method in ("Predict", "Other")
         )
         self._ran_in = SimpleQueue[str]()
 
@@ -45,7 +45,7 @@ class Calls:
             work()
             self._ran_in.put(threading.current_thread().name)
 
-        self.brief.schedule(self.threads.create_call(run), method, size)
+        self.brief.schedule(self.threads.create_call(run), method, bytes(size))
 
     def ran_inline(self, count: int = 1) -> list[bool]:
         """Of the next so many calls, whether this thread answers them."""
@@ -77,7 +77,9 @@ def test_calls_known_to_be_fast_run_inline(calls: Calls) -> None:
     assert calls.ran_inline(2) == [True, True]
 
 
-@pytest.mark.parametrize(("method", "size"), [("Explain", 1), ("Predict", MOST_BYTES + 1)])
+@pytest.mark.parametrize(
+    ("method", "size"), [("Explain", 1), ("Other", 1), ("Predict", MOST_BYTES + 1)]
+)
 def test_potentially_slow_call_runs_in_a_thread(calls: Calls, method: str, size: int) -> None:
     calls.begin(method, size)
     assert calls.ran_inline() == [False]
@@ -141,7 +143,7 @@ def test_server_handles_fast_calls_inline_without_leaking_call_slots() -> None:
         "a.Pool",
         GrpcSettings("127.0.0.1", 0, threads=2, max_calls=8, max_message_bytes=1_000),
         lambda inner: inner.add_generic_rpc_handlers([generic]),
-        never_waits=lambda _method: True,
+        never_waits=lambda _method, _body: True,
     )
     server.start()
     try:

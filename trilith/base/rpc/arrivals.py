@@ -109,7 +109,7 @@ class ReceiveFirstExecutor:
                 self._threads.detach(job)
                 return
             job.work = call.with_request(self.admit(body, was_slow=not job.is_counted))
-            self._brief.schedule(job, method, len(body or b""))
+            self._brief.schedule(job, method, body or b"")
 
         self._unfinished.add(call, job)
         call.receive(on_request_received, _log_start_failure)

@@ -6,7 +6,7 @@ in benchmarks.predict.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -45,25 +45,28 @@ class FastCallDispatcher:
     """A dispatcher that runs each call either in the accepting thread or in a worker thread."""
 
     def __init__(
-        self, threads: CallThreadPool, clock: Clock, never_waits: Callable[[str], bool]
+        self, threads: CallThreadPool, clock: Clock, never_waits: Callable[[str, bytes], bool]
     ) -> None:
-        """Create the dispatcher. `never_waits(method)` returns whether that method can run without blocking."""
+        """Create the dispatcher. `never_waits(method, body)` returns whether a call can run without blocking."""
         self._threads = threads
         self._clock = clock
         self._never_waits = never_waits
-        self._waiting: deque[ScheduledCall] = deque()
-        self._streak = FastCallStreak(clock)
+        self._waiting: deque[tuple[ScheduledCall, FastCallStreak]] = deque()
+        # Each method has its own, so that fast predictions do not vouch for slow recommendations.
+        self._streaks = defaultdict[str, FastCallStreak](partial(FastCallStreak, clock))
 
     def __len__(self) -> int:
         """Return the number of calls queued for the accepting thread. Other threads may call this."""
         return len(self._waiting)
 
-    def schedule(self, job: ScheduledCall, method: str, size_bytes: int) -> None:
+    def schedule(self, job: ScheduledCall, method: str, body: bytes) -> None:
         """Schedule a call whose request has arrived."""
-        if job.work is not None and size_bytes <= MOST_BYTES and self._never_waits(method):
-            job.work, job.is_brief = partial(self._run_timed, job.work), True
-            if self._streak.is_reliably_brief and len(self._waiting) < MOST_WAITING:
-                self._waiting.append(job)
+        if job.work is not None and len(body) <= MOST_BYTES and self._never_waits(method, body):
+            streak = self._streaks[method]
+            job.work = partial(self._run_timed, job.work, streak)
+            job.is_brief = streak.is_reliably_brief
+            if job.is_brief and len(self._waiting) < MOST_WAITING:
+                self._waiting.append((job, streak))
                 return
         self._offload_waiting_calls()
         self._threads.schedule(job)
@@ -71,18 +74,18 @@ class FastCallDispatcher:
     def process_one(self) -> None:
         """Run the oldest queued call in this thread, or pass all queued calls to the worker threads."""
         # Under steady load, the threads would never become idle while they keep getting the calls.
-        if not (self._streak.is_reliably_brief and self._threads.all_calls_brief):
+        if not (self._waiting[0][1].is_reliably_brief and self._threads.all_calls_brief):
             self._offload_waiting_calls()
             return
-        job = self._waiting.popleft()
+        job = self._waiting.popleft()[0]
         job.run()
         self._threads.detach(job)
 
     def _offload_waiting_calls(self) -> None:
         while self._waiting:
-            self._threads.schedule(self._waiting.popleft())
+            self._threads.schedule(self._waiting.popleft()[0])
 
-    def _run_timed(self, work: Callable[[], Any]) -> None:
+    def _run_timed(self, work: Callable[[], Any], streak: FastCallStreak) -> None:
         began_s = self._clock.monotonic_s()
         work()
-        self._streak.record(began_s)
+        streak.record(began_s)

@@ -86,7 +86,7 @@ class GrpcServer:
         register: Callable[[grpc.Server], object],
         *,
         rejected: Rejected | None = None,
-        never_waits: Callable[[str], bool] = lambda _method: False,
+        never_waits: Callable[[str, bytes], bool] = lambda _method, _body: False,
     ) -> None:
         """Create a gRPC server for the fully qualified `service`. Raises SpecError for bad token files.
 

@@ -80,14 +80,14 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         bounds_wait: bool = False,
         tokens: TokenChecker | None = None,
         rejected: Rejected | None = None,
-        never_waits: Callable[[str], bool] = lambda _method: False,
+        never_waits: Callable[[str, bytes], bool] = lambda _method, _body: False,
     ) -> None:
         """Apply authentication and limits to the calls of `service`, except health checks and reflection.
 
         max_streams: The maximum number of concurrent calls per connection.
         bounds_wait: Whether to reject calls that would wait too long in the queue.
         rejected: Called with the method and status of each rejected call.
-        never_waits: Returns whether a method never blocks, so that its calls need no thread of their own.
+        never_waits: Returns whether a call, given its method and request, never blocks and so needs no thread.
         """
         self._prefix = f"/{service}/"
         self._tokens = tokens

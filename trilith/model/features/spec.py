@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.batch import FidColumn
 from trilith.model.columns.computed import SUBJECT, add_computed_columns
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.errors import FeatureError
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from trilith.base.arrays import F32, I64, U64
+    from trilith.model.batch import FidColumn
     from trilith.model.columns.computed import ComputedColumn
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import Rejection
@@ -340,7 +340,7 @@ class FeatureSpec:
             if shared_rows is not None and _reads_only_columns(shared_rows, feature):
                 found = feature.extract(shared_rows, done)
                 budget.count_ids(feature.name, len(found.fids) * size)
-                done[feature.name] = _repeat_column(found, size)
+                done[feature.name] = found.repeat(size)
             elif feature.member_names:
                 budget.count_ids(
                     feature.name, max(len(done[name].fids) for name in feature.member_names)
@@ -435,10 +435,3 @@ def describe_features(spec: FeatureSpec) -> Features:
 
 def _reads_only_columns(once: InputRows, feature: Feature) -> bool:
     return bool(feature.columns) and all(name in once for name in feature.columns)
-
-
-def _repeat_column(column: FidColumn, size: int) -> FidColumn:
-    if column.offsets is None:
-        return FidColumn(np.repeat(column.fids, size))
-    offsets = np.arange(size + 1, dtype=np.int64) * len(column.fids)
-    return FidColumn(np.tile(column.fids, size), offsets)
