@@ -43,7 +43,6 @@ class Query:
     synthetic: True for a synthetic warm-up query, whose invalid values are not rejected.
     histories: The items that the context brings for a history feature, by its name, latest first.
     session, guest: As in a Recommend request, for a model with a history feature.
-    is_ordered: Whether the candidates are shown in their own order, rather than in that of their scores.
     """
 
     candidates: pa.RecordBatch
@@ -54,7 +53,6 @@ class Query:
     histories: Mapping[str, Sequence[str]] = field(default_factory=dict)
     session: tuple[str, ...] = ()
     guest: str = ""
-    is_ordered: bool = False
 
     @property
     def size(self) -> int:

@@ -26,11 +26,11 @@ from trilith.serving.predict.given_histories import (
     query_history_items,
     user_history_features,
 )
+from trilith.serving.recommend.context_features import ContextReader
 from trilith.serving.recommend.factors import Factoriser, extract_item_attributes
 from trilith.serving.recommend.filters import filter_mask, filter_values
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
-from trilith.serving.recommend.request_rules import check_context, query_for_items
 from trilith.serving.recommend.shortlist import Retriever, Shortlist
 from trilith.serving.recommend.similarity import (
     POPULAR,
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
     from trilith.model.recommender.retrieval_logs import SamplingShares
     from trilith.serving.config import RecommendSettings
     from trilith.serving.exploration.policies import Policy
+    from trilith.serving.predict.context import Context
     from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.predict.query import Query
     from trilith.serving.prediction import Prediction
     from trilith.serving.recommend.filters import AttributeFilter
     from trilith.serving.recommend.shortlist import Search
@@ -80,6 +80,7 @@ class EmbeddingRetriever(Retriever):
         self._predictor, self._max_items = predictor, most
         self._spec = spec = predictor.spec
         self._shortlist_size = shortlist_size(settings, spec)
+        self._reader = ContextReader(predictor)
         self._factoriser = Factoriser(predictor)
         self.keeper = CatalogKeeper(predictor, settings.exact_up_to)
         [self._item] = (
@@ -101,7 +102,7 @@ class EmbeddingRetriever(Retriever):
 
     def shortlists(self, search: Search) -> Iterator[Shortlist]:
         request, context = search.request, search.context
-        check_context(request, self._spec)
+        self._reader.check(context)
         excluded = search.excluded.astype(np.uint64) | self._prefix
         if request.similar_to:
             given = self._names_to_fids(request.similar_to)
@@ -116,8 +117,8 @@ class EmbeddingRetriever(Retriever):
                 f"this model stores no history that guest could refer to; add a feature of kind history "
                 f"with of: {self._item.name} to its job file, or omit guest"
             )
-        context = replace(context, session=tuple(request.session), guest=request.guest)
-        batch = self._predictor.build_batch(context)
+        context = context._replace(session=tuple(request.session), guest=request.guest)
+        batch = self._predictor.build_batch(context.to_query())
         history, rules = self._user_history(context, batch), self._spec.selection
         if not (request.include_had or (rules and rules.repeats)):
             excluded = np.append(excluded, history)
@@ -132,7 +133,7 @@ class EmbeddingRetriever(Retriever):
         find = partial(self.keeper.search, user_vector, only=search.only)
         return self._iter_shortlists(search, context, find, explain_items, excluded)
 
-    def _user_history(self, context: Query, batch: Batch) -> U64:
+    def _user_history(self, context: Context, batch: Batch) -> U64:
         """Return all items that a query's user has had, including those that did not fit into its `batch`."""
         spec, found = self._spec, [self._names_to_fids(context.session)]
         own = [feature for feature in spec.fid_features if feature.target == self._item.name]
@@ -143,13 +144,13 @@ class EmbeddingRetriever(Retriever):
         ]
         batches = [batch]
         if context.session or context.guest or context.histories:
-            stored = replace(context, session=(), guest="", histories={})
-            batches.append(self._predictor.build_batch(stored))
+            stored = context._replace(session=(), guest="", histories={})
+            batches.append(self._predictor.build_batch(stored.to_query()))
         if context.guest:
             user = user_history_features(spec)[0].by
             columns = {**batch.columns, user: FidColumn(guest_user_fids(spec, context.guest))}
             alone = replace(batch, columns=columns)
-            guest = replace(stored, guest=context.guest)
+            guest = stored._replace(guest=context.guest)
             batches.append(add_query_histories(spec, alone, guest, self._predictor.pull))
         found += [batch.columns[feature.name].fids for batch in batches for feature in own]
         if self._user_items is not None:
@@ -188,7 +189,7 @@ class EmbeddingRetriever(Retriever):
     def _iter_shortlists(
         self,
         search: Search,
-        context: Query,
+        context: Context,
         find: Finder,
         reasons: Callable[[U64], list[str]],
         excluded: U64,
@@ -209,7 +210,7 @@ class EmbeddingRetriever(Retriever):
             if len(more := np.setdiff1d(np.append(kept, new), np.append(fids, excluded))):
                 added, whole = decode_names(more, partial(read_rows, self._predictor.weights))
                 fids, names = np.append(fids, more[whole]), [*names, *compress(added, whole)]
-            query = query_for_items(context, self._item.columns[0], names) if names else context
+            query = context.with_items(self._item.columns[0], names)
             listed = _Shortlist(
                 self._predictor, fids, names, query, reasons, len(self.keeper.catalog)
             )
@@ -259,13 +260,13 @@ class _Shortlist(Shortlist):
         predictor: Predictor,
         fids: U64,
         names: list[str],
-        query: Query,
+        query: Context,
         reasons: Callable[[U64], list[str]],
         among: int,
     ) -> None:
         self._predictor, self.fids, self._names, self._query = predictor, fids, names, query
         self._reasons, self._among = reasons, among
-        self._batch = predictor.build_batch(query)
+        self._batch = predictor.build_batch(query.to_query())
 
     def attributes(self) -> Mapping[str, F64]:
         return extract_item_attributes(self._predictor, self._batch)
@@ -327,8 +328,8 @@ class _Shortlist(Shortlist):
         query, batch, found, rows = self._query, self._batch, self._found, best
         if self._predictor.depends_on_slate and not self._is_chosen and 0 < len(best) < batch.size:
             # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
-            query = replace(query, candidates=query.candidates.take(best))
-            found = self._predict_items(batch := self._predictor.build_batch(query))
+            query = query.with_items(query.item, [self._names[at] for at in best])
+            found = self._predict_items(batch := self._predictor.build_batch(query.to_query()))
             rows = self._order_by_score(found, np.arange(len(best)))
             best = best[rows]
         found = replace(
@@ -340,7 +341,7 @@ class _Shortlist(Shortlist):
         )
         return TopItems(
             [self._names[at] for at in best.tolist()],
-            replace(query, candidates=query.candidates.take(rows), is_ordered=True),
+            query.with_items(query.item, [self._names[at] for at in best]),
             self._predictor.with_served_features(found, select_rows(batch, rows)),
             self._among,
             self._reasons(self.fids[best]),

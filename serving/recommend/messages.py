@@ -22,7 +22,7 @@ from trilith.serving.requests import row_wise_request
 
 if TYPE_CHECKING:
     from trilith.serving.exploration.policies import Explore
-    from trilith.serving.predict.query import Query
+    from trilith.serving.predict.context import Context
     from trilith.serving.requests import FeatureValue
 
 
@@ -82,7 +82,7 @@ class TopItems(NamedTuple):
     """The top items, best first, with their features, predictions and reasons. `among` is the catalog size."""
 
     items: list[str]
-    query: Query
+    query: Context
     prediction: Prediction
     among: int
     reasons: list[str]

@@ -29,8 +29,8 @@ from trilith.serving.recommend.sourced import SourcedRetriever
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
+    from trilith.serving.predict.context import Context
     from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.predict.query import Query
     from trilith.serving.recommend.messages import TopItems
     from trilith.serving.recommend.selection import SelectedItems
     from trilith.serving.recommend.shortlist import Retriever, Shortlist
@@ -99,7 +99,7 @@ class Recommender:
         """Call each kernel once, so that no request waits for compilation."""
         self.retriever.warm_up()
 
-    def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
+    def recommend(self, request: pb.RecommendRequest, context: Context) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
         earlier = decode_page_token(request.page, self._max_items)
         search, limits = (
@@ -147,7 +147,7 @@ class Recommender:
             is_wanted = np.isin(fids_to_values(shortlist.fids[shortlist.allowed]), search.only)
             shortlist.allowed = shortlist.allowed[is_wanted]
 
-    def _build_search(self, request: pb.RecommendRequest, context: Query) -> Search:
+    def _build_search(self, request: pb.RecommendRequest, context: Context) -> Search:
         k = request.k or request.explore.places or min(DEFAULT_K, self._max_items)
         filters = parse_filters(request.where, self._spec) + self.items.availability_filters
         on_item = [condition for condition in filters if condition.feature == self._item.name]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.model.recommender.exposure import Outcomes
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.exploration.policies import Explore, Policy, SlateRequest
-    from trilith.serving.predict.query import Query
+    from trilith.serving.predict.context import Context
     from trilith.serving.recommend.filters import AttributeFilter
     from trilith.serving.recommend.keeper import CatalogKeeper
     from trilith.serving.recommend.messages import TopItems
@@ -40,7 +40,7 @@ class Search:
     """
 
     request: pb.RecommendRequest
-    context: Query
+    context: Context
     k: int
     filters: list[AttributeFilter]
     excluded: I64

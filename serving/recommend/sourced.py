@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pyarrow as pa
 
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
@@ -33,12 +32,12 @@ from trilith.serving.exploration.policies import Optimistic
 from trilith.serving.predict.given_histories import user_history_features
 from trilith.serving.predict.predictor import non_finite_error
 from trilith.serving.prediction import Prediction
+from trilith.serving.recommend.context_features import ContextReader
 from trilith.serving.recommend.factors import filterable_features
 from trilith.serving.recommend.filters import filter_values
 from trilith.serving.recommend.keeper import read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.payoff import ExplorationPayoff
-from trilith.serving.recommend.request_rules import check_context, query_for_items
 from trilith.serving.recommend.shortlist import DEFAULT_K, Retriever, Shortlist
 from trilith.serving.recommend.sourced_filters import FilteredItems
 
@@ -55,8 +54,8 @@ if TYPE_CHECKING:
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.config import RecommendSettings
     from trilith.serving.exploration.policies import Explore, Policy
+    from trilith.serving.predict.context import Context
     from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.predict.query import Query
     from trilith.serving.recommend.feed_value import FeedValue
     from trilith.serving.recommend.shortlist import Search
     from trilith.serving.replica.weights import ModelWeights
@@ -103,7 +102,7 @@ class SourcedRetriever(Retriever):
         features = {feature.name: feature for feature in predictor.spec.fid_features}
         self._user, self._item = features[model.options.user], features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
-        self._schema = pa.schema([(self._item.columns[0], pa.string())])
+        self._reader = ContextReader(predictor)
         self._lock = threading.Lock()
         self._payoff = ExplorationPayoff(model.retrieval, predictor.pull)
         vectors = next(
@@ -155,7 +154,7 @@ class SourcedRetriever(Retriever):
         now_us, newest_us = context.event_ts_us, weights.version.newest_event_ts_us
         if not request.HasField("event_ts_us") and now_us > newest_us + _PAST_US:
             now_us = newest_us
-        batch = self._predictor.build_batch(context)
+        batch = self._reader.enrich(context, self._reader.extract(context))
         users = self._user_fids(batch, request.guest)
         similar_to, session = map(self._names_to_item_ids, (request.similar_to, request.session))
         if len(similar_to):
@@ -163,7 +162,7 @@ class SourcedRetriever(Retriever):
         else:
             requests = self._build_requests(users, session, now_us / _US, weights.version)
         if retrieval.clicks is not None:
-            check_context(request, self._predictor.spec)
+            self._reader.check(context)
             contexts = context_fids(retrieval.state, batch)
             requests = retrieval.with_feed_inputs(
                 requests, contexts, self._predictor.pull, search.seed, users[1:]
@@ -171,14 +170,15 @@ class SourcedRetriever(Retriever):
             search.payoff = self._payoff.read(requests)
             context = self._add_guest_to_context(context, batch, request.guest)
         if self._scorer is not None and user_history_features(self._predictor.spec):
-            context = replace(context, session=tuple(request.session))
+            context = context._replace(session=tuple(request.session))
         had = session[:0]
         if not (request.include_had or retrieval.state.repeats or len(similar_to)):
             # A session may be longer than a history, and retrieval checks only the first ID's seen items.
             had = np.concatenate([session, self._read_guest_items(users[1:])])
         excluded = np.concatenate([search.excluded, similar_to, had])[None]
         served = _RequestContext(
-            *(self._predictor, retrieval, self._filtered, weights, context, self._schema),
+            *(self._predictor, retrieval, self._filtered, weights, context, self._reader),
+            item_column=self._item.columns[0],
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             is_similar=bool(len(similar_to)),
             item_count=self._count_items(),
@@ -235,13 +235,11 @@ class SourcedRetriever(Retriever):
             )
             extra = self._filtered.scan(scanned, search.filters + search.unwanted)
 
-    def _add_guest_to_context(self, context: Query, batch: Batch, guest: str) -> Query:
+    def _add_guest_to_context(self, context: Context, batch: Batch, guest: str) -> Context:
         """Put a request's `guest` into its context, so that the impressions count for that ID."""
         if not (guest and is_anonymous(batch.columns[self._guest.name].fids)[0]):
             return context
-        column, row = self._guest.columns[0], context.context
-        at = row.schema.get_field_index(column)
-        return replace(context, context=row.set_column(at, column, pa.array([guest])))
+        return context.with_value(self._guest.columns[0], guest)
 
     def _user_fids(self, batch: Batch, guest: str) -> U64:
         """Return the distinct feature IDs of a request's user and guests, in that order, without placeholders."""
@@ -280,14 +278,15 @@ class SourcedRetriever(Retriever):
 
 @dataclass(slots=True)
 class _RequestContext:
-    """What all shortlists of one request share. `schema` has the column of the items."""
+    """What all shortlists of one request share."""
 
     predictor: Predictor
     retrieval: Retrieval
     filtered: FilteredItems
     weights: ModelWeights
-    context: Query
-    schema: pa.Schema
+    context: Context
+    reader: ContextReader
+    item_column: str
     staleness_s: float
     is_similar: bool
     item_count: int
@@ -341,16 +340,18 @@ class _SourcedShortlist(Shortlist):
             return
         bounds = self.scores + np.asarray(search.policy_deviations(self))
         best = self.allowed[np.argsort(-bounds[self.allowed], kind="stable")[: served.rescored]]
-        _, logits = self._run_scorer(served.scorer, self._item_names(self.fids[best])[0])
+        _, logits = self._run_scorer(served.scorer, self.fids[best])
         # Trials and caps may still need the other candidates, which must not gain from having no logits.
         self._inputs[:, clicks.scorer_inputs] = logits[:, 0].min(), *logits[:, 1:].mean(axis=0)
         self._inputs[best, clicks.scorer_inputs] = logits
         self._score(clicks, self._inputs)
 
-    def _run_scorer(self, scorer: Predictor, names: list[str]) -> tuple[Batch, F32]:
+    def _run_scorer(self, scorer: Predictor, fids: U64) -> tuple[Batch, F32]:
         """Return the features of some items, and their logits as float32[n, labels]."""
         served = self._retriever
-        batch = scorer.build_batch(query_for_items(served.context, served.schema.names[0], names))
+        batch = served.reader.item_batch(
+            served.context, served.reader.extract(served.context), fids
+        )
         logits = scorer.logits(batch).reshape(batch.size, -1)
         if not np.isfinite(logits).all():
             raise non_finite_error(served.weights.version)
@@ -397,7 +398,7 @@ class _SourcedShortlist(Shortlist):
             inputs = clicks.with_positions(self._inputs[best], np.arange(len(best)))
             if served.scorer is not None and len(best):
                 batch, inputs[:, clicks.scorer_inputs] = self._run_scorer(
-                    served.scorer, self._chosen
+                    served.scorer, self.fids[best]
                 )
             probabilities = clicks.probabilities(served.weights.dense[CLICKS], inputs)
             deviations = self._click_deviations[best].astype(np.float32)
@@ -413,11 +414,8 @@ class _SourcedShortlist(Shortlist):
         )
         if batch is not None:
             prediction = served.predictor.with_served_features(prediction, batch)
-        shown = pa.RecordBatch.from_arrays(
-            [pa.array(self._chosen, pa.string())], schema=served.schema
-        )
         among = max(served.item_count, len(best))
-        query = replace(served.context, candidates=shown, is_ordered=True)
+        query = served.context.with_items(served.item_column, self._chosen)
         return TopItems(self._chosen, query, prediction, among, self._reasons, logged=logged)
 
     def _order_by_similarity(self) -> I64:

@@ -370,13 +370,10 @@ def _impression_batch(
     else:
         # Sort by request, then by descending score. Ties go to the earlier candidate.
         requests = np.repeat(np.arange(len(responded)), sizes)
-        is_ordered = [
-            isinstance(response.query, Context)
-            or (isinstance(response.query, Query) and response.query.is_ordered)
-            for response in responded
-        ]
-        ranking = np.concatenate([response.prediction.ranking_scores for response in responded])
-        order = np.lexsort((np.where(np.array(is_ordered)[requests], 0, -ranking), requests))
+        order = np.arange(len(requests))
+        if not isinstance(responded[0].query, Context):  # whose items are in display order
+            ranking = np.concatenate([response.prediction.ranking_scores for response in responded])
+            order = np.lexsort((-ranking, requests))
         ranks = np.arange(len(order)) - firsts[requests]
         if settings.top is not None:
             order, ranks = order[ranks < settings.top], ranks[ranks < settings.top]

@@ -37,8 +37,10 @@ from trilith.job.planner import resolve_plan
 from trilith.serving.client import PredictClient
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import RequestRefusedError
+from trilith.serving.predict.query import QueryRules
 from trilith.serving.recommend.messages import build_recommend_request
 from trilith.serving.recommend.recommender import Recommender
+from trilith.serving.recommend.request_rules import parse_context_query
 from trilith.tools.load.synthetic import SyntheticRequests
 
 pytestmark = pytest.mark.system
@@ -64,7 +66,10 @@ def make_recommender(job, **settings):
     def recommend(user, k, where=None):
         request = build_recommend_request({"user": user}, k, where or {}, None)
         request.include_had = True
-        return recommender.recommend(request, query(predictor, {"user": user}, [{}])).items
+        context = parse_context_query(
+            request, QueryRules(predictor.fields, 1_000), SystemClock().now_us()
+        )
+        return recommender.recommend(request, context).items
 
     return predictor, recommender.keeper, recommend
 
