@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _WIDTHS = {"@names": 16, "@names-2": 64, "@names-3": 320, "@names-4": 2_368}
 _FIRST, *_CONTINUATIONS = _WIDTHS
 # A float32 holds three bytes exactly, as an integer.
-_FLOAT_BYTES = 3
+_FLOAT_BYTES, _LAST_BYTE = 3, 1 << 16
 # UTF-8 has neither byte. One ends each name that fills the first table, and the other stands for NUL, which pads rows.
 _END, _NUL = b"\xff", b"\xfe"
 _RESTORE_NUL = bytes.maketrans(_NUL, b"\0")
@@ -75,12 +75,11 @@ def encode_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U
 
 def untruncated_name_mask(fids: U64, read: ReadRows) -> Bool:
     """Return a mask of the feature IDs whose original string is stored without truncation."""
-    whole = np.zeros(len(fids), np.bool_)
-    for table, places, raw in _iter_name_chunks(fids, read):
-        if table == _FIRST:
-            whole = (raw[:, 0] != 0) & (raw[:, -1] == 0)
-        else:
-            whole[places] = (raw == _END[0]).any(axis=1)
+    rows = read(_FIRST, fids)
+    whole: Bool = rows[:, 0] != 0
+    if len(long := (rows[:, -1] >= _LAST_BYTE).nonzero()[0]):
+        for _, places, raw in _iter_name_chunks(fids[long], read):
+            whole[long[places]] = (raw == _END[0]).any(axis=1)
     return whole
 
 

@@ -51,7 +51,7 @@ from trilith.serving.prediction import ExplainedPrediction, Prediction, ServedFe
 from trilith.serving.replica.evidence import is_evidence_table
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Container, Iterator, Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64
     from trilith.base.clock import Clock
@@ -65,6 +65,8 @@ if TYPE_CHECKING:
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.weights import ModelWeights, WeightSource
+
+    FieldOrder = tuple[I64, int]
 
 
 # A matrix size that fills OpenBLAS's packing buffers. 400 would be enough.
@@ -232,20 +234,58 @@ class Predictor:
             else found
         )
 
-    def predict_batch(self, batch: Batch, wanted: SlateRequest | None = None) -> Prediction:
-        """Score each example of a batch whose features are already extracted. See predict()."""
-        with self._borrow_pipeline() as (model, lookups):
-            inputs, weights = self.inputs(batch, lookups)
-            return self._build_prediction(model, model.forward(inputs), inputs, weights, wanted)
+    def predict_batch(
+        self, batch: Batch, wanted: SlateRequest | None = None, *, fields: FieldOrder | None = None
+    ) -> Prediction:
+        """Score each example of a batch whose features are already extracted. See predict().
 
-    def predict_with_uncertainty(self, batch: Batch) -> tuple[Prediction, F32, Uncertainty | None]:
+        fields: If the examples are candidates for one context, the result of order_fields().
+        """
+        with self._borrow_pipeline() as (model, lookups):
+            return self._build_prediction(
+                model, *self._forward(model, lookups, batch, fields), wanted
+            )
+
+    def predict_with_uncertainty(
+        self, batch: Batch, fields: FieldOrder | None = None
+    ) -> tuple[Prediction, F32, Uncertainty | None]:
         """Return a batch's prediction with its log odds and their uncertainty, for choose_slate()."""
         with self._borrow_pipeline() as (model, lookups):
-            inputs, weights = self.inputs(batch, lookups)
-            logits = model.forward(inputs)
+            logits, inputs, weights = self._forward(model, lookups, batch, fields)
             found = self._build_prediction(model, logits, inputs, weights)
             logits = _log_odds(model.loss, logits.copy(), found.probabilities)
             return found, logits, self._compute_uncertainty(model, inputs, weights)
+
+    def order_fields(self, shared: Container[str]) -> FieldOrder | None:
+        """Return `order` and `shared` of Candidates that share some features, or None if the model needs batches."""
+        fields = self.spec.layout.fields
+        # In a training process, the kernels for candidates would only add to the compile time.
+        if (
+            self.weights is not self.replica
+            or len(self.spec.tables) != 1
+            or any(field.pooling for field in fields)
+        ):
+            return None
+        with self._borrow_pipeline() as (model, _):
+            if not hasattr(model.core, "forward_candidates"):
+                return None
+        varies = [field.name not in shared for field in fields]
+        return np.argsort(varies, kind="stable"), varies.count(False)
+
+    def _forward(
+        self, model: Pipeline, lookups: LookupBuilder, batch: Batch, fields: FieldOrder | None
+    ) -> tuple[F32, Inputs | Candidates, ModelWeights]:
+        if fields is None:
+            inputs, weights = self.inputs(batch, lookups)
+            return model.forward(inputs), inputs, weights
+        layout, (order, shared) = self.spec.layout, fields
+        columns = [batch.columns[layout.fields[at].name].fids for at in order.tolist()]
+        columns[:shared] = [column[:1] for column in columns[:shared]]
+        fids, places = lookups.unique(np.concatenate(columns))
+        weights = self.weights.read({self._table: fids})
+        given = places, fids, weights.rows[self._table], batch.dense, weights.dense
+        candidates = Candidates(layout, batch.size, order, shared, *given)
+        return model.forward_candidates(candidates), candidates, weights
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
         """Fill in a batch's count, history and attribute features, and then score each example."""

@@ -53,6 +53,12 @@ class ContextReader:
             or any(self._column in f.columns for f in spec.features if f is not item)
             or any(self._column in (column.name, *column.of) for column in spec.computed)
         )
+        shared = set() if self._needs_names else {f.name for f in spec.fid_features} - {item.name}
+        for feature in spec.in_dependency_order:
+            if not shared.issuperset((feature.attribute_of or feature.name, *feature.member_names)):
+                shared.discard(feature.name)
+        # The ID features that are the same for all items of a request.
+        self.shared_features = frozenset(shared)
         varying = {feature.name for feature in spec.input_features} - spec.held.keys()
         self._features = [f for f in (*spec.in_dependency_order, *spec.dense) if f.name in varying]
         self._counted = frozenset(spec.counted_feature_names)
@@ -83,8 +89,10 @@ class ContextReader:
         return self._add_stored_features(context, given) if self._has_stored_context else given
 
     def item_batch(self, context: Context, given: Batch, fids: U64) -> Batch:
-        """Return an example for each of one or more items. `given` is from extract(). Raises BadRequestError."""
+        """Return an example for each item, or else for the context. `given` is from extract(). Raises like it."""
         size, predictor = len(fids), self._predictor
+        if not size:
+            return self._add_stored_features(context, given)
         if self._needs_names or _exceeds_id_limit(context, given, size):
             names, _ = decode_names(fids, partial(read_rows, predictor.weights))
             return predictor.build_batch(context.with_items(self._column, names).to_query())

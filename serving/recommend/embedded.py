@@ -5,19 +5,19 @@ from __future__ import annotations
 import threading
 from dataclasses import replace
 from functools import partial
-from itertools import compress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.assembly.assemble import select_rows
+from trilith.base.jit.decorators import BRIEF
 from trilith.model.batch import FidColumn
 from trilith.model.features.history import History
-from trilith.model.fids import slot_prefix
+from trilith.model.features.lookup import LookupBuilder
+from trilith.model.fids import slot_prefix, text_identities
 from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes, item_arrival_count
 from trilith.model.recommender.retrieval_logs import UserItemLog
 from trilith.model.stages.platt import log_odds
-from trilith.ps.state.names import decode_names
+from trilith.ps.state.names import decode_names, untruncated_name_mask
 from trilith.serving.errors import BadRequestError
 from trilith.serving.exploration.policies import BEST_FIRST
 from trilith.serving.predict.given_histories import (
@@ -26,9 +26,10 @@ from trilith.serving.predict.given_histories import (
     query_history_items,
     user_history_features,
 )
+from trilith.serving.prediction import Prediction, ServedFeatures
 from trilith.serving.recommend.context_features import ContextReader
-from trilith.serving.recommend.factors import Factoriser, extract_item_attributes
-from trilith.serving.recommend.filters import filter_mask, filter_values
+from trilith.serving.recommend.factors import Factoriser, build_item_batch, extract_item_attributes
+from trilith.serving.recommend.filters import filter_mask
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.shortlist import Retriever, Shortlist
@@ -44,15 +45,14 @@ from trilith.serving.recommend.similarity import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F32, F64, I64, U64, Bool
+    from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
     from trilith.model.recommender.retrieval_logs import SamplingShares
     from trilith.serving.config import RecommendSettings
     from trilith.serving.exploration.policies import Policy
     from trilith.serving.predict.context import Context
-    from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.prediction import Prediction
+    from trilith.serving.predict.predictor import FieldOrder, Predictor
     from trilith.serving.recommend.filters import AttributeFilter
     from trilith.serving.recommend.shortlist import Search
 
@@ -87,6 +87,10 @@ class EmbeddingRetriever(Retriever):
             feature for feature in spec.fid_features if feature.name == spec.recommended
         )
         self._prefix = slot_prefix(self._item.name, self._item.slot)
+        self._histories = [f for f in spec.fid_features if f.target == self._item.name]
+        self._fields = predictor.order_fields(self._reader.shared_features)
+        self._read_rows = partial(read_rows, predictor.weights)
+        self._lookups = LookupBuilder({})
         self._lock = threading.Lock()
         self._user_items, self._exposure = UserItemLog.from_spec(spec), Exposure.from_spec(spec)
 
@@ -99,29 +103,39 @@ class EmbeddingRetriever(Retriever):
     def warm_up(self) -> None:
         with self._lock:
             warm_up_catalog(self._factoriser, self._spec)
+        nothing = np.empty(0, np.uint64)
+        self._distinct_items(nothing, nothing)
+        # Small and large shortlists use different kernels.
+        for size in (1, BRIEF + 1) if self._fields else ():
+            fids = np.full(size, self._prefix)
+            batch = build_item_batch(self._predictor, fids, self._spec.neutral_inputs)
+            self._predictor.predict_with_uncertainty(batch, self._fields)
 
     def shortlists(self, search: Search) -> Iterator[Shortlist]:
         request, context = search.request, search.context
         self._reader.check(context)
         excluded = search.excluded.astype(np.uint64) | self._prefix
+        given = self._reader.extract(context)
         if request.similar_to:
-            given = self._names_to_fids(request.similar_to)
+            items = self._names_to_fids(request.similar_to)
+            finders = self._similarity_search(items, search.only)
             return self._iter_shortlists(
-                search,
-                context,
-                *self._similarity_search(given, search.only),
-                np.append(excluded, given),
+                search, context, given, *finders, np.append(excluded, items)
             )
         if request.guest and not user_history_features(self._spec):
             raise BadRequestError(
                 f"this model stores no history that guest could refer to; add a feature of kind history "
                 f"with of: {self._item.name} to its job file, or omit guest"
             )
-        context = context._replace(session=tuple(request.session), guest=request.guest)
-        batch = self._predictor.build_batch(context.to_query())
+        batch = self._reader.enrich(
+            context._replace(histories={}) if context.histories else context, given
+        )
+        if request.session or request.guest:
+            context = context._replace(session=tuple(request.session), guest=request.guest)
         history, rules = self._user_history(context, batch), self._spec.selection
-        if not (request.include_had or (rules and rules.repeats)):
+        if len(history) and not (request.include_had or (rules and rules.repeats)):
             excluded = np.append(excluded, history)
+        batch = add_query_histories(self._spec, batch, context, self._predictor.pull)
         with self._lock:
             user_vector = self._factoriser.user_vector(batch)
 
@@ -131,33 +145,24 @@ class EmbeddingRetriever(Retriever):
             )
 
         find = partial(self.keeper.search, user_vector, only=search.only)
-        return self._iter_shortlists(search, context, find, explain_items, excluded)
+        return self._iter_shortlists(search, context, given, find, explain_items, excluded)
 
-    def _user_history(self, context: Context, batch: Batch) -> U64:
-        """Return all items that a query's user has had, including those that did not fit into its `batch`."""
-        spec, found = self._spec, [self._names_to_fids(context.session)]
-        own = [feature for feature in spec.fid_features if feature.target == self._item.name]
-        found += [
-            query_history_items(spec, feature, context)
-            for feature in own
-            if isinstance(feature, History)
+    def _user_history(self, context: Context, stored: Batch) -> U64:
+        """Return all items that a user has had: in the request, as a guest, or in the histories of `stored`."""
+        spec, pull, batches = self._spec, self._predictor.pull, [stored]
+        items = [self._names_to_fids(context.session)] if context.session else []
+        items += [
+            query_history_items(spec, f, context) for f in self._histories if isinstance(f, History)
         ]
-        batches = [batch]
-        if context.session or context.guest or context.histories:
-            stored = context._replace(session=(), guest="", histories={})
-            batches.append(self._predictor.build_batch(stored.to_query()))
         if context.guest:
             user = user_history_features(spec)[0].by
-            columns = {**batch.columns, user: FidColumn(guest_user_fids(spec, context.guest))}
-            alone = replace(batch, columns=columns)
-            guest = stored._replace(guest=context.guest)
-            batches.append(add_query_histories(spec, alone, guest, self._predictor.pull))
-        found += [batch.columns[feature.name].fids for batch in batches for feature in own]
+            columns = {**stored.columns, user: FidColumn(guest_user_fids(spec, context.guest))}
+            guest = context._replace(session=(), histories={})
+            batches.append(add_query_histories(spec, replace(stored, columns=columns), guest, pull))
+        items += [batch.columns[f.name].fids for batch in batches for f in self._histories]
         if self._user_items is not None:
-            found += [
-                self._user_items.user_items(batch, 0, self._predictor.pull) for batch in batches
-            ]
-        return np.unique(np.concatenate(found))
+            items += [self._user_items.user_items(batch, 0, pull) for batch in batches]
+        return np.unique(np.concatenate(items)) if items else np.empty(0, np.uint64)
 
     def _similarity_search(
         self, given: U64, only: I64 | None
@@ -190,6 +195,7 @@ class EmbeddingRetriever(Retriever):
         self,
         search: Search,
         context: Context,
+        given: Batch,
         find: Finder,
         reasons: Callable[[U64], list[str]],
         excluded: U64,
@@ -203,23 +209,30 @@ class EmbeddingRetriever(Retriever):
             count = item_arrival_count(pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES])
             arrivals = exposure.sample_new_items(search.seed, count, pull)
             new = arrivals[arrivals >= 0].astype(np.uint64) | self._prefix
+        request = _Request(
+            build_batch=partial(self._reader.item_batch, context, given),
+            with_items=partial(context.with_items, self._item.columns[0]),
+            reasons=reasons,
+            fields=self._fields,
+            among=len(self.keeper.catalog),
+        )
         while True:
             kept, filters = search.kept, search.filters + search.unwanted
-            fids, names = self._top_items_with_names(find, filters, wanted, excluded)
+            fids = self._top_items(find, filters, wanted, excluded)
             searched = len(fids)
-            if len(more := np.setdiff1d(np.append(kept, new), np.append(fids, excluded))):
-                added, whole = decode_names(more, partial(read_rows, self._predictor.weights))
-                fids, names = np.append(fids, more[whole]), [*names, *compress(added, whole)]
-            query = context.with_items(self._item.columns[0], names)
-            listed = _Shortlist(
-                self._predictor, fids, names, query, reasons, len(self.keeper.catalog)
-            )
-            # Recheck the filters, since the catalog may lag behind the replica.
-            attributes = listed.attributes() if search.filters and names else {}
-            eligible = filter_mask(
-                search.filters if names else (), attributes, np.ones(len(names), np.bool_)
-            )
-            listed.rank(self._factoriser.shares, search, eligible, exposure, is_ranked=is_ranked)
+            if len(kept) or len(new):
+                more = self._distinct_items(
+                    np.sort(np.append(kept, new)), np.append(fids, excluded)
+                )
+                fids = np.append(fids, more)
+            listed = _Shortlist(self._predictor, request, fids)
+            if search.filters and len(fids):
+                # Recheck the filters, since the catalog may lag behind the replica.
+                every = np.ones(len(fids), np.bool_)
+                listed.allowed = filter_mask(search.filters, listed.attributes(), every).nonzero()[
+                    0
+                ]
+            listed.rank(self._factoriser.shares, search, exposure, is_ranked=is_ranked)
             yield listed
             failed = np.setdiff1d(fids[:searched], fids[listed.allowed])
             if (
@@ -229,44 +242,51 @@ class EmbeddingRetriever(Retriever):
                 return
             excluded = np.append(excluded, failed)
 
-    def _top_items_with_names(
+    def _top_items(
         self, find: Finder, filters: Sequence[AttributeFilter], wanted: int, excluded: U64
-    ) -> tuple[U64, list[str]]:
-        """Return the IDs and names of the top items of a search that the replica still has."""
+    ) -> U64:
+        """Return the top items of a search that the replica still has."""
         requested = wanted + wanted // 8 + len(excluded)
         while True:
-            found = find(requested, filters)
             # An item that was removed and re-added during the search can appear twice.
-            fids = found[np.sort(np.unique(found, return_index=True)[1])]
-            fids = fids[~np.isin(fids, excluded)]
-            names, whole = decode_names(fids, partial(read_rows, self._predictor.weights))
-            indices = np.flatnonzero(whole)[:wanted]
-            if len(indices) == wanted or len(found) < requested:
-                return fids[indices], [names[at] for at in indices.tolist()]
+            found = find(requested, filters)
+            fids = self._distinct_items(found, excluded)
+            if len(fids) >= wanted or len(found) < requested:
+                return fids[:wanted]
             requested *= 4
 
+    def _distinct_items(self, fids: U64, excluded: U64) -> U64:
+        """Return the items in their order, without repeats, excluded items and those that have no name."""
+        with self._lock:
+            fids, places = self._lookups.unique(np.concatenate([excluded, fids]))
+        if len(excluded):
+            fids = fids[places[: len(excluded)].max() + 1 :]
+        return fids[untruncated_name_mask(fids, self._read_rows)]
+
     def _names_to_fids(self, names: Sequence[str]) -> U64:
-        return filter_values(self._item, names, self._spec).astype(np.uint64) | self._prefix
+        return text_identities(names, self._spec.missing).view(np.uint64) | self._prefix
 
     def _item_names(self, fids: U64) -> list[str]:
-        return decode_names(fids, partial(read_rows, self._predictor.weights))[0]
+        return decode_names(fids, self._read_rows)[0]
+
+
+class _Request(NamedTuple):
+    """The functions and values that all shortlists of a request share."""
+
+    build_batch: Callable[[U64], Batch]
+    with_items: Callable[[list[str]], Context]
+    reasons: Callable[[U64], list[str]]
+    fields: FieldOrder | None
+    among: int
 
 
 class _Shortlist(Shortlist):
-    """The items of a search as the candidates of a query. Without any item, the query is the context alone."""
+    """The items of a search, as feature IDs. Only the names of the selected ones are decoded."""
 
-    def __init__(
-        self,
-        predictor: Predictor,
-        fids: U64,
-        names: list[str],
-        query: Context,
-        reasons: Callable[[U64], list[str]],
-        among: int,
-    ) -> None:
-        self._predictor, self.fids, self._names, self._query = predictor, fids, names, query
-        self._reasons, self._among = reasons, among
-        self._batch = predictor.build_batch(query.to_query())
+    def __init__(self, predictor: Predictor, request: _Request, fids: U64) -> None:
+        self._predictor, self._request, self.fids = predictor, request, fids
+        self._batch = request.build_batch(fids)
+        self.allowed = np.arange(len(fids))
 
     def attributes(self) -> Mapping[str, F64]:
         return extract_item_attributes(self._predictor, self._batch)
@@ -275,15 +295,13 @@ class _Shortlist(Shortlist):
         self,
         shares: SamplingShares | None,
         search: Search,
-        there: Bool,
         exposure: Exposure | None,
         *,
         is_ranked: bool,
     ) -> None:
-        """Score the candidates, and allow those of the mask `there` that the selection rules allow too."""
+        """Score the candidates, and apply the selection rules."""
         self._shares, self._is_ranked = shares, is_ranked
-        self._is_chosen = search.slate is not None and bool(there.any())
-        self.allowed = np.flatnonzero(there)
+        self._is_chosen = search.slate is not None and len(self.allowed) > 0
         if not self._is_chosen:
             self._found = self._predict_items(self._batch)
             self.scores, self.allowed = (
@@ -291,7 +309,9 @@ class _Shortlist(Shortlist):
                 self._order_by_score(self._found, self.allowed),
             )
             return
-        found, logits, spread = self._predictor.predict_with_uncertainty(self._batch)
+        found, logits, spread = self._predictor.predict_with_uncertainty(
+            self._batch, self._request.fields
+        )
         if shares is not None:
             found = self._undo_sampling_bias(found, self._batch)
             logits = log_odds(found.probabilities)
@@ -323,32 +343,43 @@ class _Shortlist(Shortlist):
         if not (rules.repeats or include_had):
             self.allowed = self.allowed[~is_clicked[self.allowed]]
 
+    def confirm_selection(self, best: I64) -> bool:
+        """Return whether the selected items still have names, which a new model version may have removed."""
+        self._names, are_whole = decode_names(
+            self.fids[best], partial(read_rows, self._predictor.weights)
+        )
+        if not all(are_whole):
+            self.allowed = self.allowed[~np.isin(self.allowed, best[~np.array(are_whole)])]
+        return all(are_whole)
+
     def build_response(self, best: I64) -> TopItems:
         """Return the selected items. Those of a policy keep the predictions by which they were chosen."""
-        query, batch, found, rows = self._query, self._batch, self._found, best
+        request, batch, found, rows = self._request, self._batch, self._found, best
+        fids, names = self.fids[best], self._names
         if self._predictor.depends_on_slate and not self._is_chosen and 0 < len(best) < batch.size:
             # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
-            query = query.with_items(query.item, [self._names[at] for at in best])
-            found = self._predict_items(batch := self._predictor.build_batch(query.to_query()))
+            found = self._predict_items(batch := request.build_batch(fids))
             rows = self._order_by_score(found, np.arange(len(best)))
-            best = best[rows]
+            fids, names = fids[rows], [names[at] for at in rows.tolist()]
+        spec, known = self._predictor.spec, None
+        if spec.is_stateful:
+            columns = {name: column.take(rows) for name, column in batch.columns.items()}
+            known = ServedFeatures(spec, columns, batch.dense.take(rows, 0))
         found = replace(
             found,
             probabilities=found.probabilities[rows],
             heads={name: scores[rows] for name, scores in found.heads.items()},
             deviations=None if found.deviations is None else found.deviations[rows],
             values=None if found.values is None else found.values[rows],
+            known=known,
         )
         return TopItems(
-            [self._names[at] for at in best.tolist()],
-            query.with_items(query.item, [self._names[at] for at in best]),
-            self._predictor.with_served_features(found, select_rows(batch, rows)),
-            self._among,
-            self._reasons(self.fids[best]),
+            names, request.with_items(names), found, request.among, request.reasons(fids)
         )
 
     def _predict_items(self, batch: Batch) -> Prediction:
-        return self._undo_sampling_bias(self._predictor.predict_batch(batch), batch)
+        found = self._predictor.predict_batch(batch, fields=self._request.fields)
+        return self._undo_sampling_bias(found, batch)
 
     def _order_by_score(self, found: Prediction, rows: I64) -> I64:
         return (

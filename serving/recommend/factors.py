@@ -10,6 +10,7 @@ logarithm takes the place of the logit.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
@@ -18,6 +19,7 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Batch, FidColumn, Lookup
 from trilith.model.features import Cross, FidFeature
 from trilith.model.features.attributes import Attributes
+from trilith.model.features.candidates import Candidates
 from trilith.model.features.entries import fids_to_values
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import MISSING_IDENTITY, missing_fid, slot_prefix
@@ -151,6 +153,10 @@ class Factoriser:
         )
         self._unknown_inputs = spec.neutral_inputs
         self.shares = SamplingShares.from_spec(spec)
+        self._scores_candidates = predictor.order_fields(()) is not None
+        steps = np.eye(self.dim, model.row_width, self._lead, np.float32) * _STEP
+        self._steps = np.concatenate([steps, -steps])
+        self._baselines = np.repeat([0, 2 * self.dim], 2 * self.dim)
 
     def item_factors(self, fids: U64) -> ItemFactors:
         """Return the retrieval factors and attributes of the given items. Raises NotReadyError."""
@@ -160,7 +166,7 @@ class Factoriser:
         is_item = np.arange(len(fids) + 1) < len(fids)
         more = select_rows(batch, np.arange(len(is_item)) * is_item)
         inputs = self._masked_inputs(more, item=is_item, context=np.zeros_like(is_item))
-        logits = self._scores(inputs, np.full(more.size, -1))
+        logits = self._scores(self._model.forward(inputs), np.full(more.size, -1))
         factors = np.zeros((len(is_item), 1 + self.dim), np.float32)
         factors[:, 0] = logits - logits[-1]
         if self.shares is not None:
@@ -185,26 +191,55 @@ class Factoriser:
 
     def user_vector(self, context: Batch) -> F32:
         """Return the user vector for retrieval (float32[dim]), given one example with only context features."""
-        dim, table = self.dim, self.item.table
-        if not dim:
+        if not self.dim:
             return np.empty(0, np.float32)
         # Take central differences along each axis, with and without the context.
-        indexes = np.arange(4 * dim)
+        probe = self._probe_candidates if self._scores_candidates else self._probe_batch
+        scores = self._scores(probe(context), self._baselines).reshape(4, self.dim)
+        rises = scores[::2] - scores[1::2]
+        return np.asarray((rises[0] - rises[1]) / (2 * _STEP), np.float32)
+
+    def _probe_batch(self, context: Batch) -> F32:
+        """Return the logits with each step as the item's embedding: first in the context, and then without it."""
+        indexes, table = np.arange(4 * self.dim), self.item.table
         inputs = self._masked_inputs(
-            select_rows(context, indexes * 0), item=indexes < 0, context=indexes < 2 * dim
+            select_rows(context, indexes * 0), item=indexes < 0, context=self._baselines == 0
         )
-        steps = np.eye(dim, self._lead + dim, self._lead, np.float32) * _STEP
         rows, lookup = inputs.rows[table], inputs.lookups[table]
-        inverse = {**lookup.inverse, self.item.name: len(rows) + indexes % (2 * dim)}
+        inverse = {**lookup.inverse, self.item.name: len(rows) + indexes - self._baselines}
         inputs = replace(
             inputs,
             lookups={**inputs.lookups, table: replace(lookup, inverse=inverse)},
-            rows={**inputs.rows, table: np.concatenate([rows, steps, -steps])},
+            rows={**inputs.rows, table: np.concatenate([rows, self._steps])},
         )
-        scores = self._scores(inputs, indexes - indexes % (2 * dim))
-        forward, back, plain_forward, plain_back = scores.reshape(4, dim)
-        rise = (forward - back) - (plain_forward - plain_back)
-        return np.asarray(rise / (2 * _STEP), np.float32)
+        return self._model.forward(inputs)
+
+    def _probe_candidates(self, context: Batch) -> F32:
+        """Return the same as _probe_batch(), for a model that scores Candidates."""
+        order, places, owners, rows, is_given = self._probes
+        fids = np.concatenate([context.columns[name].fids for name in self._layout.field_names])
+        weights = self._predictor.weights.read({self.item.table: fids})
+        rows[: len(fids)] = weights.rows[self.item.table]
+        numbers = np.where(is_given, context.dense, self._unknown_inputs)
+        given = places, fids[owners], rows, numbers, weights.dense
+        return self._model.forward_candidates(
+            Candidates(self._layout, len(numbers), order, 0, *given)
+        )
+
+    @cached_property
+    def _probes(self) -> tuple[I64, I64, I64, F32, Bool]:
+        """The `order` and `places` of the probes, each row's field, the rows, and a mask of the given numbers.
+
+        The rows are an embedding for each field, zeros for each field, and the steps.
+        """
+        names, has_context = self._layout.field_names, self._baselines == 0
+        order, item = np.arange(len(names)), names.index(self.item.name)
+        is_masked = np.array([name in self._own for name in names])[:, None] | ~has_context
+        places = order[:, None] + len(names) * is_masked
+        places[item] = 2 * len(names) + np.arange(len(has_context)) - self._baselines
+        owners = np.concatenate([order, order, np.full(len(self._steps), item)])
+        rows = np.pad(self._steps, ((2 * len(names), 0), (0, 0)))
+        return order, places.ravel(), owners, rows, has_context[:, None] & ~self._own_inputs
 
     def _masked_inputs(self, batch: Batch, *, item: Bool, context: Bool) -> Inputs:
         """Return model inputs with the item or context masked out where `item` or `context` is False."""
@@ -223,9 +258,9 @@ class Factoriser:
             rows[table] = np.concatenate([inputs.rows[table], zeros])
         return replace(inputs, lookups=lookups, rows=rows)
 
-    def _scores(self, inputs: Inputs, baselines: I64) -> F32:
+    def _scores(self, logits: F32, baselines: I64) -> F32:
         """Return the first label's logits, or the result of ValueFormula.on_log_scale()."""
-        logits = self._model.forward(inputs).reshape(inputs.batch.size, -1)
+        logits = logits.reshape(len(baselines), -1)
         if (value := self._predictor.spec.value) is None:
             return logits[:, 0]
         return value.on_log_scale(self.loss.predictions(logits), baselines)

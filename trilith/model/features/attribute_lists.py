@@ -66,6 +66,11 @@ class AttributeLists(AttributeEnricher):
         size, updates = examples.batch.size, np.zeros_like(rows)
         for feature, places in zip(self.features, keys.places, strict=True):
             column = examples.columns[feature.name]
+            stored = read_stored_lists(rows, slot_prefix(feature.name, feature.slot))
+            is_plain_read = examples.ticks is None and examples.batch.cleared is None
+            if is_plain_read and not len(column.fids) and places.min(initial=0) >= 0:
+                examples.columns[feature.name] = stored.take(places)
+                continue
             has_values, column = column.lengths > 0, column.filter_ids(~is_missing(column.fids))
             has_values |= examples.batch.cleared_mask(feature.name)
             source, new, written = locate_latest_values(examples, places, has_values, rows, updates)
@@ -73,10 +78,7 @@ class AttributeLists(AttributeEnricher):
             # Each example takes its own values, those of an earlier example, or a stored row.
             chosen = np.where(source > 0, source - 1, size + places)
             chosen = np.where(has_values | (source < 0), np.arange(size), chosen)
-            both = FidColumn.concatenate(
-                [column, read_stored_lists(rows, slot_prefix(feature.name, feature.slot))]
-            )
-            examples.columns[feature.name] = both.take(chosen)
+            examples.columns[feature.name] = FidColumn.concatenate([column, stored]).take(chosen)
         self._recompute_crosses(examples.columns)
         return Enriched(keys.fids, rows, updates)
 

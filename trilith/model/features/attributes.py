@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -24,7 +25,7 @@ from trilith.model.features.exact_numbers import Exact, pack_exact_numbers, unpa
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.fids import IDENTITY_MASK, slot_prefix
 from trilith.ps.merge_rules import AppendLatest
-from trilith.ps.state.event_order import times_of_sort_keys
+from trilith.ps.state.event_order import ENTRY, times_of_sort_keys
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 _BESIDE = ("name", "slot", "table", "missing", "attribute_of", "pooling")
 # Arbitrary 48-bit patterns that give the two parts of an exact value their own rows.
 _PARTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
+_NOT_STORED = np.uint64(IDENTITY_MASK + 1)
 
 
 class AttributeEnricher(Enricher):
@@ -58,7 +60,7 @@ class AttributeEnricher(Enricher):
     def id_columns(self) -> tuple[str, ...]:
         return (*super().id_columns, *(cross.name for cross in self.crosses))
 
-    @property
+    @cached_property
     def salted_keys(self) -> Sequence[tuple[str, np.uint64]]:
         return [*map(attribute_owner_and_salt, self.features)]
 
@@ -103,7 +105,7 @@ class Attributes(AttributeEnricher):
     def keys(self, examples: Examples) -> Keys:
         filtered = () if examples.batch.exact is None else self.filtered
         exact = [key for feature in filtered for key in _exact_value_keys(feature)[1:]]
-        return examples.keys([*map(attribute_owner_and_salt, self.features), *exact])
+        return examples.keys([*self.salted_keys, *exact])
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
@@ -115,7 +117,8 @@ class Attributes(AttributeEnricher):
             for bits in pack_exact_numbers(values, dense[:, self.numbers.index(number.name)]):
                 entries = SequenceEntries(given, bits.view(np.int64))
                 latest_list_values(examples, next(parts), entries, rows.copy(), updates, 1)
-        for feature, places in zip(self.features, keys.places, strict=False):
+        stored = _stored_bits(rows, keys.places[: len(self.features)])
+        for feature, places, latest in zip(self.features, keys.places, stored, strict=False):
             if isinstance(feature, FidFeature):
                 values = columns[feature.name].fids
                 lacks, bits = is_missing(values), values & np.uint64(IDENTITY_MASK)
@@ -124,18 +127,16 @@ class Attributes(AttributeEnricher):
                 lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
             if examples.batch.cleared is not None:  # the missing value is then stored
                 lacks &= ~examples.batch.cleared_mask(feature.name)
-            entries = SequenceEntries(examples.mask_to_store(~lacks), bits.view(np.int64))
-            found = latest_list_values(examples, places, entries, rows.copy(), updates, 1)
-            assert found.offsets is not None  # noqa: S101  # latest_list_values() sets them
-            has_one = np.diff(found.offsets) > 0
-            filled = np.flatnonzero(lacks & has_one)
-            last = found.fids[found.offsets[filled]]
+            if examples.ticks is not None:  # in training, earlier slates of the batch count too
+                entries = SequenceEntries(examples.mask_to_store(~lacks), bits.view(np.int64))
+                found = latest_list_values(examples, places, entries, rows.copy(), updates, 1)
+                latest[found.lengths > 0] = found.fids
+            filled = lacks & (latest != _NOT_STORED)
             if isinstance(feature, FidFeature):
-                values = values.copy()
-                values[filled] = last | slot_prefix(feature.name, feature.slot)
-                columns[feature.name] = FidColumn(values)
+                prefix = slot_prefix(feature.name, feature.slot)
+                columns[feature.name] = FidColumn(np.where(filled, latest | prefix, values))
             elif isinstance(feature, DenseFeature):
-                numbers[filled] = last.astype(np.uint32).view(np.float32)
+                numbers[filled] = latest[filled].astype(np.uint32).view(np.float32)
                 numbers[np.isnan(numbers)] = feature.default_input
         self._recompute_crosses(columns)
         return Enriched(keys.fids, rows, updates)
@@ -145,15 +146,10 @@ class Attributes(AttributeEnricher):
 
         If an older checkpoint has only the transformed model input, the value is estimated from that input.
         """
-        examples = Examples(batch)
-        fids, places = examples.keys(_exact_value_keys(feature))
-        rows = pull({self.table: fids})[self.table]
-        nothing = SequenceEntries(np.zeros(batch.size, np.bool_), np.zeros(batch.size, np.int64))
-        bits, present = np.zeros((3, batch.size), np.uint64), np.zeros((3, batch.size), np.bool_)
-        for at, own in enumerate(places):
-            latest = latest_list_values(examples, own, nothing, rows, rows, 1)
-            present[at] = latest.lengths > 0
-            bits[at, present[at]] = latest.fids
+        fids, places = Examples(batch).keys(_exact_value_keys(feature))
+        bits = _stored_bits(pull({self.table: fids})[self.table], places)
+        present = bits != _NOT_STORED
+        bits *= present
         inputs = np.where(
             present[0], bits[0].astype(np.uint32).view(np.float32), np.float32(np.nan)
         )
@@ -193,6 +189,13 @@ class Attributes(AttributeEnricher):
                 numbers[~np.isfinite(numbers)] = feature.default_input
         self._recompute_crosses(columns)
         return replace(batch, columns=columns, dense=dense)
+
+
+def _stored_bits(rows: F32, places: I64) -> U64:
+    """Return the value in each of rows[places], or _NOT_STORED for an empty row or the index -1."""
+    ticks, low, high = rows.view(np.uint32).T[:ENTRY].astype(np.uint64, order="C")
+    bits = np.where(ticks, high << np.uint64(24) | low, _NOT_STORED)
+    return np.concatenate([bits, [_NOT_STORED]]).take(places)
 
 
 def attribute_times_us(feature: Feature, owners: U64, pull: Pull) -> I64:
