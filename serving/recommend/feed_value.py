@@ -60,13 +60,11 @@ class FeedValue:
         scored: F32,
     ) -> F32:
         """Return the conditional predictions of all labels as float32[n, labels], given the logits of the click model and of a scorer."""
-        assert requests.feed is not None  # noqa: S101  # the caller has a feed
         affinities = self._model.affinities
         pairs = Pairs(
             requests.users[listed.requests],
-            requests.feed.contexts[listed.requests],
-            affinities.stored_values(listed, self._pull),
-            affinities.stored_numbers(listed.distinct, self._pull)[:, listed.places],
+            affinities.candidate_groups(requests, listed, self._pull),
+            affinities.stored_numbers(listed.items, self._pull),
             LOGISTIC.predictions(logits).clip(min=_LEAST_PROBABILITY),
             scored,
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -15,7 +16,7 @@ from trilith.model.features.availability import unavailable_values
 from trilith.model.features.entries import fids_to_values
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, read_exact_numbers
 from trilith.model.features.rows import InputRows
-from trilith.model.fids import MISSING_IDENTITY
+from trilith.model.fids import MISSING_IDENTITY, text_identities
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.recommend.factors import filterable_features, rounding_error_key
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 # Each filter scans all items.
 _MOST_FILTERS = 32
+_WORDS = re.compile(r"\w+(?:[ .:/-]\w+)*")
 
 
 class AttributeFilter(NamedTuple):
@@ -55,7 +57,7 @@ def filter_mask(
     """Return a mask of the items in `among` that pass all filters. An unknown number fails any bound."""
     for condition in filters:
         values: Values = attributes[condition.feature]
-        if np.iscomplexobj(condition.any_of):
+        if condition.any_of.dtype.kind == "c":
             values = values + 1j * attributes[rounding_error_key(condition.feature)]
         if len(condition.any_of):
             among = among & _is_in_sorted(values, condition.any_of)
@@ -63,11 +65,13 @@ def filter_mask(
             among = among & ~_is_in_sorted(values, condition.none_of)
         if condition.is_positive:
             among = among & ~(values <= 0)
-        with np.errstate(invalid="ignore"):  # of complex NaN
-            if len(condition.at_least):
-                among = among & (values >= condition.at_least)
-            if len(condition.at_most):
-                among = among & (values <= condition.at_most)
+        for compare, bound in (
+            (np.greater_equal, condition.at_least),
+            (np.less_equal, condition.at_most),
+        ):
+            if len(bound):
+                with np.errstate(invalid="ignore"):  # of complex NaN
+                    among = among & compare(values, bound)
     return among
 
 
@@ -77,7 +81,7 @@ def _is_in_sorted(values: Values, ascending: Values) -> Bool:
     An item with several values is a member if any of them is.
     """
     found: Bool = (
-        np.isin(values, ascending)
+        np.equal.outer(ascending, values).any(axis=0)
         if len(ascending) < 10
         else ascending.take(np.searchsorted(ascending, values), mode="clip") == values
     )
@@ -88,6 +92,8 @@ def _is_in_sorted(values: Values, ascending: Values) -> Bool:
 
 def parse_filters(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[AttributeFilter]:
     """Parse and validate a request's filters. Raises BadRequestError."""
+    if not messages:
+        return []
     if len(messages) > _MOST_FILTERS:
         raise BadRequestError(
             f"the request has {len(messages)} filters; send at most {_MOST_FILTERS}"
@@ -138,6 +144,8 @@ def _parse_filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> At
         for values in (message.any_of, message.none_of)
     ]
     given += [np.array(least), np.array(most)]
+    if isinstance(feature, FidFeature):
+        return AttributeFilter(feature.name, given[0], given[1], given[2], given[3])
     sizes = np.abs(np.concatenate(given).real)
     is_large = ((sizes >= LEAST_ROUNDED) & (sizes <= MOST_ROUNDED)).any()
     any_of, none_of, at_least, at_most = (bound + 0j if is_large else bound.real for bound in given)
@@ -148,6 +156,8 @@ def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> 
     """Convert filter strings to 48-bit IDs or numbers, as the catalog stores them. Raises FeatureValueError."""
     if not texts:
         return np.empty(0)
+    if feature.reads == "id" or (isinstance(feature, MultiValued) and _are_words(feature, texts)):
+        return text_identities(texts, spec.missing).astype(np.float64)
     columns = pa.RecordBatch.from_pydict({feature.columns[0]: [*texts]})
     rows = InputRows(columns, np.zeros(len(texts), np.int64), spec.missing)
     if isinstance(feature, MultiValued):
@@ -163,3 +173,9 @@ def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> 
         text = texts[int(unreadable.argmax())]
         raise FeatureValueError(feature.name, f"{text[:50]!r} in its filter is not a number")
     return read_exact_numbers(feature.raw_values(rows), spec.missing)
+
+
+def _are_words(feature: MultiValued, texts: Sequence[str]) -> bool:
+    """Return whether no string needs to be split, stripped or parsed as a list."""
+    separator = feature.separator or "["
+    return all(_WORDS.fullmatch(text) and separator not in text for text in texts)

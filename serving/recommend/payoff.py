@@ -77,8 +77,7 @@ class ExplorationPayoff:
         feed, exposure = requests.feed, self._retrieval.exposure
         assert feed is not None  # noqa: S101  # the caller has a feed
         assert exposure is not None  # noqa: S101
-        listed = as_float64(feed.promising)[:, ::2].astype(np.int64) - 1
-        promising = listed[listed >= 0]
+        promising = feed.promising
         sampled = exposure.arrivals_at_ages(_SAMPLED_AGES, feed.arrivals, self._pull)
         fids = self._retrieval.state.item_fids(np.append(promising, sampled))
         keys = np.append(fids, exposure.global_counter_keys[:1])

@@ -21,8 +21,9 @@ from trilith.serving.exploration.policies import SlateRequest
 from trilith.serving.recommend.embedded import EmbeddingRetriever
 from trilith.serving.recommend.filters import filter_values, parse_filters
 from trilith.serving.recommend.keeper_thread import KeeperThread
+from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.pages import decode_page_token, encode_page_token
-from trilith.serving.recommend.selection import AttributeCaps, parse_caps, select_items
+from trilith.serving.recommend.selection import NO_CAPS, AttributeCaps, parse_caps, select_items
 from trilith.serving.recommend.served_items import ServedItems
 from trilith.serving.recommend.shortlist import DEFAULT_K, Search
 from trilith.serving.recommend.sourced import SourcedRetriever
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.serving.predict.context import Context
     from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.recommend.messages import TopItems
     from trilith.serving.recommend.selection import SelectedItems
     from trilith.serving.recommend.shortlist import Retriever, Shortlist
 
@@ -98,20 +98,24 @@ class Recommender:
     def warm_up_model(self) -> None:
         """Call each kernel once, so that no request waits for compilation."""
         self.retriever.warm_up()
+        AttributeCaps({"": 1}, {"": np.zeros(1)}).within_caps(np.zeros(1, np.int64))
 
     def recommend(self, request: pb.RecommendRequest, context: Context) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
         earlier = decode_page_token(request.page, self._max_items)
-        search, limits = (
-            self._build_search(request, context),
-            parse_caps(request.max_per, self._spec),
-        )
-        search.excluded = np.concatenate([search.excluded, earlier])
+        search = self._build_search(request, context)
+        search.caps = limits = parse_caps(request.max_per, self._spec)
+        if len(earlier):
+            search.excluded = np.concatenate([search.excluded, earlier])
         trial_share = 0.0 if self._spec.selection is None else self._spec.selection.trial_share
         for shortlist in self.retriever.shortlists(search):
             self._remove_ineligible(shortlist, search)
             shortlist.rescore(search)
-            caps = AttributeCaps(limits, shortlist)
+            caps = (
+                AttributeCaps(limits, shortlist.attributes())
+                if limits and len(shortlist.fids)
+                else NO_CAPS
+            )
             while not shortlist.confirm_selection(
                 (selected := select_items(shortlist, search, caps, trial_share)).best
             ):
@@ -122,9 +126,8 @@ class Recommender:
                 search.kept = shortlist.fids[selected.best]
                 search.unwanted = caps.filters_for_full_caps(selected.best)
         shown = np.concatenate([earlier, fids_to_values(shortlist.fids[selected.best])])
-        return _build_top_items(shortlist, selected, search)._replace(
-            next_page=encode_page_token(shown) if len(selected.best) else ""
-        )
+        next_page = encode_page_token(shown) if len(selected.best) else ""
+        return _build_top_items(shortlist, selected, search, next_page)
 
     def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
         """Describe the requested items, or list a page of all items. Raises BadRequestError or NotReadyError."""
@@ -185,28 +188,26 @@ class Recommender:
         )
 
 
-def _build_top_items(shortlist: Shortlist, selected: SelectedItems, search: Search) -> TopItems:
+def _build_top_items(
+    shortlist: Shortlist, selected: SelectedItems, search: Search, next_page: str
+) -> TopItems:
     """Return the selected items, with their propensities and what their impressions log."""
     best, slate, trials = selected
     top = shortlist.build_response(best)
-    if search.slate is None:
-        return top
-    top = top._replace(
-        prediction=replace(top.prediction, request_id=search.slate.request_id, slate=slate)
-    )
-    if slate is None or shortlist.outcomes is None:
-        return top
-    outcomes, ranked, now_s = (
-        shortlist.outcomes.take(best),
-        len(best) - trials,
-        search.context.event_ts_us / 1e6,
-    )
-    pairs = zip(outcomes.views.tolist(), outcomes.first_seen_s.tolist(), strict=True)
-    logged = {
-        SOURCE: top.logged.get(SOURCE, ["model"] * ranked)[:ranked] + ["trial"] * trials,
-        WAIT: [math.nan if views or at_s < 0 else max(now_s - at_s, 0.0) for views, at_s in pairs],
-        CATALOG: [top.among] * len(best),
-    }
-    return top._replace(
-        reasons=top.reasons[:ranked] + ["new"] * trials, logged={**top.logged, **logged}
-    )
+    prediction, reasons, logged = top.prediction, top.reasons, top.logged
+    if search.slate is not None:
+        prediction = replace(prediction, request_id=search.slate.request_id, slate=slate)
+    if slate is not None and shortlist.outcomes is not None:
+        outcomes = shortlist.outcomes.take(best)
+        ranked, now_s = len(best) - trials, search.context.event_ts_us / 1e6
+        pairs = zip(outcomes.views.tolist(), outcomes.first_seen_s.tolist(), strict=True)
+        reasons = reasons[:ranked] + ["new"] * trials
+        logged = {
+            **logged,
+            SOURCE: logged.get(SOURCE, ["model"] * ranked)[:ranked] + ["trial"] * trials,
+            WAIT: [
+                math.nan if views or at_s < 0 else max(now_s - at_s, 0.0) for views, at_s in pairs
+            ],
+            CATALOG: [top.among] * len(best),
+        }
+    return TopItems(top.items, top.query, prediction, top.among, reasons, next_page, logged)

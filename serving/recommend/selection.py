@@ -6,16 +6,17 @@ So the propensities stay exact, given the trials.
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from trilith.model.features import FidFeature
-from trilith.model.fids import MISSING_IDENTITY
+from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK, MISSING_IDENTITY
+from trilith.model.recommender.candidates import distinct_ids
+from trilith.model.recommender.kernels.candidates import keep_within_caps
 from trilith.serving.errors import FeatureValueError
-from trilith.serving.exploration.policies import Explore, Slate
+from trilith.serving.exploration.policies import Explore, Slate, SlateRequest
 from trilith.serving.predict.predictor import choose_slate
 from trilith.serving.recommend.factors import NO_VALUE, filterable_features
 from trilith.serving.recommend.filters import AttributeFilter
@@ -69,38 +70,41 @@ def parse_caps(given: Mapping[str, int], spec: FeatureSpec) -> dict[str, int]:
 class AttributeCaps:
     """The most items per value of some attributes, among one shortlist. An item without a value is not capped."""
 
-    def __init__(self, limits: Mapping[str, int], shortlist: Shortlist) -> None:
-        self._limits = limits
-        self._values: list[set[tuple[str, float]]] = (
-            [set() for _ in shortlist.fids] if limits else []
-        )
-        attributes = shortlist.attributes() if self._values else {}
-        for name in limits.keys() & attributes.keys():
-            rows = attributes[name].reshape(len(self._values), -1).tolist()
-            for own, row in zip(self._values, rows, strict=True):
-                own.update(
-                    (name, value) for value in row if value not in (NO_VALUE, MISSING_IDENTITY)
-                )
+    def __init__(self, limits: Mapping[str, int], attributes: Mapping[str, F64]) -> None:
+        """Take the limits, and the attributes of at least one candidate."""
+        self._names = [*limits]
+        columns = []
+        for number, name in enumerate(limits):
+            values = np.sort(attributes[name].reshape(len(attributes[name]), -1))
+            is_capped = (values != NO_VALUE) & (values != MISSING_IDENTITY)
+            is_capped[:, 1:] &= values[:, 1:] != values[:, :-1]
+            columns.append(
+                np.where(is_capped, values.astype(np.int64) | number << IDENTITY_BITS, -1)
+            )
+        if columns:
+            # Each distinct value has its attribute's number in the high bits.
+            self._values, self._places = distinct_ids(np.concatenate(columns, axis=1))
+            self._limits = np.array([*limits.values()])[self._values >> IDENTITY_BITS]
 
     def within_caps(self, order: I64) -> I64:
         """Return the candidates that fit beside those before them in `order`."""
-        if not self._limits:
+        if not self._names:
             return order
-        counts, kept = Counter[tuple[str, float]](), []
-        for at in order.tolist():
-            if all(counts[key] < self._limits[key[0]] for key in self._values[at]):
-                counts.update(self._values[at])
-                kept.append(at)
-        return np.array(kept, np.int64)
+        kept = order.copy()
+        return kept[: keep_within_caps(self._places, self._limits.copy(), kept)]
 
     def filters_for_full_caps(self, best: I64) -> list[AttributeFilter]:
         """Return filters against the values of which the selected candidates have as many as they may."""
-        counts = Counter(key for at in best.tolist() if self._limits for key in self._values[at])
+        keep_within_caps(self._places, left := self._limits.copy(), best.copy())
         unset, filters = np.empty(0), []
-        for name, most in self._limits.items():
-            if full := [value for (of, value), n in counts.items() if of == name and n >= most]:
-                filters.append(AttributeFilter(name, unset, np.sort(full), unset, unset))
+        for number, name in enumerate(self._names):
+            if len(full := self._values[(left == 0) & (self._values >> IDENTITY_BITS == number)]):
+                none_of = np.sort(full & IDENTITY_MASK).astype(np.float64)
+                filters.append(AttributeFilter(name, unset, none_of, unset, unset))
         return filters
+
+
+NO_CAPS = AttributeCaps({}, {})
 
 
 def select_items(
@@ -113,19 +117,23 @@ def select_items(
     scores, deviations = shortlist.scores, search.policy_deviations(shortlist)
     if trial_share is None:
         trial_share = _TRIAL_SHARE * (search.payoff.trial_factor if search.payoff else 1)
-    if search.request.max_per:
+    if search.caps:
         bounds = scores if deviations is None else scores + deviations
         allowed = allowed[np.argsort(-bounds[allowed], kind="stable")]
     trials, chances = _draw_exploration_items(shortlist, caps, allowed, search, trial_share)
     for trial in trials.tolist():
         allowed = allowed[allowed != trial]
-    if search.request.max_per:
+    if search.caps:
         allowed = caps.within_caps(np.append(trials, allowed))[len(trials) :]
     slate = _NO_SLATE
     if len(allowed) and (places := search.k - len(trials)):
-        wanted = wanted._replace(explore=Explore(wanted.explore.policy, places))
+        wanted = SlateRequest(Explore(wanted.explore.policy, places), *wanted[1:])
         own = None if deviations is None else deviations[allowed]
         slate = choose_slate(wanted, scores[allowed], own, are_logits=shortlist.are_logits)
+    if not len(trials):
+        best = allowed[slate.candidates]
+        chosen = slate.scores, slate.propensities, slate.greedy, slate.greedy_scores
+        return SelectedItems(best, Slate(np.arange(len(best)), *chosen, slate.is_random))
     best, drawn = np.concatenate([allowed[slate.candidates], trials]), scores[trials]
     drawn = 0.5 + 0.5 * np.tanh(0.5 * drawn) if shortlist.are_logits else drawn
     slate = Slate(

@@ -35,6 +35,7 @@ class Search:
     slate: The settings for choosing by a policy, or None if the best k are returned.
     seed: Seeds the random draws of the sources and the trials, as uint64[1].
     only: The identities of the only items to consider, if the request filters by item.
+    caps: The most items for each value of some attributes.
     kept, unwanted: If caps left the last slate short, its items, and filters against the values that are used up.
     payoff: How much exploration pays. A retriever that estimates it sets it before its first shortlist.
     """
@@ -47,6 +48,7 @@ class Search:
     slate: SlateRequest | None
     seed: U64
     only: I64 | None = None
+    caps: Mapping[str, int] = field(default_factory=dict)
     kept: U64 = field(default_factory=lambda: np.empty(0, np.uint64))
     unwanted: list[AttributeFilter] = field(default_factory=list)
     payoff: Payoff | None = None
@@ -79,7 +81,7 @@ class Shortlist(ABC):
 
     @abstractmethod
     def attributes(self) -> Mapping[str, F64]:
-        """Return the candidates' attributes, as filters read them."""
+        """Return the candidates' attributes, as filters read them. Only those with caps are needed."""
 
     def rescore(self, search: Search) -> None:
         """Refine the scores of the best allowed candidates, if the model has a second stage."""

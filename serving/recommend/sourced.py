@@ -10,9 +10,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.features.entries import fids_to_values
-from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
+from trilith.model.fids import (
+    IDENTITY_BITS,
+    IDENTITY_MASK,
+    is_anonymous,
+    text_identities,
+)
 from trilith.model.recommender.clicks import CLICKS
-from trilith.model.recommender.contexts import context_fids
+from trilith.model.recommender.contexts import MOST_VALUES, context_fids
 from trilith.model.recommender.guests import guest_items
 from trilith.model.recommender.kernels.merges import HISTORY_HEAD
 from trilith.model.recommender.logged import SOURCE
@@ -34,7 +39,6 @@ from trilith.serving.predict.predictor import non_finite_error
 from trilith.serving.prediction import Prediction
 from trilith.serving.recommend.context_features import ContextReader
 from trilith.serving.recommend.factors import filterable_features
-from trilith.serving.recommend.filters import filter_values
 from trilith.serving.recommend.keeper import read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.payoff import ExplorationPayoff
@@ -42,7 +46,7 @@ from trilith.serving.recommend.shortlist import DEFAULT_K, Retriever, Shortlist
 from trilith.serving.recommend.sourced_filters import FilteredItems
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.base.clock import Clock
@@ -67,6 +71,7 @@ _PAST_US = 86_400 * _US
 _SCANNED = 200
 # The default number of candidates that a scorer gets.
 _RESCORED = 50
+_NO_ITEMS = np.empty(0, np.int64)
 
 
 class SourcedRetriever(Retriever):
@@ -103,12 +108,15 @@ class SourcedRetriever(Retriever):
         self._user, self._item = features[model.options.user], features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
         self._reader = ContextReader(predictor)
+        self._counted: tuple[object, int] = None, 0
         self._lock = threading.Lock()
         self._payoff = ExplorationPayoff(model.retrieval, predictor.pull)
         vectors = next(
             (source for source in self._retrieval.sources if isinstance(source, NearVectors)), None
         )
-        self._filtered = FilteredItems(predictor, vectors, settings.exact_up_to)
+        self._filtered = FilteredItems(
+            predictor, model.retrieval.attributes, vectors, settings.exact_up_to
+        )
         self.keeper = self._filtered.keeper
         self.needs_catalog = vectors is not None or bool(filterable_features(predictor.spec))
 
@@ -137,13 +145,18 @@ class SourcedRetriever(Retriever):
             requests = self._build_requests(
                 np.zeros(0, np.uint64), self._names_to_item_ids(["0"]), 0.0, None
             )
-            contexts = np.zeros((1, len(retrieval.state.contexts)), np.uint64)
+            width = len(retrieval.state.contexts) + MOST_VALUES * len(retrieval.state.context_lists)
+            contexts = np.zeros((1, width), np.uint64)
             found = retrieval.retrieve(
                 retrieval.with_feed_inputs(requests, contexts, pull), DEFAULT_K, pull
             )
         if (clicks := retrieval.clicks) is not None:
             parameters = self._predictor.weights.read({}).dense[CLICKS]
             clicks.logits(parameters, retrieval.click_inputs(found, found.related))
+            retrieval.uncertainty(found.listed)
+        if retrieval.labels is not None:
+            groups = retrieval.labels.affinities.candidate_groups(requests, found.listed, pull)
+            groups.means(np.zeros(len(groups.keys)))
         if self._scorer is not None:
             self._scorer.warm_up_model()
         warm_up_catalog(self._filtered, self._predictor.spec)
@@ -171,41 +184,49 @@ class SourcedRetriever(Retriever):
             context = self._add_guest_to_context(context, batch, request.guest)
         if self._scorer is not None and user_history_features(self._predictor.spec):
             context = context._replace(session=tuple(request.session))
-        had = session[:0]
-        if not (request.include_had or retrieval.state.repeats or len(similar_to)):
+        excluded = search.excluded
+        if len(similar_to):
+            excluded = np.concatenate([excluded, similar_to])
+        elif (len(session) or len(users) > 1) and not (
+            request.include_had or retrieval.state.repeats
+        ):
             # A session may be longer than a history, and retrieval checks only the first ID's seen items.
-            had = np.concatenate([session, self._read_guest_items(users[1:])])
-        excluded = np.concatenate([search.excluded, similar_to, had])[None]
+            excluded = np.concatenate([excluded, session, self._read_guest_items(users[1:])])
         served = _RequestContext(
             *(self._predictor, retrieval, self._filtered, weights, context, self._reader),
             item_column=self._item.columns[0],
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             is_similar=bool(len(similar_to)),
-            item_count=self._count_items(),
+            item_count=self._count_items(weights.version),
+            capped=search.caps,
             requests=requests,
             value=self._value,
             scorer=self._scorer,
             rescored=max(self._rescored, 2 * search.k),
         )
-        for found, passing in self._iter_candidates(requests, users, search, excluded):
-            yield _SourcedShortlist(served, found, passing)
+        for candidates in self._iter_candidates(requests, users, search, excluded[None]):
+            yield _SourcedShortlist(served, *candidates)
 
-    def _count_items(self) -> int:
+    def _count_items(self, version: object) -> int:
         """Return the number of items. With catalog_only, an unlisted item has counts, but no name."""
         if self._is_catalog_only and self.needs_catalog:
             return len(self.keeper.catalog)
+        counted_at, count = self._counted
+        if counted_at is version:
+            return count
         replica = self._predictor.replica
         count = sum(map(len, replica.row_readers(ITEMS))) - 1  # one row holds totals
         if self._is_catalog_only:
             names = min(filter_name_tables(replica.store_factories))
             count = min(count, sum(map(len, replica.row_readers(names))))
+        self._counted = version, count
         return count
 
     def _iter_candidates(
         self, requests: Requests, users: U64, search: Search, excluded: I64
-    ) -> Iterator[tuple[RetrievedCandidates, Bool]]:
-        """Yield ever more candidates, with a mask of those that pass the filters and that no user has hidden."""
-        pull, extra, scanned = self._predictor.pull, np.empty(0, np.int64), 0
+    ) -> Iterator[tuple[RetrievedCandidates, U64, Bool]]:
+        """Yield ever more candidates, with their feature IDs and a mask of those that pass the filters and are not hidden."""
+        pull, extra, scanned = self._predictor.pull, _NO_ITEMS, 0
         near, include_had = extra, search.request.include_had
         if search.only is not None:
             near = search.only
@@ -216,16 +237,21 @@ class SourcedRetriever(Retriever):
             near = np.append(near, self._value.candidates(requests, search.k))
         while True:
             kept = search.kept
-            more = np.concatenate([near, extra, fids_to_values(kept)])[None]
+            more = np.concatenate([near, extra, fids_to_values(kept)]) if scanned else near
             with self._lock:
                 found = self._retrieval.retrieve(
-                    requests, search.k, pull, excluded=excluded, extra=more, include_had=include_had
+                    requests,
+                    search.k,
+                    pull,
+                    excluded=excluded,
+                    extra=more[None],
+                    include_had=include_had,
                 )
             fids = self._retrieval.state.item_fids(found.listed.items)
-            passing = self._filtered.filter_mask(fids, search.filters) & ~is_anonymous(fids)
+            passing = self._filtered.filter_mask(fids, found.listed, search.filters)
             for user in users[users != requests.users, None] if self._retrieval.state.hides else ():
                 passing &= ~self._retrieval.hidden_mask(user, found.listed.items, pull)
-            yield found, passing
+            yield found, fids, passing
             if len(extra) < scanned or search.only is not None:
                 return
             self.before_scan()
@@ -243,12 +269,12 @@ class SourcedRetriever(Retriever):
 
     def _user_fids(self, batch: Batch, guest: str) -> U64:
         """Return the distinct feature IDs of a request's user and guests, in that order, without placeholders."""
-        columns = batch.columns
-        users = np.concatenate([columns[self._user.name].fids, columns[self._guest.name].fids])
+        users = [batch.columns[feature.name].fids.item() for feature in (self._user, self._guest)]
         if guest:
-            given = filter_values(self._guest, [guest], self._predictor.spec).astype(np.uint64)
-            users = np.append(users, given | slot_prefix(self._guest.name, self._guest.slot))
-        return np.array([*dict.fromkeys(users[~is_anonymous(users)].tolist())], np.uint64)
+            identity = text_identities([guest], self._predictor.spec.missing).item()
+            users.append(self._guest.slot << IDENTITY_BITS | identity)
+        distinct = np.array([*dict.fromkeys(users)], np.uint64)
+        return distinct[~is_anonymous(distinct)]
 
     def _read_guest_items(self, guests: U64) -> I64:
         """Return the items that guests have had, if the model lists them."""
@@ -273,7 +299,7 @@ class SourcedRetriever(Retriever):
         return Requests.from_rows(users[:1], np.array([now_s]), history, version)
 
     def _names_to_item_ids(self, names: Sequence[str]) -> I64:
-        return filter_values(self._item, names, self._predictor.spec).astype(np.int64)
+        return text_identities(names, self._predictor.spec.missing) if names else _NO_ITEMS
 
 
 @dataclass(slots=True)
@@ -290,6 +316,7 @@ class _RequestContext:
     staleness_s: float
     is_similar: bool
     item_count: int
+    capped: Collection[str]
     requests: Requests
     value: FeedValue | None
     scorer: Predictor | None
@@ -299,26 +326,22 @@ class _RequestContext:
 class _SourcedShortlist(Shortlist):
     """The candidates of one retrieval. Only the names of the selected ones are read."""
 
-    def __init__(self, served: _RequestContext, found: RetrievedCandidates, passing: Bool) -> None:
+    def __init__(
+        self, served: _RequestContext, found: RetrievedCandidates, fids: U64, passing: Bool
+    ) -> None:
         self._retriever, self._found, self._retrieval = served, found, served.retrieval
         retrieval, listed, dense = served.retrieval, found.listed, served.weights.dense
-        self.fids = retrieval.state.item_fids(listed.items)
+        self.fids = fids
         self.scores = retrieval.ranker.scores(dense[RANKER], found.x)
         self._inputs: F32 | None = None
-        clicks, exposure = retrieval.clicks, retrieval.exposure
-        if clicks is None or exposure is None or listed.outcomes is None or served.is_similar:
+        if (clicks := retrieval.clicks) is None or served.is_similar:
             order = self._order_by_similarity() if served.is_similar else np.argsort(-self.scores)
             self.allowed = order[passing[order]]
             return
         self._inputs = retrieval.click_inputs(found, self.scores)
         self.allowed = passing.nonzero()[0]
-        self.deviations, self.outcomes = (
-            clicks.logit_std_devs(listed),
-            listed.outcomes.take(listed.places),
-        )
-        on_trial = exposure.exploration_mask(listed.outcomes) & (listed.counts[:, -1] == 0)
-        self.on_trial = on_trial[listed.places]
-        self._click_deviations = self.deviations
+        self.outcomes, self._click_deviations, self.on_trial = retrieval.uncertainty(listed)
+        self.deviations = self._click_deviations
         self._score(clicks, self._inputs)
 
     def _score(self, clicks: ClickModel, inputs: F32) -> None:
@@ -358,7 +381,8 @@ class _SourcedShortlist(Shortlist):
         return batch, logits
 
     def attributes(self) -> Mapping[str, F64]:
-        return self._retriever.filtered.attributes(self.fids)
+        served, listed = self._retriever, self._found.listed
+        return served.filtered.attributes(served.capped, self.fids, listed.values, listed.places)
 
     def confirm_selection(self, best: I64) -> bool:
         """Return whether the selected items' names are stored. An item that was not admitted has none."""
@@ -395,7 +419,7 @@ class _SourcedShortlist(Shortlist):
         if clicks is None or self._inputs is None or self.deviations is None:
             probabilities, deviations = softmax(self.scores, self._found.listed.offsets)[best], None
         else:
-            inputs = clicks.with_positions(self._inputs[best], np.arange(len(best)))
+            inputs = clicks.with_positions(self._inputs.take(best, axis=0), np.arange(len(best)))
             if served.scorer is not None and len(best):
                 batch, inputs[:, clicks.scorer_inputs] = self._run_scorer(
                     served.scorer, self.fids[best]
@@ -434,12 +458,15 @@ class _SourcedShortlist(Shortlist):
     def _strongest_sources(self, best: I64) -> tuple[list[CandidateSource], list[int]]:
         """Return the source that supports each item most, and the identity of the item that led to it, or 0."""
         sources, supports = self._retrieval.sources, self._found.supports
-        strengths = np.array([support.strength[best] for support in supports])
+        strengths = np.array([support.strength for support in supports]).take(best, axis=1)
         if self._retriever.is_similar:
             strengths[[source.relates_items for source in sources]] *= 1e9
         strongest = strengths.argmax(axis=0).tolist()
+        history = self._retriever.requests.items
         causes = [
-            0 if (own := supports[source].causes) is None else int(own[at]) & IDENTITY_MASK
+            0
+            if (ages := supports[source].causes) is None
+            else history.item(ages.item(at)) & IDENTITY_MASK
             for source, at in zip(strongest, best.tolist(), strict=True)
         ]
         return [sources[source] for source in strongest], causes

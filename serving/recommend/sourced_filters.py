@@ -6,17 +6,28 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.batch import Batch, FidColumn
+from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import fids_to_values
+from trilith.model.fids import MISSING_IDENTITY, is_anonymous
+from trilith.model.recommender.kernels.attributes import write_padded
 from trilith.model.recommender.kernels.merges import COUNTS, LATEST
 from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, as_float64
-from trilith.serving.recommend.factors import ItemFactors, build_item_batch, extract_item_attributes
+from trilith.serving.recommend.factors import (
+    NO_VALUE,
+    ItemFactors,
+    filterable_features,
+    rounding_error_key,
+)
 from trilith.serving.recommend.filters import filter_mask
 from trilith.serving.recommend.keeper import CatalogKeeper
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Sequence
 
     from trilith.base.arrays import F64, I64, U64, Bool
+    from trilith.model.recommender.attribute_source import AttributeReader
+    from trilith.model.recommender.candidates import AttributeValues, Candidates
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.vector_source import NearVectors
     from trilith.serving.predict.predictor import Predictor
@@ -34,13 +45,21 @@ class FilteredItems:
     """Tests items against filters, and keeps a catalog of all items' attributes, popularity and vectors."""
 
     def __init__(
-        self, predictor: Predictor, vectors: NearVectors | None, exact_up_to: int | None
+        self,
+        predictor: Predictor,
+        reader: AttributeReader,
+        vectors: NearVectors | None,
+        exact_up_to: int | None,
     ) -> None:
         self._vectors = vectors
         self.dim = 0 if vectors is None else sum(attribute.size for attribute in vectors.attributes)
         self._predictor, spec = predictor, predictor.spec
         [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
-        self._unknown = np.full(spec.dense_width, np.nan, np.float32)
+        self._reader = reader
+        self._names = filterable_features(spec).keys()
+        self._numbers = [
+            enricher for enricher in spec.enrichers if isinstance(enricher, Attributes)
+        ]
         self.keeper = CatalogKeeper(predictor, exact_up_to, self)
 
     def item_factors(self, fids: U64) -> ItemFactors:
@@ -50,7 +69,9 @@ class FilteredItems:
         factors = [(scores * _TINY).astype(np.float32)[:, None]]
         if self._vectors is not None:
             factors += self._vectors.vectors(fids_to_values(fids), self._predictor.pull)
-        return ItemFactors(np.hstack(factors), self.attributes(fids))
+        values = self._reader.read(fids_to_values(fids), self._predictor.pull)
+        attributes = self.attributes(self._names, fids, values, np.arange(len(fids)))
+        return ItemFactors(np.hstack(factors), attributes)
 
     def nearest_item_ids(
         self, requests: Requests, k: int, filters: Sequence[AttributeFilter]
@@ -64,11 +85,16 @@ class FilteredItems:
         count = _NEAREST + k + requests.items.shape[1]
         return fids_to_values(self.keeper.search(query, count, filters))
 
-    def filter_mask(self, fids: U64, filters: Sequence[AttributeFilter]) -> Bool:
-        """Return a mask of the items whose newest attributes pass the filters."""
-        every = np.ones(len(fids), np.bool_)
-        return (
-            filter_mask(filters, self.attributes(fids), every) if filters and len(fids) else every
+    def filter_mask(
+        self, fids: U64, listed: Candidates, filters: Sequence[AttributeFilter]
+    ) -> Bool:
+        """Return a mask of the candidates that are no placeholders, and whose newest attributes pass the filters."""
+        mask = ~is_anonymous(fids)
+        if not (filters and len(fids)):
+            return mask
+        names = [condition.feature for condition in filters]
+        return filter_mask(
+            filters, self.attributes(names, fids, listed.values, listed.places), mask
         )
 
     def scan(self, count: int, filters: Sequence[AttributeFilter]) -> I64:
@@ -78,8 +104,31 @@ class FilteredItems:
         allowed = filter_mask(filters, items.attributes, items.is_there)
         return fids_to_values(items.fids[items.top_k(np.empty(0, np.float32), count, allowed)])
 
-    def attributes(self, fids: U64) -> Mapping[str, F64]:
-        """Return the newest attributes of some items."""
-        return extract_item_attributes(
-            self._predictor, build_item_batch(self._predictor, fids, self._unknown)
-        )
+    def attributes(
+        self, names: Collection[str], fids: U64, stored: AttributeValues, places: I64
+    ) -> dict[str, F64]:
+        """Return some attributes as factors.extract_item_attributes() does. `places` has the items' indices in `stored`."""
+        attributes = {}
+        for at, attribute in enumerate(self._reader.attributes):
+            if attribute.name in names:
+                offsets = stored.offsets[
+                    at * (len(stored.offsets) - 1) // len(self._reader.attributes) :
+                ]
+                width = (
+                    (offsets[places + 1] - offsets[places]).max(initial=1)
+                    if attribute.has_many
+                    else 1
+                )
+                values = np.full((len(places), width), NO_VALUE)
+                values[:, 0] = MISSING_IDENTITY
+                write_padded(stored.values, offsets, places, values)
+                attributes[attribute.name] = values if attribute.has_many else values.ravel()
+        for enricher in self._numbers:
+            for feature in enricher.filtered:
+                if feature.name in names:
+                    nothing = np.empty((len(fids), 0), np.float32), np.zeros(len(fids), np.int64)
+                    batch = Batch(len(fids), {self.item.name: FidColumn(fids)}, *nothing)
+                    numbers = enricher.stored_exact_values(feature, batch, self._predictor.pull)
+                    attributes[feature.name] = numbers.real
+                    attributes[rounding_error_key(feature.name)] = numbers.imag
+        return attributes

@@ -13,7 +13,7 @@ import numpy as np
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import TableFullError
 from trilith.ps.admission import AdmissionFilter
-from trilith.ps.table.arrays import as_fids
+from trilith.ps.table.arrays import UINT64, as_fids
 from trilith.ps.table.memory import rows_to_reserve
 from trilith.ps.table.policies import slot_policies
 from trilith.serving.kernels import layout, reading, row_values, search, writing
@@ -135,8 +135,7 @@ class _Scratch(threading.local):
     """Per-thread scratch memory for reads."""
 
     def __init__(self) -> None:
-        self.homes = np.empty(reading.HOMES, dtype=np.int64)
-        self.entries = np.empty(reading.RING, dtype=np.uint64)
+        self.arrays = np.empty(reading.HOMES, np.int64), np.empty(reading.RING, np.uint64)
 
 
 _scratch = _Scratch()
@@ -194,12 +193,12 @@ class RowReader:
         return int(self._arrays.header[layout.WRITES])
 
     def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
-        fids = as_fids(fids)
+        # A request makes many small reads, so the usual case skips this call.
+        if fids.dtype is not UINT64 or fids.ndim != 1 or not fids.flags.carray:
+            fids = as_fids(fids)
         if out is None:
-            out = np.empty((fids.size, self.width), dtype=np.float32)
-        missing = reading.read_rows(
-            *self._arguments, fids, out.reshape(-1), _scratch.homes, _scratch.entries
-        )
+            out = np.empty((len(fids), self._form.width), np.float32)
+        missing = reading.read_rows(*self._arguments, fids, out.ravel(), *_scratch.arrays)
         return out, int(missing)
 
 

@@ -153,7 +153,7 @@ class ShardSet:
         if self.interim:
             owners = np.searchsorted(list(self.interim), fid_buckets(fids), side="right")
         elif len(self.shards) == 1 or self.owner is None:
-            return self._loaded_tables(0).read(table, fids)
+            return self._loaded_tables(0).readers[table].read(fids)
         else:
             owners = self.owner(fids)
         rows: F32 | None = None
@@ -169,7 +169,7 @@ class ShardSet:
         return rows, missing
 
     def _loaded_tables(self, shard: int) -> TableReaders:
-        found = (tuple(self.interim.values()) or self.shards)[shard]
+        found = (tuple(self.interim.values()) if self.interim else self.shards)[shard]
         if found is None:
             raise NotReadyError(
                 f"the weights of shard {shard} have not been loaded yet; try again shortly"

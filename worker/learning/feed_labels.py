@@ -8,12 +8,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.assembly.assemble import select_rows
-from trilith.model.batch import FidColumn
 from trilith.model.features.entries import fids_to_values
 from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.loss import LOGISTIC
 from trilith.model.recommender.clicks import CLICKS
-from trilith.model.recommender.contexts import context_fids, counted_values
 from trilith.model.recommender.exposure import position_bias_weights
 from trilith.model.recommender.impressions import CLICK, INPUTS, POSITION
 from trilith.model.recommender.label_model import Pairs
@@ -59,14 +57,11 @@ def label_step(
     is_predicted = (learned >= 0) & ~np.isnan(predicted)
     clicks[learned[is_predicted]] = predicted[is_predicted]
     batch = select_rows(seen.batch, rows)
-    values = [FidColumn(items[rows])]
-    values += [counted_values(batch, attribute) for attribute in model.affinities.attributes]
+    groups = model.affinities.example_groups(batch, items[rows], np.arange(len(rows)))
     numbers = model.affinities.stored_numbers(fids_to_values(items[rows]), pull)
     assert retrieval.clicks is not None  # noqa: S101
     logits = impressions[rows, INPUTS:][:, retrieval.clicks.scorer_inputs]
-    pairs = Pairs(
-        users[rows], context_fids(retrieval.state, batch), values, numbers, clicks[rows], logits
-    )
+    pairs = Pairs(users[rows], groups, numbers, clicks[rows], logits)
     if seen.views is not None:
         # A label's own record is days old, and must not count as an event or a login.
         seen = seen.without_examples(seen.places[rows[~seen.views[rows]]], np.arange(len(learned)))

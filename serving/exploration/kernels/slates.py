@@ -16,6 +16,8 @@ _LEAST_TEMPERATURE = 1e-6
 # The increment of SplitMix64 (Steele et al. 2014).
 _GAMMA = np.uint64(0x9E3779B97F4A7C15)
 _TAKEN = -1.0
+# A weight below e to this power is lost in rounding beside the uniform share, so it is not computed.
+_NEGLIGIBLE = -60.0
 
 
 @gil_kernel
@@ -45,7 +47,8 @@ def fill_slate(
         for i in range(n):
             if chances[i] != _TAKEN:
                 gap = logits[i] + raised * deviations[i] - highest
-                chances[i] = math.exp(gap / width) if temperature else 1.0 * (i == top)
+                is_near = temperature > 0 and gap > _NEGLIGIBLE * width
+                chances[i] = math.exp(gap / width) if is_near else 1.0 * (i == top)
                 total += chances[i]
                 ties += int(logits[i] == logits[best])
         point = mix64(np.uint64(seed) + np.uint64(place + 1) * _GAMMA) / 2.0**64

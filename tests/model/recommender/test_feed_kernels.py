@@ -54,12 +54,18 @@ def test_ignored_view_counts_exclude_clicks_and_decay_with_age():
     assert out == pytest.approx(np.array(wanted))
 
 
+def click_rates(rows, mean, places):
+    out, events = np.empty((13, len(places)), np.float32), np.zeros(len(places))
+    counts = Outcomes.from_rows(rows).rows.ravel()
+    write_click_rates(counts, HALF_LIVES_S, mean, places, events, 1.0, out[:-1].ravel(), out[-1])
+    return out[2:-1].reshape(2, 5, -1)
+
+
 def test_counts_that_are_newer_than_the_totals_do_not_grow():
-    rows, out = np.zeros((2, 28), np.float32), np.empty(10, np.float32)
+    rows = np.zeros((2, 28), np.float32)
     entries = np.array([[30.0 * DAY_S, 1, 1], [1, 1, 1]])
     AddOutcomes().add(rows, np.arange(2), entries.view(np.float32))
-    counts = Outcomes.from_rows(rows).rows.reshape(-1)
-    write_click_rates(counts, HALF_LIVES_S, np.ones(1), np.array([0]), out)
+    out = click_rates(rows, 1.0, np.array([0])).ravel()
     assert out == pytest.approx([0] * 5 + [np.log(2)] * 5)
 
 
@@ -73,14 +79,8 @@ def test_rates_are_ratios_of_decayed_to_expected_clicks():
     )
     for places in (items, np.full(200, 4)):
         AddOutcomes().add(rows, places, entries)
-    places, out = np.array([2, 3, 0, 2]), np.empty((2, 5, 4), np.float32)
-    write_click_rates(
-        Outcomes.from_rows(rows).rows.reshape(-1),
-        HALF_LIVES_S,
-        np.array([0.3]),
-        places,
-        out.reshape(-1),
-    )
+    places = np.array([2, 3, 0, 2])
+    out = click_rates(rows, 0.3, places)
     left, is_own = (
         np.exp2((times_s - times_s.max()) / HALF_LIVES_S[:, None]),
         items[:, None] == places,
@@ -94,7 +94,7 @@ def test_inputs_include_scores_normalized_per_request():
     random = np.random.default_rng(1)
     x, (related, scores) = random.random((2, 205), np.float32), random.random((2, 205), np.float32)
     out = np.empty((205, 5), np.float32)
-    write_inputs(x.reshape(-1), related, scores, np.array([0, 5, 5, 205]), out.reshape(-1))
+    write_inputs(x.reshape(-1), related, scores, np.array([0, 5, 5, 205]), 1.0, out.reshape(-1))
     for own, whole in ((slice(5), 0.05), (slice(5, 205), 1)):
         shares = [
             np.log(whole * weights / weights.sum() + 1e-5) + 5

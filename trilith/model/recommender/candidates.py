@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 
+from trilith.model.batch import FidColumn
+from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_BITS
-from trilith.model.recommender.kernels.candidates import add_candidates
+from trilith.model.recommender.kernels.candidates import add_candidates, number_distinct
 from trilith.model.recommender.requests import matching_key_indices
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64
     from trilith.model.batch import Batch
@@ -44,39 +45,65 @@ class Events(NamedTuple):
         return found
 
 
+class AttributeValues(NamedTuple):
+    """The distinct values of m items, as identities. Those of attribute a of item i begin at offsets[a * m + i]."""
+
+    values: I64
+    offsets: I64
+
+    @classmethod
+    def from_columns(cls, columns: Sequence[FidColumn]) -> AttributeValues:
+        joined = FidColumn.concatenate([FidColumn.empty(0), *columns])
+        return cls(fids_to_values(joined.fids), np.asarray(joined.offsets))
+
+
+def hash_set_size(entries: int) -> int:
+    """Return the cells of a hash set that these entries fill at most by half."""
+    return 1 << (2 * entries - 1).bit_length()
+
+
+def distinct_ids(ids: I64) -> tuple[I64, I64]:
+    """Return the distinct IDs in order of first occurrence, and each ID's index among them. Negative IDs get -1."""
+    size = hash_set_size(ids.size)
+    distinct, places = np.empty(ids.size, np.int64), np.empty(ids.shape, np.int64)
+    scratch = np.zeros(size, np.int64), np.empty(size, np.int32)
+    return distinct[: number_distinct(ids.ravel(), *scratch, distinct, places.ravel())], places
+
+
 class CandidatePool:
     """The distinct candidates that the sources have proposed so far for r requests.
 
-    items: Identities, int64[r, most]. counts: How many of them each request has.
+    items: Identities, int64[r, most], padded with -1. counts: How many of them each request has.
     """
 
     def __init__(self, requests: int, most: int, excluded: I64) -> None:
         """Create an empty pool that never takes the `excluded` items (int64[r, e], or -1)."""
-        size = 1 << (2 * (most + excluded.shape[1])).bit_length()
+        size = hash_set_size(most + excluded.shape[1])
         self.keys = np.zeros(requests * size, np.int64)
         self.numbers = np.empty(requests * size, np.int32)
         self.items, self.counts = np.empty((requests, most), np.int64), np.zeros(requests, np.int64)
+        self.items.fill(-1)
         self.add(excluded, -1)
 
     def add(self, offered: I64, limit: int) -> I64:
-        """Add the first `limit` of each request's offered items (int64[r, k], or -1) that are not excluded.
+        """Add the first `limit` of each request's offered items (int64[r or 1, k], or -1) that are not excluded.
 
         Returns the number that each offered item has in the pool, or -1.
         """
-        found = np.empty(offered.shape, np.int64)
-        flat, items = np.array(offered, np.int64).reshape(-1), self.items.reshape(-1)
-        add_candidates(self.keys, self.numbers, items, self.counts, flat, limit, found.reshape(-1))
+        found = np.empty((len(self.counts), offered.shape[1]), np.int64)
+        offered = np.ascontiguousarray(offered, np.int64)
+        add_candidates(self.keys, self.numbers, self.items, self.counts, offered, limit, found)
         return found
 
 
-@dataclass(frozen=True, slots=True)
-class Candidates:
+class Candidates(NamedTuple):
     """The n final candidates of r requests, ordered by request.
 
     items: Their identities. requests: The request of each. cells: Its index in the flattened pool.
     offsets: Where each request's candidates begin, int64[r + 1].
     distinct, places: The distinct identities, and each candidate's index among them.
     counts: The distinct items' rows of the @items table. totals: The row of all items.
+    events: The weight of each candidate's events. values: The distinct items' categories and lists.
     outcomes: In a feed, the distinct items' views and clicks, followed by those of all items.
     """
 
@@ -88,6 +115,8 @@ class Candidates:
     places: I64
     counts: F64
     totals: F64
+    events: F64
+    values: AttributeValues
     outcomes: Outcomes | None = None
 
     def find(self, requests: I64, items: I64) -> tuple[I64, I64]:
@@ -121,7 +150,7 @@ class SourceSupport(NamedTuple):
     """How strongly a source speaks for each candidate. The strongest source gives a candidate's reason.
 
     strength: float32[n], roughly the probability that the candidate is next.
-    causes: The identity of the item that led to each candidate, if the reason names one.
+    causes: The place in the history of the item that led to each candidate, if the reason names one.
     likeness: How alike each candidate and the user's items are, if that does not follow from `strength`.
     """
 

@@ -16,14 +16,14 @@ from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape
 from trilith.model.recommender.candidates import ClickInput
 from trilith.model.recommender.exposure import position_bias_weights
-from trilith.model.recommender.kernels.feed import NEXT_EVENT, POSITION, SMOOTHING, write_inputs
+from trilith.model.recommender.kernels.feed import POSITION, write_inputs
 from trilith.ps.optimizers.kernels import stacking as terms
 from trilith.ps.optimizers.stacking import StackedRegression, add_terms_to_logits, pack_examples
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import F32, F64, I64
+    from trilith.base.arrays import F32, I64
     from trilith.model.recommender.candidates import Candidates, CandidateSource
 
 CLICKS = "clicks"
@@ -40,9 +40,6 @@ _SUMMED = {
     "share 14d": 0.5,
     "share ever": 0.5,
 }
-# The standard deviation of an item's log odds has two parts. One is _DEVIATION over the root of its smoothed events.
-# The other falls with its views: if clicks are rare, an item that was hardly shown may have any rate up to _HIGH_RATE.
-_DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.56, 0.25, 5
 
 
 class ClickModel:
@@ -81,12 +78,10 @@ class ClickModel:
         x: The inputs of all sources, after a row of ones. next_event: The ranker's scores.
         """
         found = np.empty((len(related), self.scorer_inputs.start), np.float32)
-        write_inputs(x[1:].reshape(-1), related, next_event, listed.offsets, found.reshape(-1))
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         # A ranker that has trained on the feed's own clicks has learned what the feed shows.
-        found[:, NEXT_EVENT] *= max(
-            1 - (listed.outcomes.clicks[-1] + 1) / (listed.totals[-1] + 1), 0
-        )
+        trust = max(1 - (listed.outcomes.clicks.item(-1) + 1) / (listed.totals.item(-1) + 1), 0.0)
+        write_inputs(x[1:].ravel(), related, next_event, listed.offsets, trust, found.ravel())
         if unknown := len(self.names) - found.shape[1]:
             return np.hstack([found, np.full((len(found), unknown), np.nan, np.float32)])
         return found
@@ -110,15 +105,6 @@ class ClickModel:
     def training_samples(self, inputs: F32, clicks: F32, weights: F32 | None) -> F32:
         """Return the push that trains the regression on some impressions."""
         return pack_examples(inputs, self._columns, self._prior_logits(inputs), clicks, weights)
-
-    @staticmethod
-    def logit_std_devs(listed: Candidates) -> F64:
-        """Return the standard deviations of the candidates' log odds, which fall with events and views."""
-        assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        unseen = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / listed.outcomes.overall_ctr), 0)
-        found: F64 = _DEVIATION / np.sqrt(SMOOTHING + listed.counts[:, -1])
-        found += unseen / np.sqrt(1 + listed.outcomes.views[:-1] / _FIRST_VIEWS)
-        return found[listed.places]
 
     def _prior_logits(self, inputs: F32) -> F32:
         found: F32 = inputs @ self._weights

@@ -113,8 +113,7 @@ class Outcomes(NamedTuple):
     @property
     def overall_ctr(self) -> float:
         """The smoothed clicks per view of the last row, which must be that of all items."""
-        views, clicks = self.rows[-1, :, -1].tolist()
-        return float((clicks + 1) / (views + 100))
+        return (self.rows.item(-1, 1, -1) + 1) / (self.rows.item(-1, 0, -1) + 100)
 
     @property
     def first_seen_s(self) -> F64:
@@ -246,14 +245,10 @@ class Exposure:
         """Return a sample of the `count` arrivals for each seed, as identities or -1. It favors new items."""
         last, keys = max(count - 1, 0) // PAGE_ITEMS, []
         for seed in seeds.tolist():
-            draws = (xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64 for power in _POWERS)
-            keys += [
-                last,
-                *(
-                    int(last * (1 - draw**power))
-                    for draw, power in zip(draws, _POWERS, strict=True)
-                ),
-            ]
+            keys.append(last)
+            for power in _POWERS:
+                draw = xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64
+                keys.append(int(last * (1 - draw**power)))
         return self._read_pages(np.array(keys), pull).reshape(len(seeds), -1)
 
     def arrivals_at_ages(self, ages: F64, count: int, pull: Pull) -> I64:
@@ -281,11 +276,14 @@ class Exposure:
         ignored[at] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[at]
         return ignored, is_clicked
 
+    def trial_views(self, overall_ctr: float) -> float:
+        """Return the views after which an item's trial ends."""
+        default = min(max(_TRIAL_CLICKS / overall_ctr, 1), _MOST_TRIAL_VIEWS)
+        return float(self.rules.trial_views or default)
+
     def exploration_mask(self, outcomes: Outcomes) -> Bool:
         """Return a mask of the items on trial. The last row must be that of all items, and is left out."""
-        views = self.rules.trial_views or min(
-            max(_TRIAL_CLICKS / outcomes.overall_ctr, 1), _MOST_TRIAL_VIEWS
-        )
+        views = self.trial_views(outcomes.overall_ctr)
         found: Bool = (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
         return found
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -13,11 +11,12 @@ from trilith.model.batch import FidColumn
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import is_anonymous
-from trilith.model.recommender.attribute_source import (
-    example_index_per_value,
-    read_attribute_values,
+from trilith.model.recommender.candidates import (
+    AttributeValues,
+    CandidateSource,
+    ClickInput,
+    SourceSupport,
 )
-from trilith.model.recommender.candidates import CandidateSource, ClickInput, SourceSupport
 from trilith.model.recommender.contexts import MOST_VALUES, context_fids, counted_values
 from trilith.model.recommender.exposure import (
     ARRIVALS_READ,
@@ -25,20 +24,28 @@ from trilith.model.recommender.exposure import (
     Exposure,
     Outcomes,
 )
+from trilith.model.recommender.kernels.attributes import write_groups
 from trilith.model.recommender.kernels.feed import (
-    SMOOTHING,
+    write_click_lifts,
     write_click_rates,
     write_first_unseen,
     write_ignored_view_inputs,
+    write_means,
 )
 from trilith.model.recommender.kernels.merges import COUNTS
-from trilith.model.recommender.tables import BEST_ITEMS, HALF_LIVES_S, PROMISING, pack_entries
+from trilith.model.recommender.tables import (
+    BEST_ITEMS,
+    HALF_LIVES_S,
+    PROMISING,
+    as_float64,
+    pack_entries,
+)
 from trilith.model.recommender.vector_source import read_item_vectors, vector_buckets
 from trilith.ps.merge_rules import as_uint32
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch
@@ -48,10 +55,7 @@ if TYPE_CHECKING:
     from trilith.model.recommender.requests import FeedRequests, Requests
     from trilith.model.recommender.tables import RecommenderState
 
-# The imaginary clicks that smooth the click rate of an attribute's value or of a context.
-_GROUP_SMOOTHING = 3.0
 _HALF_LIVES = ("10m", "2h", "1d", "14d", "ever")
-_TWICE = math.log(2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,15 +102,6 @@ def _require_feed(requests: Requests) -> FeedRequests:
     return requests.feed
 
 
-# All requests between two model versions read the same lists.
-@lru_cache(maxsize=4)
-def _items_by_score(lists: bytes) -> I64:
-    """Return the identities in rows of the @promising table, best first."""
-    listed = np.frombuffer(lists).reshape(-1, 2)
-    listed = listed[listed[:, 0] > 0]
-    return np.asarray(listed[np.argsort(-listed[:, 1], kind="stable"), 0] - 1, np.int64)
-
-
 class HighCtrItems(FeedSource):
     """The items with the highest click rates that the user has not been shown."""
 
@@ -147,9 +142,9 @@ class HighCtrItems(FeedSource):
 
     def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> Pull:
         feed = _require_feed(requests)
-        best = _items_by_score(feed.promising.tobytes())
+        best = feed.promising
         offered = np.empty((len(requests), len(best)), np.int64)
-        write_first_unseen(as_uint32(feed.views), feed.views.shape[1], best, offered.reshape(-1))
+        write_first_unseen(as_uint32(feed.views), feed.views.shape[1], best, offered.ravel())
         pool.add(offered, self.max_candidates(requests, k))
         return pull
 
@@ -158,18 +153,10 @@ class HighCtrItems(FeedSource):
     ) -> SourceSupport:
         del requests, proposed
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        rows, mean = listed.outcomes.rows.reshape(-1), listed.outcomes.overall_ctr
-        out[0] = math.log(mean)
-        write_click_rates(rows, HALF_LIVES_S, np.array([mean]), listed.places, out[2:].reshape(-1))
-        # The fewer outside events an item has, the more its click rate tells.
-        ever, own = (
-            out[1 + len(_HALF_LIVES)],
-            (listed.outcomes.clicks[:-1] + 1) / (listed.counts[:, -1] + 1),
-        )
-        out[1] = ever * np.minimum(own, 1)[listed.places]
-        # An item is promising rather than popular if it has twice the clicks that it should, and these are few.
-        is_promising = (ever > _TWICE) & (out[-1] < 1)
-        return SourceSupport(is_promising * np.float32(4 / (listed.totals[-1] + 10)))
+        rates = listed.outcomes.rows.ravel(), HALF_LIVES_S, listed.outcomes.overall_ctr
+        support, strengths = 4 / (listed.totals.item(-1) + 10), np.empty(out.shape[1], np.float32)
+        write_click_rates(*rates, listed.places, listed.events, support, out.ravel(), strengths)
+        return SourceSupport(strengths)
 
 
 class NewItems(FeedSource):
@@ -194,9 +181,9 @@ class NewItems(FeedSource):
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
     ) -> SourceSupport:
         del requests, proposed
-        out[0] = listed.counts[listed.places, -1] == 0
+        out[0] = listed.events == 0
         # This exceeds the popularity of an item without events.
-        return SourceSupport(out[0] * np.float32(0.05 / (listed.totals[COUNTS] + 10)))
+        return SourceSupport(out[0] * np.float32(0.05 / (listed.totals.item(COUNTS) + 10)))
 
 
 class IgnoredViews(FeedSource):
@@ -219,17 +206,29 @@ class IgnoredViews(FeedSource):
             clicks[candidates] = requests.counts[owners[had], ages[had]]
         pairs = listed.requests, listed.items, clicks
         write_ignored_view_inputs(
-            as_uint32(views), views.shape[1], requests.now_s, *pairs, out.reshape(-1)
+            as_uint32(views), views.shape[1], requests.now_s, *pairs, out.ravel()
         )
         return SourceSupport(np.zeros(len(clicks), np.float32))
 
 
-class _RateRows(NamedTuple):
-    """The rows behind one input: their keys, with the example and the index of the attribute's value of each."""
+class Groups(NamedTuple):
+    """The groups in which n pairs of a request and an item are counted, with one element for each membership.
+
+    Members are ordered by input, and then by pair. The first input is the item alone, and those of Affinities follow.
+    keys: The group's row. pairs: The pair's index. parents: The member with the same value and no context.
+    ends: Where the members of each input end.
+    """
 
     keys: U64
-    examples: I64
-    values: I64 | slice
+    pairs: I64
+    parents: I64
+    ends: I64
+
+    def means(self, values: F64) -> F64:
+        """Average one value for each member, as float64[inputs, n]. The mean of no members is 0."""
+        means = np.empty((len(self.ends), self.ends.item(0)))
+        write_means(values, self.pairs, self.ends, means.ravel())
+        return means
 
 
 class Affinities(FeedSource):
@@ -242,12 +241,21 @@ class Affinities(FeedSource):
 
     name = "affinities"
 
-    def _click_inputs(self) -> Iterator[ClickInput]:
+    def __init__(self, state: RecommenderState) -> None:
         self.attributes = [
             attribute._replace(has_many=True) if attribute.span else attribute
-            for attribute in self.state.attributes
-            if attribute.span is None or self.state.rates_vectors
+            for attribute in state.attributes
+            if attribute.span is None or state.rates_vectors
         ]
+        super().__init__(state)
+        self._has_vectors = any(attribute.span for attribute in self.attributes)
+        self._salts = np.array([0, *(attribute.salt for attribute in self.attributes)])
+        widths = [1] * (1 + len(state.contexts)) + [MOST_VALUES] * len(state.context_lists)
+        self._bounds = np.cumsum([-1, *widths])
+        self._prefix = state.item_fids(np.zeros(1, np.int64)).view(np.int64).item()
+        self._number_masks = state.item_fids(np.array([a.salt for a in state.numbers]))[:, None]
+
+    def _click_inputs(self) -> Iterator[ClickInput]:
         names = [attribute.name for attribute in self.attributes]
         lists = (feature.name for feature in self.state.context_lists)
         for context in ("", *self.state.contexts, *lists):
@@ -256,92 +264,70 @@ class Affinities(FeedSource):
                 yield ClickInput(f"click rate of {name}{among}", 0.3)
         yield from (ClickInput(f"value of {attribute.name}") for attribute in self.state.numbers)
 
-    def input_row_keys(self, values: Sequence[FidColumn], contexts: U64) -> list[_RateRows]:
-        """Return the rows of each input. `values` has the item and its attributes."""
-        salts = [0, *(attribute.salt for attribute in self.attributes)]
-        columns = [
-            (np.uint64(salt), example_index_per_value(column), fids_to_values(column.fids))
-            for column, salt in zip(values, salts, strict=True)
-        ]
-        singles = len(self.state.contexts)
-        rows = [
-            _RateRows(self.exposure.keys(context[owners] ^ salt, ids), owners, slice(None))
-            for context in (np.zeros(len(contexts), np.uint64), *contexts.T[:singles])
-            for salt, owners, ids in columns
-        ]
-        for number in range(len(self.state.context_lists)):
-            padded = contexts[:, singles + number * MOST_VALUES :][:, :MOST_VALUES]
-            for salt, owners, ids in columns:
-                at, cells = np.nonzero(padded[owners])
-                keys = self.exposure.keys(padded[owners[at], cells] ^ salt, ids[at])
-                rows.append(_RateRows(keys, owners[at], at))
-        return rows[1:]  # the item alone has its own row
+    def example_groups(self, batch: Batch, items: U64, rows: I64) -> Groups:
+        """Return the groups of some of a batch's examples, given the items of all."""
+        values = AttributeValues.from_columns([counted_values(batch, a) for a in self.attributes])
+        contexts = context_fids(self.state, batch)
+        return self._groups(fids_to_values(items[rows]), values, rows, contexts, rows)
+
+    def candidate_groups(self, requests: Requests, listed: Candidates, pull: Pull) -> Groups:
+        """Return the groups of candidates, by their stored attributes."""
+        values, size = listed.values, len(listed.distinct)
+        if self._has_vectors:
+            stored, end = FidColumn(values.values.view(np.uint64), values.offsets), 0
+            columns = [
+                vector_buckets(read_item_vectors(self.state, attribute, listed.distinct, pull))
+                if attribute.span
+                else stored.slice(slice(end, end := end + size))
+                for attribute in self.attributes
+            ]
+            values = AttributeValues.from_columns(columns)
+        contexts = _require_feed(requests).contexts
+        return self._groups(listed.items, values, listed.places, contexts, listed.requests)
+
+    def _groups(
+        self, items: I64, values: AttributeValues, places: I64, contexts: U64, requests: I64
+    ) -> Groups:
+        of_items = items, *values, places, self._salts
+        of_contexts = np.ascontiguousarray(contexts).view(np.int64), requests, self._bounds
+        ends = np.empty(len(self._salts) * (len(self._bounds) - 1), np.int64)
+        out = np.empty((3, (len(items) + len(values.values)) * (1 + contexts.shape[1])), np.int64)
+        # More space is needed only if requests share candidates.
+        while (size := write_groups(*of_items, *of_contexts, self._prefix, out, ends)) > out.shape[
+            1
+        ]:
+            out = np.empty((3, size), np.int64)
+        return Groups(out[0, :size].view(np.uint64), out[1, :size], out[2, :size], ends)
 
     def feedback_updates(self, feedback: Feedback) -> Mapping[str, StateUpdate]:
-        batch, shown = feedback.batch, feedback.shown
+        shown = feedback.shown
         at = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
-        values = [counted_values(batch, attribute).take(at) for attribute in self.attributes]
-        rows = self.input_row_keys(
-            [FidColumn(shown.items[at]), *values], context_fids(self.state, batch)[at]
-        )
-        if not rows:
-            return {}
-        keys = np.concatenate([part.keys for part in rows])
-        owners = np.concatenate([part.examples for part in rows])
-        return {OUTCOMES: StateUpdate(keys, shown.to_update_entries()[at[owners]])}
+        groups = self.example_groups(feedback.batch, shown.items, at)
+        # The exposure counts the item alone.
+        entries = shown.to_update_entries()[at[groups.pairs[len(at) :]]]
+        return {OUTCOMES: StateUpdate(groups.keys[len(at) :], entries)}
 
     def write_features(
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
     ) -> SourceSupport:
-        pull, rates = proposed, len(out) - len(self.state.numbers)
+        pull, rates, outcomes = proposed, len(out) - len(self.state.numbers), listed.outcomes
+        assert outcomes is not None  # noqa: S101  # a feed reads them
         if self.state.numbers:
-            out[rates:] = self.stored_numbers(listed.distinct, pull)[:, listed.places]
+            out[rates:] = self.stored_numbers(listed.distinct, pull).take(listed.places, axis=1)
         if rates:
-            values = self.stored_values(listed, pull)
-            rows = self.input_row_keys(values, _require_feed(requests).contexts[listed.requests])
-            out[:rates] = self._log_click_lifts(listed, rows, len(values), pull)
+            groups = self.candidate_groups(requests, listed, pull)
+            rows = as_float64(pull({OUTCOMES: groups.keys[out.shape[1] :]})[OUTCOMES])
+            counts = outcomes.rows.ravel(), listed.places, rows.ravel(), groups.parents
+            lifts = np.empty(len(groups.keys))
+            write_click_lifts(*counts, outcomes.overall_ctr, np.empty(len(lifts)), lifts)
+            out[:rates] = groups.means(np.log(lifts))[1:]
         return SourceSupport(np.zeros(len(listed.items), np.float32))
 
     def stored_numbers(self, items: I64, pull: Pull) -> F32:
         """Return the numeric attributes of some identities as float32[any, n], with NaN for missing ones."""
-        numbers = np.empty((len(self.state.numbers), len(items)), np.float32)
-        for row, attribute in zip(numbers, self.state.numbers, strict=True):
-            stored = pull({Attributes.table: self.state.item_fids(items ^ attribute.salt)})
-            ticks, low, high = stored[Attributes.table].view(np.uint32)[:, :3].T
-            row[:] = np.where(ticks, (high << 24 | low).view(np.float32), np.nan)
-        return numbers
-
-    def stored_values(self, listed: Candidates, pull: Pull) -> list[FidColumn]:
-        """Return the candidates' items, followed by their values of each of `attributes`."""
-        stored = (
-            vector_buckets(read_item_vectors(self.state, attribute, listed.distinct, pull))
-            if attribute.span
-            else read_attribute_values(self.state, attribute, listed.distinct, pull)
-            for attribute in self.attributes
-        )
-        items = FidColumn(listed.items.view(np.uint64))
-        return [items, *(column.take(listed.places) for column in stored)]
-
-    def _log_click_lifts(
-        self, listed: Candidates, rows: list[_RateRows], per_context: int, pull: Pull
-    ) -> list[F64]:
-        """Return the logarithm of clicks over expected clicks for each input. Each context has `per_context` of them."""
-        assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        own, mean, size = listed.outcomes, listed.outcomes.overall_ctr, len(listed.items)
-        pulled = Outcomes.from_rows(
-            pull({OUTCOMES: np.concatenate([part.keys for part in rows])})[OUTCOMES]
-        )
-        # Without a context, the mean rate is expected. With one, the rate without it is.
-        rates = [((own.clicks + SMOOTHING) / (own.views + SMOOTHING / mean))[listed.places]]
-        found, begin = [], 0
-        for number, (_, owners, values) in enumerate(rows, 1):
-            part = slice(begin, begin := begin + len(owners))
-            expected = pulled.views[part] * (
-                mean if number < per_context else rates[number % per_context][values]
-            )
-            lifts = (pulled.clicks[part] + _GROUP_SMOOTHING) / (expected + _GROUP_SMOOTHING)
-            if number < per_context:
-                rates.append(mean * lifts)
-            counts = np.maximum(np.bincount(owners, minlength=size), 1)
-            found.append(np.bincount(owners, np.log(lifts), size) / counts)
-        return found
+        keys = items.view(np.uint64) ^ self._number_masks
+        if not keys.size:
+            return np.empty(keys.shape, np.float32)
+        words = pull({Attributes.table: keys.ravel()})[Attributes.table].view(np.uint32)
+        numbers = (words[:, 2] << 24 | words[:, 1]).view(np.float32)
+        return np.where(words[:, 0], numbers, np.float32(np.nan)).reshape(keys.shape)

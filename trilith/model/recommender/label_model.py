@@ -11,7 +11,8 @@ from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_MASK, is_anonymous
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape
-from trilith.model.recommender.feed_sources import HighCtrItems
+from trilith.model.recommender.candidates import distinct_ids
+from trilith.model.recommender.feed_sources import Groups, HighCtrItems
 from trilith.model.recommender.label_sums import (
     COUNT,
     LABEL_SUMS,
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64, U64
-    from trilith.model.batch import FidColumn
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.exposure import Outcomes
     from trilith.model.recommender.feed_sources import Affinities
@@ -52,31 +52,30 @@ _LEAST_PROBABILITY = 1e-5
 class Pairs(NamedTuple):
     """n pairs of a request and an item.
 
-    users: Feature IDs. contexts: See contexts.context_fids().
-    values, numbers: The items followed by their counted attributes, and the numeric ones as float32[any, n].
+    users: Feature IDs. numbers: The numeric attributes, as float32[any, n].
     clicks: The probability of a click, to which a label without a condition is taken to be proportional.
     extra: A scorer's logits of the click and perhaps of all labels, as float32[n, any]. NaN adds nothing.
     """
 
     users: U64
-    contexts: U64
-    values: Sequence[FidColumn]
+    groups: Groups
     numbers: F32
     clicks: F32
     extra: F32 | None = None
 
 
-class _Groups(NamedTuple):
-    """The groups to which some pairs belong, with one element for each membership.
+class _Sums(NamedTuple):
+    """One label's sums for some pairs.
 
-    keys: Before a label's salt. Those from `shared` on are in the users' rows, beginning with one for each pair.
-    pairs, cells: The index of the pair, and that in a flat array of shape [n, inputs].
+    overall: Its two overall rows. shared, places: The rows of the distinct groups, and each member's index among them.
+    of_users, tags: The count and total, and the tag, for each member of the users' groups.
     """
 
-    keys: U64
-    shared: int
-    pairs: I64
-    cells: I64
+    overall: F64
+    shared: F64
+    places: I64
+    of_users: F64
+    tags: I64
 
 
 class _Scale:
@@ -136,7 +135,6 @@ class LabelModel:
         rates = affinities.click_inputs[: len(affinities.click_inputs) - len(state.numbers)]
         means = ["item", *(rate.name for rate in rates), "user"]
         means += [f"{name} by user" for name in attributes]
-        self._mean_count = len(means)
         self._names = (
             *means,
             "click",
@@ -165,13 +163,13 @@ class LabelModel:
 
     def predict(self, pairs: Pairs, dense: Mapping[str, F32], pull: Pull) -> F32:
         """Return each label's mean given its condition, as float32[n, labels]. It is 0 until the label has occurred."""
-        groups = self._groups(pairs)
+        groups = self._user_groups(pairs)
         predictions = np.zeros((len(pairs.users), len(self.labels)), np.float32)
         salts = self._current_salts(pull)
-        for at, (overall, sums, _) in enumerate(self._read_sums(pairs, groups, salts, pull)):
-            if overall[0, NONZERO]:
+        for at, sums in enumerate(self._read_sums(pairs, groups, salts, pull)):
+            if sums.overall[0, NONZERO]:
                 label = self.labels[at]
-                scale = _Scale(label.spec.loss.link, overall[0])
+                scale = _Scale(label.spec.loss.link, sums.overall[0])
                 inputs, logits = self._inputs(at, pairs, groups, scale, sums)
                 add_terms_to_logits(inputs, self._columns, dense[_variable_name(label)], logits)
                 predictions[:, at] = scale.predictions(logits, _counts(label, pairs))
@@ -181,8 +179,8 @@ class LabelModel:
         self, pairs: Pairs, labels: F32, pull: Pull, weights: F32 | None = None
     ) -> tuple[dict[str, F32], list[dict[str, StateUpdate]]]:
         """Return the pushes for the regressions and the unweighted sums. `labels` is float32[n, labels], or NaN."""
-        groups = self._groups(pairs)
-        sharing, owning = np.split(groups.pairs, [groups.shared])
+        groups = self._user_groups(pairs)
+        sharing, owning = pairs.groups.pairs, groups.pairs
         amounts = np.nan_to_num(labels.T.astype(np.float64))
         stored = self._pull_sums(self._overall_keys, self._current_salts(pull), pull)
         resets = np.zeros_like(stored[:, 0])
@@ -190,16 +188,16 @@ class LabelModel:
         salts = self._current_salts(pull, resets[:, COUNT])
         samples = {}
         updates = [{LABEL_SUMS: StateUpdate(self._reset_keys, resets.view(np.float32))}]
-        for at, (overall, sums, tags) in enumerate(self._read_sums(pairs, groups, salts, pull)):
+        for at, sums in enumerate(self._read_sums(pairs, groups, salts, pull)):
             label, is_known = self.labels[at], ~np.isnan(labels[:, at])
             if not is_known.any():
                 continue
             counts = _counts(label, pairs)
-            values, logs = limit_amounts(amounts[at], overall[1])
+            values, logs = limit_amounts(amounts[at], sums.overall[1])
             entries = label_entries(counts, values)
             total = entries[is_known].sum(axis=0)
-            if overall[0, NONZERO] or total[NONZERO]:
-                scale = _Scale(label.spec.loss.link, overall[0] + total)
+            if sums.overall[0, NONZERO] or total[NONZERO]:
+                scale = _Scale(label.spec.loss.link, sums.overall[0] + total)
                 inputs, logits = self._inputs(at, pairs, groups, scale, sums)
                 targets, importance = scale.targets(values[is_known], counts[is_known])
                 if weights is not None:
@@ -208,11 +206,11 @@ class LabelModel:
                     inputs[is_known], self._columns, logits[is_known], targets, importance
                 )
             shared = np.flatnonzero(is_known[sharing])
-            keys = np.append(self._overall_keys, groups.keys[shared]) ^ salts[at]
+            keys = np.append(self._overall_keys, pairs.groups.keys[shared]) ^ salts[at]
             added = np.vstack([total, logs, entries[sharing[shared]]])
             updates.append({LABEL_SUMS: StateUpdate(keys, added.view(np.float32))})
             owned = (is_known & ~is_anonymous(pairs.users))[owning]
-            added = np.column_stack([tags, entries[owning, :2]])[owned]
+            added = np.column_stack([sums.tags, entries[owning, :2]])[owned]
             updates.append(
                 {USER_LABELS: StateUpdate(pairs.users[owning[owned]], added.astype(np.float32))}
             )
@@ -256,18 +254,14 @@ class LabelModel:
         )
         return items[np.argsort(-values, kind="stable")[: np.count_nonzero(values > 0)]]
 
-    def _groups(self, pairs: Pairs) -> _Groups:
-        every = np.arange(len(pairs.users))
-        rated = [
-            (rows.keys, rows.examples)
-            for rows in self.affinities.input_row_keys(pairs.values, pairs.contexts)
-        ]
-        shared = [(self._state.item_fids(fids_to_values(pairs.values[0].fids)), every), *rated]
-        of_users = [(np.zeros(len(every), np.uint64), every), *rated[: len(pairs.values) - 1]]
-        keys, members = zip(*shared, *of_users, strict=True)
-        sizes, indices = [*map(len, keys)], np.concatenate(members)
-        cells = indices * len(keys) + np.arange(len(keys)).repeat(sizes)
-        return _Groups(np.concatenate(keys), sum(sizes[: len(shared)]), indices, cells)
+    def _user_groups(self, pairs: Pairs) -> Groups:
+        """Return the groups within the users' rows: all of a user's pairs, and those with each attribute value."""
+        ends = pairs.groups.ends[: 1 + len(self.affinities.attributes)]
+        keys = pairs.groups.keys[: ends[-1]].copy()
+        keys[: ends[0]] = 0
+        return Groups(
+            keys, pairs.groups.pairs[: len(keys)], pairs.groups.parents[: len(keys)], ends
+        )
 
     def _current_salts(self, pull: Pull, new_resets: F64 | int = 0) -> U64:
         """Return the salt of each label's keys, which changes with every reset."""
@@ -279,30 +273,25 @@ class LabelModel:
         rows = pull({LABEL_SUMS: (keys ^ salts[:, None]).ravel()})[LABEL_SUMS]
         return as_float64(rows).reshape(len(self.labels), len(keys), -1)
 
-    def _read_sums(
-        self, pairs: Pairs, groups: _Groups, salts: U64, pull: Pull
-    ) -> Iterator[tuple[F64, F64, I64]]:
-        """Yield each label's two overall rows, its count and total for each membership, and the users' tags."""
-        keys, places = np.unique(groups.keys[: groups.shared], return_inverse=True)
-        users, owners = np.unique(pairs.users, return_inverse=True)
+    def _read_sums(self, pairs: Pairs, groups: Groups, salts: U64, pull: Pull) -> Iterator[_Sums]:
+        """Yield each label's sums, given the users' groups."""
+        distinct, places = distinct_ids(fids_to_values(pairs.groups.keys))
+        keys = np.concatenate([self._state.item_fids(distinct), self._overall_keys])
+        users = np.array(sorted({*pairs.users.tolist()}), np.uint64)
         user_rows = pull({USER_LABELS: users})[USER_LABELS]
-        owners = owners[groups.pairs[groups.shared :]]
-        for at, rows in enumerate(
-            self._pull_sums(np.append(keys, self._overall_keys), salts, pull)
-        ):
-            tags = user_tags(groups.keys[groups.shared :] ^ salts[at], len(pairs.users), at)
-            sums = rows[:, :2].take(places, axis=0), read_user_sums(user_rows, owners, tags)
-            yield rows[-2:], np.concatenate(sums), tags
+        owners = users.searchsorted(pairs.users).take(groups.pairs)
+        for at, rows in enumerate(self._pull_sums(keys, salts, pull)):
+            tags = user_tags(groups.keys ^ salts[at], len(pairs.users), at)
+            of_users = read_user_sums(user_rows, owners, tags).astype(np.float64)
+            yield _Sums(rows[-2:], rows[:-2], places, of_users, tags)
 
     def _inputs(
-        self, at: int, pairs: Pairs, groups: _Groups, scale: _Scale, sums: F64
+        self, at: int, pairs: Pairs, groups: Groups, scale: _Scale, sums: _Sums
     ) -> tuple[F32, F32]:
         """Return the inputs of one label's regression, and the logits that it corrects."""
-        counts, size = _counts(self.labels[at], pairs), len(pairs.users) * self._mean_count
-        members = np.bincount(groups.cells, minlength=size).clip(min=1)
-        means = (np.bincount(groups.cells, scale.lifts(sums), size) / members).reshape(
-            -1, self._mean_count
-        )
+        counts = _counts(self.labels[at], pairs)
+        shared = pairs.groups.means(scale.lifts(sums.shared).take(sums.places))
+        means = np.concatenate([shared, groups.means(scale.lifts(sums.of_users))]).T.copy()
         extra = () if pairs.extra is None else (pairs.extra[:, 1 + at : 2 + at],)
         inputs = np.column_stack([means, np.log(counts), pairs.numbers.T, *extra])
         logits = means @ self._weights + scale.offsets(counts)

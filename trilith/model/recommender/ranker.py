@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.model import DenseShape
+from trilith.model.recommender.kernels.inputs import shift_and_divide
 from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
@@ -39,7 +40,9 @@ class Ranker:
         self._names = [feature.name for feature in inputs]
         self._is_optional = np.array([False, False, *(feature.is_optional for feature in inputs)])
         settings = np.array([feature[1:4] for feature in inputs], np.float32)
-        self._floors, self._centers, self._scales = settings.T[:, :, None]
+        floors, centers, scales = settings.T.copy()
+        self._before_log = floors, np.ones_like(floors)
+        self._after_log = -centers, scales
 
     def dense_shape(self, seed: int) -> DenseShape:
         initial = np.zeros((2 + len(self._names), 2, _HIDDEN + 1), np.float32)
@@ -53,12 +56,11 @@ class Ranker:
         return DenseShape(flat.shape, parts=parts, optimizer=Sgd(learning_rate=1.0), initial=flat)
 
     def scale(self, x: F32) -> None:
-        """Turn raw inputs into the network's, in place. x: float32[1 + inputs, n], whose first row becomes 1."""
+        """Turn raw inputs into the network's, in place. x: Contiguous float32[1 + inputs, n], whose first row becomes 1."""
         raw = x[1:]
-        raw += self._floors
-        np.log2(raw, out=raw)
-        raw -= self._centers
-        raw /= self._scales
+        shift_and_divide(raw, *self._before_log)
+        np.log2(raw, out=raw)  # NumPy's logarithm is vectorized
+        shift_and_divide(raw, *self._after_log)
         x[0] = 1
 
     def scores(self, parameters: F32, x: F32) -> F32:

@@ -22,13 +22,13 @@ class FeedRequests(NamedTuple):
     """What the sources of a feed need for r requests.
 
     views: The users' rows of the @views table. contexts: Feature IDs, uint64[r, any]. seeds: uint64[r].
-    promising: The rows of the @promising table. arrivals: The number of items that have arrived.
+    promising: The identities in the @promising table, best first. arrivals: The number of items that have arrived.
     """
 
     views: F32
     contexts: U64
     seeds: U64
-    promising: F32
+    promising: I64
     arrivals: int
 
 
@@ -65,7 +65,7 @@ class Requests:
         entries, events = np.empty((3, r, most), np.int64), np.empty((2, r), np.int64)
         weights = np.empty((r, most), np.float32)
         decode_histories(words, width, _WEIGHTS, entries.ravel(), weights.ravel(), events.ravel())
-        items, times_s, counts = entries
+        items, times_s, counts = entries[0], entries[1], entries[2]
         return cls(
             users, now_s, items, times_s, counts, weights, events[0], events[1], None, version
         )

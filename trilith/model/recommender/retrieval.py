@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.features.lookup import LookupBuilder
-from trilith.model.fids import IDENTITY_MASK
-from trilith.model.recommender.candidates import CandidatePool, Candidates
+from trilith.model.recommender.attribute_source import AttributeReader
+from trilith.model.recommender.candidates import CandidatePool, Candidates, distinct_ids
 from trilith.model.recommender.clicks import ClickModel
 from trilith.model.recommender.exposure import (
     OUTCOMES,
@@ -18,7 +17,8 @@ from trilith.model.recommender.exposure import (
     item_arrival_count,
 )
 from trilith.model.recommender.feed_sources import Affinities
-from trilith.model.recommender.kernels.merges import FIRST
+from trilith.model.recommender.kernels.candidates import list_eligible
+from trilith.model.recommender.kernels.feed import write_uncertainty
 from trilith.model.recommender.ranker import Ranker
 from trilith.model.recommender.requests import FeedRequests
 from trilith.model.recommender.sources import SOURCES
@@ -36,7 +36,7 @@ from trilith.model.recommender.tables import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.candidates import SourceSupport
     from trilith.model.recommender.label_model import LabelModel
@@ -91,7 +91,9 @@ class Retrieval:
             slice(*(ranked if source.inputs else others)[at : at + 2])
             for at, source in enumerate(self.sources)
         ]
-        self._lookups = LookupBuilder({})
+        self.attributes = AttributeReader(state)
+        # A model version, with its promising items and its number of arrivals. Threads replace them together.
+        self._shared: tuple[object, I64, int] = None, np.empty(0, np.int64), 0
         self._totals_key = state.global_row_key("all")
 
     def total_event_weight(self, pull: Pull) -> float:
@@ -112,19 +114,23 @@ class Retrieval:
         """
         if (exposure := self.exposure) is None:
             return requests
-        users = requests.users if guests is None else np.concatenate([requests.users, guests])
-        rows = pull(
-            {
-                VIEWS: users,
-                PROMISING: self.state.high_ctr_list_keys,
-                OUTCOMES: exposure.global_counter_keys[1:],
-            }
-        )
-        views = rows[VIEWS] if guests is None else merge_histories(rows[VIEWS])
+        has_guests = guests is not None and len(guests) > 0
+        users = np.append(requests.users, np.asarray(guests)) if has_guests else requests.users
+        wanted = {VIEWS: users}
+        version, promising, arrivals = self._shared
+        if version is None or version is not requests.version:
+            wanted[PROMISING] = self.state.high_ctr_list_keys
+            wanted[OUTCOMES] = exposure.global_counter_keys[1:]
+        rows = pull(wanted)
+        if PROMISING in wanted:
+            listed = as_float64(rows[PROMISING]).reshape(-1, 2)
+            promising = listed[:, 0].take((-listed[:, 1]).argsort(kind="stable")).astype(np.int64)
+            promising, arrivals = promising[promising > 0] - 1, item_arrival_count(rows[OUTCOMES])
+            self._shared = requests.version, promising, arrivals
+        views = merge_histories(rows[VIEWS]) if has_guests else rows[VIEWS]
         if seeds is None:
             seeds = hash_id_pairs(users, requests.now_s.astype(np.int64))
-        arrivals = item_arrival_count(rows[OUTCOMES])
-        requests.feed = FeedRequests(views, contexts, seeds, rows[PROMISING], arrivals)
+        requests.feed = FeedRequests(views, contexts, seeds, promising, arrivals)
         return requests
 
     def retrieve(
@@ -167,6 +173,16 @@ class Retrieval:
         assert self.clicks is not None  # noqa: S101  # the caller has a feed
         return self.clicks.inputs(found.listed, found.feed_x, found.related, next_event)
 
+    def uncertainty(self, listed: Candidates) -> tuple[Outcomes, F64, Bool]:
+        """Return the outcomes of a feed's candidates, the deviations of their log odds, and which are on trial."""
+        assert listed.outcomes is not None  # noqa: S101  # the caller has a feed
+        assert self.exposure is not None  # noqa: S101
+        outcomes, mean = listed.outcomes.take(listed.places), listed.outcomes.overall_ctr
+        deviations, on_trial = np.empty(len(listed.items)), np.empty(len(listed.items), np.bool_)
+        views = self.exposure.trial_views(mean)
+        write_uncertainty(outcomes.rows.ravel(), listed.events, mean, views, deviations, on_trial)
+        return outcomes, deviations, on_trial
+
     def hidden_mask(self, users: U64, items: I64, pull: Pull) -> Bool:
         """Return whether each item was hidden by its user, or by the only given user. Needs `state.hides`."""
         return (
@@ -177,33 +193,26 @@ class Retrieval:
         self, requests: Requests, pool: CandidatePool, pull: Pull, *, include_had: bool
     ) -> Candidates:
         """Flatten the pool, without the items that are expired, hidden, or seen before the users' histories."""
-        most = pool.items.shape[1]
-        [cells] = (np.arange(most) < pool.counts[:, None]).ravel().nonzero()
-        items, owners = pool.items.take(cells), cells // most
-        fids, places = self._lookups.unique(self.state.item_fids(items))
+        distinct, places = distinct_ids(pool.items)
+        fids = self.state.item_fids(distinct)
         wanted = {ITEMS: np.concatenate([fids, self._totals_key])}
         if (exposure := self.exposure) is not None:
             wanted[OUTCOMES] = np.concatenate([fids, exposure.global_counter_keys[:1]])
-        doubtful = cells[:0]
-        if not (include_had or self.state.repeats) and (has_more := requests.forgotten > 0).any():
-            doubtful = np.flatnonzero(has_more[owners])
-            wanted[SEEN] = self.state.seen_item_keys(
-                requests.users[owners[doubtful]], items[doubtful]
-            )
+        is_barred = np.zeros(places.shape, np.bool_)
+        if not (include_had or self.state.repeats) and max(requests.forgotten.tolist()) > 0:
+            cells = ((places >= 0) & (requests.forgotten[:, None] > 0)).nonzero()
+            wanted[SEEN] = self.state.seen_item_keys(requests.users[cells[0]], pool.items[cells])
         pulled = pull(wanted)
-        counts = as_float64(pulled[ITEMS])
-        is_kept = (counts[:, FIRST] > 0)[places]
-        if len(doubtful):
-            is_kept[doubtful] &= pulled[SEEN][:, 0] == 0
+        if SEEN in wanted:
+            is_barred[cells] = pulled[SEEN][:, 0]
         if self.state.hides:
-            is_kept &= ~self.hidden_mask(requests.users[owners], items, pull)
-        if not is_kept.all():
-            items, owners, cells, places = (
-                array[is_kept] for array in (items, owners, cells, places)
-            )
-        offsets = owners.searchsorted(np.arange(len(requests) + 1))
-        distinct = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
-        outcomes = None if exposure is None else Outcomes.from_rows(pulled[OUTCOMES])
+            cells = (places >= 0).nonzero()
+            is_barred[cells] |= self.hidden_mask(requests.users[cells[0]], pool.items[cells], pull)
+        counts, events = as_float64(pulled[ITEMS]), np.empty(places.size)
+        out, offsets = np.empty((4, places.size), np.int64), np.zeros(len(places) + 1, np.int64)
+        n = list_eligible(pool.items, places, counts, is_barred.ravel(), out, offsets, events)
         return Candidates(
-            items, owners, cells, offsets, distinct, places, counts[:-1], counts[-1], outcomes
+            *(out[0, :n], out[1, :n], out[2, :n], offsets, distinct, out[3, :n]),
+            *(counts[:-1], counts[-1], events[:n], self.attributes.read(distinct, pull)),
+            None if exposure is None else Outcomes.from_rows(pulled[OUTCOMES]),
         )

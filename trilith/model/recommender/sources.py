@@ -8,16 +8,20 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.recommender.attribute_source import SharedAttributes
-from trilith.model.recommender.candidates import CandidateSource, RankerInput, SourceSupport
+from trilith.model.recommender.candidates import (
+    CandidateSource,
+    RankerInput,
+    SourceSupport,
+    distinct_ids,
+)
 from trilith.model.recommender.feed_sources import Affinities, HighCtrItems, IgnoredViews, NewItems
 from trilith.model.recommender.kernels.candidates import (
-    LARGEST,
     SUMS,
-    VOTES,
     add_neighbor_candidates,
+    write_neighbor_inputs,
 )
-from trilith.model.recommender.kernels.inputs import write_popularity, write_shares
-from trilith.model.recommender.kernels.merges import COUNTS, FIRST, LATEST, LIST_TOTAL, LIST_UNIT
+from trilith.model.recommender.kernels.inputs import write_pauses, write_popularity, write_shares
+from trilith.model.recommender.kernels.merges import COUNTS, FIRST, LATEST
 from trilith.model.recommender.tables import (
     BEST,
     BEST_ITEMS,
@@ -43,8 +47,6 @@ if TYPE_CHECKING:
 _HALF_LIVES = ("10m", "2h", "1d", "14d", "ever")
 # The floor, middle and scale of an input that is a share of a list.
 _SHARE = (3e-4, -9, 2.5)
-# The pause before a user's first event.
-_LONG_S = 1e8
 
 
 def event_shares(counts: F64, totals: F64) -> F64:
@@ -113,9 +115,7 @@ class Popular(CandidateSource):
                 items[_order_by_popularity(rows.tobytes())],
                 requests.version,
             )
-        pool.add(
-            self._ranked_items[None].repeat(len(requests), axis=0), self.max_candidates(requests, k)
-        )
+        pool.add(self._ranked_items[None], self.max_candidates(requests, k))
 
     def write_features(
         self, requests: Requests, listed: Candidates, proposed: None, out: F32
@@ -166,12 +166,8 @@ class OwnItems(CandidateSource):
         self, requests: Requests, listed: Candidates, proposed: F32 | None, out: F32
     ) -> SourceSupport:
         out[:4] = 0 if proposed is None else proposed[:, listed.cells]
-        last_s, before_s = requests.times_s.T[:2]
-        own = np.array(
-            [requests.now_s - last_s, last_s - before_s, np.minimum(requests.events, 200)]
-        )
-        own[:2][requests.items.T[:2] < 0] = _LONG_S
-        np.maximum(own, 0, dtype=np.float32).take(listed.requests, axis=1, out=out[4:], mode="clip")
+        history = requests.items, requests.times_s, requests.events
+        write_pauses(*history, requests.now_s, listed.offsets, out[4:])
         return SourceSupport(out[1].copy())
 
 
@@ -199,6 +195,7 @@ class Neighbors(CandidateSource):
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
+        self._key_masks = state.neighbor_list_keys(np.arange(2))
         most = 2 * self._LATEST_ITEMS * state.neighbors
         size = 1 << (2 * most).bit_length()
         self._scratch: tuple[I64, I32, I64, F32, I32, F32] = (
@@ -208,56 +205,45 @@ class Neighbors(CandidateSource):
         )
 
     def max_candidates(self, requests: Requests, k: int) -> int:
-        return int(max(self._candidate_limits(requests, k).tolist()))
+        return max(self._candidate_limits(requests, k))
 
     def propose(
         self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
-    ) -> tuple[F32, I32, F32]:
-        latest = requests.items[:, : self._LATEST_ITEMS]
-        if len(requests) == 1:  # a history has distinct items
-            items, numbers = latest[0], np.arange(latest.size)
-        else:
-            items, numbers = np.unique(latest, return_inverse=True)
-        lists = np.add.outer(2 * np.maximum(items, 0), (0, 1)).reshape(-1)
-        rows = pull({NEIGHBORS: self.state.neighbor_list_keys(lists)})[NEIGHBORS]
-        places = 2 * numbers.reshape(*latest.shape, 1) + (0, 1)
-        places[latest < 0] = -1
+    ) -> tuple[F32, I32, F32, I64]:
+        items, places = distinct_ids(requests.items[:, : self._LATEST_ITEMS])
+        keys = items.view(np.uint64)[:, None] ^ self._key_masks
+        rows = pull({NEIGHBORS: keys.ravel()})[NEIGHBORS]
         sums = np.zeros((pool.items.size, SUMS), np.float32)
         causes = np.zeros(pool.items.size, np.int32)
         add_neighbor_candidates(
             pool.keys,
             pool.numbers,
-            pool.items.reshape(-1),
+            pool.items.ravel(),
             pool.counts,
             as_uint32(rows),
-            rows.reshape(-1),
+            rows.ravel(),
             rows.shape[1],
-            places.reshape(-1),
+            places.ravel(),
             requests.weights[:, : self._LATEST_ITEMS].flatten(),
-            self._candidate_limits(requests, k),
+            np.array(self._candidate_limits(requests, k)),
             *self._scratch,
-            sums.reshape(-1),
+            sums.ravel(),
             causes,
         )
-        newest: F32 = rows[places[:, 0, 0], :2]
-        newest[latest[:, 0] < 0] = 0
-        return sums, causes, newest[:, LIST_TOTAL] / newest[:, LIST_UNIT].clip(min=1)
+        return sums, causes, rows, places
 
     def write_features(
-        self, requests: Requests, listed: Candidates, proposed: tuple[F32, I32, F32], out: F32
+        self, requests: Requests, listed: Candidates, proposed: tuple[F32, I32, F32, I64], out: F32
     ) -> SourceSupport:
-        sums, causes, evidence = proposed
-        own = sums.take(listed.cells, axis=0)
-        out[:-1] = own[:, : VOTES + 1].T
-        out[-1] = evidence[listed.requests]
-        return SourceSupport(
-            4 * own[:, LARGEST], requests.items[listed.requests, causes[listed.cells]]
-        )
+        del requests
+        strengths, ages = np.empty(out.shape[1], np.float32), np.empty(out.shape[1], np.int64)
+        write_neighbor_inputs(*proposed, listed.cells, listed.requests, out, strengths, ages)
+        return SourceSupport(strengths, ages)
 
-    def _candidate_limits(self, requests: Requests, k: int) -> I64:
+    def _candidate_limits(self, requests: Requests, k: int) -> list[int]:
         """Return each request's number of candidates. It grows if some may prove to be items that the user had."""
-        spare = np.minimum(requests.forgotten, 0 if self.state.repeats else 2 * self._LIMIT)
-        return spare + max(self._LIMIT, 2 * k)
+        least, spare = max(self._LIMIT, 2 * k), 0 if self.state.repeats else 2 * self._LIMIT
+        return [least + min(forgotten, spare) for forgotten in requests.forgotten.tolist()]
 
 
 # In the order in which they propose. Popular must be first, because the metrics' baseline reads its inputs.

@@ -31,6 +31,7 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK, is_anonymous
 from trilith.model.recommender.kernels import merges
+from trilith.model.recommender.kernels.attributes import MULTIPLIERS
 from trilith.ps.merge_rules import EntryRule, Overwrite, as_uint32
 from trilith.ps.state.tables import state_table_spec
 
@@ -234,7 +235,6 @@ class RecommenderState:
 
 
 _BEFORE_SALT, _HIDING_SALT = 0x9E37_79B9_7F4B, np.uint64(0xC2B2_AE3D_27D4)
-_ODD = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
 
 
 def hidden_item_fids(users: U64) -> U64:
@@ -244,9 +244,11 @@ def hidden_item_fids(users: U64) -> U64:
 
 def hash_id_pairs(first: U64, second: I64) -> U64:
     """Return 48-bit hashes of pairs of numbers."""
-    mixed = first * _ODD[0]
-    mixed = (mixed ^ mixed >> np.uint64(29)) * _ODD[1] + second.astype(np.uint64) * _ODD[2]
-    mixed = (mixed ^ mixed >> np.uint64(32)) * _ODD[0]
+    mixed = first * MULTIPLIERS[0]
+    mixed = (mixed ^ mixed >> np.uint64(29)) * MULTIPLIERS[1] + second.astype(
+        np.uint64
+    ) * MULTIPLIERS[2]
+    mixed = (mixed ^ mixed >> np.uint64(32)) * MULTIPLIERS[0]
     identities: U64 = mixed >> np.uint64(64 - IDENTITY_BITS)
     return identities
 
@@ -277,7 +279,8 @@ def history_entries(items: I64, times_s: I64, weights: F32) -> F32:
 
 def merge_histories(rows: F32) -> F32:
     """Merge rows of the @users table into the first, and return it as float32[1, width]."""
-    for other in rows[1:]:
+    for at in range(1, len(rows)):
+        other = rows[at]
         used = int(other.view(np.uint32)[merges.HISTORY_USED])
         entries = other[merges.HISTORY_HEAD :].reshape(-1, merges.ENTRY)[:used][::-1]
         AddToHistory().add(rows, np.zeros(used, np.int64), entries.copy())

@@ -5,11 +5,18 @@ Each value, such as a category, has two rows in the @best table: its newest item
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.recommender.candidates import CandidatePool, CandidateSource, SourceSupport
+from trilith.model.recommender.candidates import (
+    CandidatePool,
+    CandidateSource,
+    SourceSupport,
+    distinct_ids,
+    hash_set_size,
+)
+from trilith.model.recommender.kernels.attributes import add_voted_candidates, sort_lists
 from trilith.model.recommender.kernels.merges import COUNTS, FIRST, LATEST
 from trilith.model.recommender.tables import (
     BEST,
@@ -32,34 +39,25 @@ if TYPE_CHECKING:
 
 # The parts of a history that candidates are compared with, and how a weight fades from one item to the next.
 SPANS = ("the last item", "recent items", "all items")
-RECENT, ALL = 1, 2
-_FADING = np.array([0, 0.7, 0.97], np.float32)
+LATEST_ITEMS = 50
+_FADING = np.array([0, 0.7, 0.97], np.float32)[:, None, None] ** np.arange(LATEST_ITEMS)
 # The index in HALF_LIVES_S of the popularity within a value: 14 days.
 _POPULAR = 3
 # The candidates that a request takes from the lists of new items, and from those of popular items.
 _LIMIT = 25
 # The values of one attribute whose lists a request reads.
-_VALUES = 4
+LIKED_VALUES = 4
 # An item with more values than this, such as the words of a text, starts the lists of only its lowest hash.
 # Two items share that value as often as they overlap (MinHash), and rare words then need no rows.
 _MOST_STARTED = 12
 _BY_RANK = (1 + np.arange(BEST_ITEMS) / 8) ** -0.5
 
 
-class LikedValues(NamedTuple):
-    """Some values of an attribute, each with the index of a request that likes it, and how much it does."""
-
-    attribute: ItemAttribute
-    requests: I64
-    values: I64
-    weights: F32
-
-
 def history_weights(requests: Requests, most: int) -> F32:
     """Return the weights of the users' latest items in each of SPANS, as float32[3, r, <= most] with sums of 1."""
-    own = (requests.weights * (requests.items >= 0))[:, :most]
-    found = np.asarray(own * _FADING[:, None, None] ** np.arange(own.shape[1]), np.float32)
-    found /= np.maximum(found.sum(axis=2, keepdims=True), 1e-9)
+    latest = requests.weights[:, :most]
+    found = (latest * _FADING[..., : latest.shape[1]]).astype(np.float32)
+    found /= np.maximum(np.add.reduce(found, axis=2, keepdims=True), 1e-9)
     return found
 
 
@@ -110,55 +108,33 @@ class ValueSource(CandidateSource):
         return {BEST: StateUpdate(lists[places[is_new]], pack_entries(items, scores)[is_new])}
 
     def _add_top_candidates(
-        self, liked: list[LikedValues], k: int, pool: CandidatePool, pull: Pull
+        self, lists: I64, liked: F32, k: int, pool: CandidatePool, pull: Pull
     ) -> None:
-        """Add the items that rank highest in the lists of the values that each request likes most."""
-        size = len(pool.counts)
-        keys = np.full((size, len(liked), _VALUES, 2), -1)
-        weights = np.zeros(keys.shape[:3])
-        for at, likes in enumerate(liked):
-            order = np.lexsort((-likes.weights, likes.requests))
-            ranks = np.arange(len(order)) - np.searchsorted(
-                likes.requests[order], likes.requests[order]
-            )
-            top, ranks = order[ranks < _VALUES], ranks[ranks < _VALUES]
-            keys[likes.requests[top], at, ranks] = self._item_list_ids(
-                likes.attribute, likes.values[top]
-            )
-            weights[likes.requests[top], at, ranks] = likes.weights[top]
-        if not weights.any():
-            return
-        lists, places = np.unique(keys, return_inverse=True)
-        rows = as_float64(pull({BEST: self.state.item_fids(np.maximum(lists, 0))})[BEST])
-        rows[lists < 0] = 0
-        order = np.argsort(np.where(rows[:, ::2] > 0, -rows[:, 1::2], np.inf), kind="stable")
-        items = np.take_along_axis(rows[:, ::2], order, axis=1).astype(np.int64) - 1
-        votes = (weights[..., None] * _BY_RANK).reshape(size, -1)
-        for own in places.reshape(-1, 2).T:
-            pool.add(_rank_by_votes(items[own].reshape(size, -1), votes), max(_LIMIT, k))
+        """Add the items that rank highest in the lists of the values that each request likes most.
+
+        liked: The values' weights, float32[r, attributes, LIKED_VALUES]. lists: Two list identities for each, or -1.
+        """
+        lists, places = distinct_ids(lists.ravel())
+        rows = as_float64(pull({BEST: self.state.item_fids(lists)})[BEST])
+        ranked = np.zeros((len(rows), BEST_ITEMS), np.int64)
+        sort_lists(rows, np.empty(BEST_ITEMS), ranked)
+        size = hash_set_size(liked.size // len(liked) * BEST_ITEMS)
+        add_voted_candidates(
+            *(pool.keys, pool.numbers, pool.items, pool.counts),
+            *(ranked, places, liked, _BY_RANK, max(_LIMIT, k)),
+            *(np.empty(size, np.int64), np.empty(size, np.int32)),
+            *(np.empty(size, np.int64), np.empty(size)),
+        )
 
     def _candidate_support(
         self, listed: Candidates, recent: F32, likeness: F32, causes: I64
     ) -> SourceSupport:
         """Return the support of candidates, given their likeness to the recent items and to all items."""
-        shares = listed.counts[:, -1] / (listed.totals[-1] + 10)
+        shares = (listed.events * (2 / (listed.totals.item(-1) + 10))).astype(np.float32)
         # An item that a user would have been shown anyway is "popular", unless it is much like the user's.
-        strength = recent * (2 * shares.astype(np.float32)[listed.places] + np.float32(0.005))
-        return SourceSupport(strength, causes, likeness)
+        return SourceSupport(recent * (shares + np.float32(0.005)), causes, likeness)
 
     def _item_list_ids(self, attribute: ItemAttribute, values: I64) -> I64:
-        """Return the identities of each value's two lists, as int64[n, 2]."""
+        """Return the identities of each value's two lists, as int64[..., 2]."""
         salts = np.array([attribute.salt, attribute.salt + 1], np.uint64)
-        return hash_id_pairs(salts, values[:, None]).astype(np.int64)
-
-
-def _rank_by_votes(offered: I64, votes: np.ndarray) -> I64:
-    """Return each row's distinct items by falling sum of votes, padded with -1."""
-    size, most = offered.shape
-    distinct = CandidatePool(size, most, offered[:, :0])
-    numbers = distinct.add(offered, most)
-    cells = numbers + most * np.arange(size)[:, None]
-    sums = np.bincount(cells[numbers >= 0], votes[numbers >= 0], size * most).reshape(size, most)
-    order = np.argsort(-sums[:, : distinct.counts.max()], kind="stable")
-    items = np.take_along_axis(distinct.items, order, axis=1)
-    return np.where(order < distinct.counts[:, None], items, -1)
+        return hash_id_pairs(salts, values[..., None]).astype(np.int64)

@@ -13,16 +13,10 @@ import numpy as np
 
 from trilith.model.batch import FidColumn
 from trilith.model.features.vector import StoredVectors
-from trilith.model.recommender.candidates import RankerInput
+from trilith.model.recommender.candidates import RankerInput, distinct_ids
+from trilith.model.recommender.kernels.attributes import ALL, RECENT
 from trilith.model.recommender.tables import hash_id_pairs
-from trilith.model.recommender.value_lists import (
-    ALL,
-    RECENT,
-    SPANS,
-    LikedValues,
-    ValueSource,
-    history_weights,
-)
+from trilith.model.recommender.value_lists import LIKED_VALUES, SPANS, ValueSource, history_weights
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -87,30 +81,25 @@ class NearVectors(ValueSource):
     def propose(
         self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
     ) -> tuple[list[F32], I64, Pull]:
-        latest = requests.items[:, :_LATEST_ITEMS]
-        items, places = np.unique(latest, return_inverse=True)
-        places, recent = (
-            places.reshape(latest.shape),
-            history_weights(requests, _LATEST_ITEMS)[RECENT],
-        )
-        stored, liked, count = (
-            self.vectors(np.maximum(items, 0), pull),
-            [],
-            2 * _DIRECTIONS * _HASHES,
-        )
-        for attribute, vectors, directions in zip(
-            self.attributes, stored, self._directions, strict=True
-        ):
-            vectors[items < 0] = 0
+        # The padding becomes an item too, whose vector is zero.
+        items, places = distinct_ids(requests.items[:, :_LATEST_ITEMS] + 1)
+        recent = history_weights(requests, _LATEST_ITEMS)[RECENT]
+        stored, count = self.vectors(np.maximum(items - 1, 0), pull), 2 * _DIRECTIONS * _HASHES
+        liked = np.empty((len(places), len(stored), LIKED_VALUES), np.float32)
+        lists = np.empty((*liked.shape, 2), np.int64)
+        for at, (vectors, directions) in enumerate(zip(stored, self._directions, strict=True)):
+            vectors[items == 0] = 0
             cells = (
                 _hash_to_buckets(vectors, directions)[places]
                 + count * np.arange(len(places))[:, None, None]
             )
             weights = (recent * np.asarray(vectors.any(axis=1))[places]).repeat(_HASHES)
-            sums = np.bincount(cells.ravel(), weights).astype(np.float32)
-            used = np.flatnonzero(sums)
-            liked.append(LikedValues(attribute, used // count, used % count, sums[used]))
-        self._add_top_candidates(liked, k, pool, pull)
+            sums = np.bincount(cells.ravel(), weights, count * len(places)).astype(np.float32)
+            buckets = (-sums).reshape(-1, count).argsort(kind="stable")[:, :LIKED_VALUES]
+            liked[:, at] = sums[buckets + count * np.arange(len(places))[:, None]]
+            lists[:, at] = self._item_list_ids(self.attributes[at], buckets)
+        lists[liked == 0] = -1
+        self._add_top_candidates(lists, liked, k, pool, pull)
         return stored, places, pull
 
     def write_features(
@@ -135,8 +124,7 @@ class NearVectors(ValueSource):
         # Unrelated texts still have positive cosines, which the power removes.
         means = np.maximum(cosines.mean(axis=0), 0) ** 4
         np.maximum(1 - out, 0, out=out)
-        causes = requests.items[listed.requests, totals.argmax(axis=1)]
-        return self._candidate_support(listed, means[-1], means[ALL], causes)
+        return self._candidate_support(listed, means[-1], means[ALL], totals.argmax(axis=1))
 
 
 def read_item_vectors(

@@ -1,4 +1,4 @@
-"""Kernels that collect the candidates of r requests. Arrays are flat, and items are identities or -1 for none.
+"""Kernels that collect the candidates of r requests. Arrays are contiguous, and items are identities or -1 for none.
 
 Each request has a hash set of `size` cells, a power of 2. A cell of `keys` holds an identity plus 1, and its
 cell of `numbers` the candidate's number, or -1 if the item is excluded.
@@ -10,10 +10,11 @@ import math
 
 import numpy as np
 
-from trilith.base.arrays import F32, I32, I64, U32, Int
-from trilith.base.jit.decorators import inlined, kernel
+from trilith.base.arrays import F32, F64, I32, I64, U32, Bool, Int
+from trilith.base.jit.decorators import inlined, kernel, with_signature
 from trilith.model.recommender.kernels.merges import (
     ENTRY,
+    FIRST,
     LIST_HEAD,
     LIST_TOTAL,
     LIST_UNIT,
@@ -31,7 +32,7 @@ _ZERO, _ONE = np.float32(0), np.float32(1)
 
 
 @inlined
-def _find_cell(keys: I64, begin: Int, size: Int, item: Int) -> Int:
+def find_cell(keys: I64, begin: Int, size: Int, item: Int) -> Int:
     """Return the index of an item's cell in a hash set, or of the empty cell where it belongs."""
     at = np.int64(np.uint64(item) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(40)) & (size - 1)
     while load(keys, begin + at) != 0 and load(keys, begin + at) != item + 1:
@@ -40,34 +41,105 @@ def _find_cell(keys: I64, begin: Int, size: Int, item: Int) -> Int:
 
 
 @kernel
+def number_distinct(ids: I64, cells: I64, numbers: I32, distinct: I64, places: I64) -> Int:
+    """Write the results of candidates.distinct_ids(), and return their count. `cells` is an empty hash set."""
+    count = 0
+    for i in range(len(ids)):
+        store(places, i, -1)
+        item = load(ids, i)
+        if item >= 0:
+            at = find_cell(cells, 0, len(cells), item)
+            if load(cells, at) == 0:
+                store(cells, at, item + 1)
+                store(numbers, at, count)
+                store(distinct, count, item)
+                count += 1
+            store(places, i, load(numbers, at))
+    return count
+
+
+@inlined
+def add_candidate(
+    keys: I64, numbers: I32, items: I64, counts: I64, size: Int, r: Int, item: Int
+) -> Int:
+    """Add an item to request r, and return its number, or -1 if it is excluded or the pool is full."""
+    at, count = find_cell(keys, r * size, size, item), load(counts, r)
+    if load(keys, at) == 0 and count < items.shape[1]:
+        store(keys, at, item + 1)
+        store(numbers, at, count)
+        store(items, r * items.shape[1] + count, item)
+        store(counts, r, count + 1)
+    return np.int64(load(numbers, at) if load(keys, at) else -1)
+
+
+@with_signature(matrices="items offered found")
+@kernel
 def add_candidates(
     keys: I64, numbers: I32, items: I64, counts: I64, offered: I64, limit: Int, found: I64
 ) -> None:
     """Add the first `limit` offered items of each request that are not excluded. A limit of -1 excludes all.
 
-    items: int64[r * most], the candidates, of which each request has counts[i]. offered: int64[r * k].
-    found: Receives each offered item's number among the request's candidates, or -1.
+    items: int64[r, most], the candidates, of which each request has counts[i]. offered: int64[r or 1, k].
+    found: int64[r, k]. It receives each offered item's number among the request's candidates, or -1.
     """
-    requests = counts.shape[0]
-    size, most = keys.shape[0] // requests, items.shape[0] // requests
-    per_request = offered.shape[0] // requests
-    for r in range(requests):
-        left = limit
-        for i in range(r * per_request, (r + 1) * per_request):
-            item = load(offered, i)
-            store(found, i, np.int64(-1))
-            if item < 0 or left == 0:
-                continue
-            at, count = _find_cell(keys, r * size, size, item), load(counts, r)
-            if load(keys, at) == 0 and (limit < 0 or count < most):
+    size, k = len(keys) // len(counts), offered.shape[1]
+    for r in range(len(counts)):
+        left, first = limit, r % len(offered) * k
+        for i in range(k):
+            item = load(offered, first + i)
+            number: Int = -1
+            if item >= 0 and left > 0:
+                number = add_candidate(keys, numbers, items, counts, size, r, item)
+                left -= int(number >= 0)
+            elif item >= 0 and left < 0:
+                at = find_cell(keys, r * size, size, item)
                 store(keys, at, item + 1)
-                store(numbers, at, np.int32(-1 if limit < 0 else count))
-                if limit > 0:
-                    store(items, r * most + count, item)
-                    store(counts, r, count + 1)
-            if load(keys, at) != 0 and load(numbers, at) >= 0:
-                store(found, i, np.int64(load(numbers, at)))
-                left -= 1
+                store(numbers, at, -1)
+            store(found, r * k + i, number)
+
+
+@with_signature(matrices="items places rows out")
+@kernel
+def list_eligible(
+    items: I64, places: I64, rows: F64, is_barred: Bool, out: I64, offsets: I64, events: F64
+) -> Int:
+    """List the pool's items that are not barred and have a row places[cell] of @items. Return their count.
+
+    out: int64[4, items.size]. It receives the items, requests, cells and places of Candidates.
+    """
+    n, most, width = 0, items.shape[1], rows.shape[1]
+    for r in range(len(items)):
+        for cell in range(r * most, (r + 1) * most):
+            place = load(places, cell)
+            if place >= 0 and load(rows, place * width + FIRST) > 0 and not is_barred[cell]:
+                for row, value in enumerate((load(items, cell), r, cell, place)):
+                    store(out, row * items.size + n, value)
+                store(events, n, load(rows, (place + 1) * width - 1))
+                n += 1
+        store(offsets, r + 1, n)
+    return n
+
+
+@with_signature(matrices="values")
+@kernel
+def keep_within_caps(values: I64, left: I64, order: I64) -> Int:
+    """Move the candidates that fit to the front of `order`, and return their count.
+
+    values: Each candidate's distinct indices into `left`, or -1. left: How many more items may have each value.
+    """
+    count, width = 0, values.shape[1]
+    for candidate in order:
+        fits = True
+        for at in range(candidate * width, (candidate + 1) * width):
+            fits &= load(values, at) < 0 or load(left, load(values, at)) > 0
+        if fits:
+            for at in range(candidate * width, (candidate + 1) * width):
+                value = load(values, at)
+                if value >= 0:
+                    store(left, value, load(left, value) - 1)
+            store(order, count, candidate)
+            count += 1
+    return count
 
 
 @inlined
@@ -124,7 +196,7 @@ def add_neighbor_candidates(
 ) -> None:
     """Add each request's limits[i] most related items, and write the SUMS of all its candidates.
 
-    words, floats: Two views of the lists. places: int64[r * last * 2], the rows of the two lists of a request's
+    words, floats: Two views of the lists. places: int64[r * last], the pairs of rows with the lists of a request's
         latest items, newest first, or -1. weights: float32[r * last], the weights of those items.
     out: float32[r * most * SUMS], zeros. out_causes: int32[r * most], which of the items gave the largest share.
     Scratch, for the most entries m of a request's lists: cells (zeros) and ranks, a hash set for m items; met,
@@ -137,7 +209,7 @@ def add_neighbor_candidates(
         n, recent, lasting = np.int64(0), _ONE, np.float32(0.25)
         for k in range(last):
             for side in range(2):
-                row = load(places, 2 * (r * last + k) + side) * width
+                row = (2 * load(places, r * last + k) + side) * width
                 if row < 0:
                     continue
                 # Two imaginary events keep a list of one event from claiming certainty.
@@ -149,7 +221,7 @@ def add_neighbor_candidates(
                 for j in range(np.int64(load(words, row + LIST_USED))):
                     item = np.int64(load(words, own + 2 * entries + j)) << 32
                     item |= np.int64(load(words, own + entries + j))
-                    cell = _find_cell(cells, 0, cells.shape[0], item)
+                    cell = find_cell(cells, 0, cells.shape[0], item)
                     if load(cells, cell) == 0:
                         store(cells, cell, item + 1)
                         store(ranks, cell, np.int32(n))
@@ -173,7 +245,7 @@ def add_neighbor_candidates(
         # Excluded items and earlier candidates do not count toward the limit.
         new, left = np.int64(0), min(load(limits, r), most - load(counts, r))
         for i in range(n):
-            if load(keys, _find_cell(keys, r * size, size, load(cells, load(met, i)) - 1)) == 0:
+            if load(keys, find_cell(keys, r * size, size, load(cells, load(met, i)) - 1)) == 0:
                 store(scores, new, _relatedness(sums, i * SUMS))
                 new += 1
         least = _kth_largest(scores, new, left - 1) if 0 < left < new else _ZERO
@@ -184,7 +256,7 @@ def add_neighbor_candidates(
             item = load(cells, load(met, i)) - 1
             store(cells, load(met, i), np.int64(0))
             at, score = (
-                np.int64(_find_cell(keys, r * size, size, item)),
+                np.int64(find_cell(keys, r * size, size, item)),
                 _relatedness(sums, i * SUMS),
             )
             if load(keys, at) == 0:
@@ -200,3 +272,28 @@ def add_neighbor_candidates(
                 store(out_causes, number, load(causes, i))
                 for column in range(SUMS):
                     store(out, number * SUMS + column, load(sums, i * SUMS + column))
+
+
+@with_signature(matrices="sums lists places out")
+@kernel
+def write_neighbor_inputs(
+    sums: F32,
+    causes: I32,
+    lists: F32,
+    places: I64,
+    cells: I64,
+    requests: I64,
+    out: F32,
+    strengths: F32,
+    ages: I64,
+) -> None:
+    """Gather the results of add_neighbor_candidates() for n candidates, with the evidence of the newest item's list."""
+    n = len(cells)
+    for i in range(n):
+        at, row = load(cells, i) * SUMS, 2 * places[load(requests, i), 0]
+        for column in range(LARGEST):
+            store(out, column * n + i, load(sums, at + column))
+        evidence = lists[row, LIST_TOTAL] / max(lists[row, LIST_UNIT], _ONE) if row >= 0 else _ZERO
+        store(out, LARGEST * n + i, evidence)
+        store(strengths, i, 4 * load(sums, at + LARGEST))
+        store(ages, i, load(causes, load(cells, i)))

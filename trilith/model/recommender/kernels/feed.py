@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from trilith.base.arrays import F32, F64, I64, U32, Int
+from trilith.base.arrays import F32, F64, I64, U32, Bool, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.recommender.kernels.merges import (
     BYTE,
@@ -26,6 +26,14 @@ from trilith.ps.kernels.intrinsics import load, store
 
 # The imaginary clicks that smooth an item's click rate.
 SMOOTHING = 0.5
+# Those that smooth the click rate of an attribute's value or of a context.
+_GROUP_SMOOTHING = 3.0
+# The columns of @outcomes with all views and all clicks, which follow four decayed counts, and its width.
+_VIEWS, _CLICKS, _WIDTH = COUNTS + 4, 2 * COUNTS + 9, 2 * COUNTS + 10
+# The standard deviation of an item's log odds has two parts. One is _DEVIATION over the root of its smoothed events.
+# The other falls with its views: if clicks are rare, an item that was hardly shown may have any rate up to _HIGH_RATE.
+_DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.56, 0.25, 5
+_TWICE = np.float32(math.log(2))
 # Further ignored views add little, and a linear term would extrapolate from them.
 MOST_IGNORED = 3.0
 # The columns of the click model's inputs that precede those of the sources.
@@ -39,7 +47,7 @@ def _find_view_entry(views: U32, at: Int, item: Int) -> Int:
     """Return the index of an item's entry in the row that starts at views[at], or -1."""
     first = at + HISTORY_HEAD
     for entry in range(first, first + ENTRY * np.int64(load(views, at + HISTORY_USED)), ENTRY):
-        if identity_at(views, entry) == item:
+        if load(views, entry + 1) == np.uint32(item) and identity_at(views, entry) == item:
             return np.int64(entry)
     return np.int64(-1)
 
@@ -68,7 +76,7 @@ def write_ignored_view_inputs(
     out: float32[3 * n]. It receives the weights of the views without a click, those weights discounted by their
         age in days, and the logarithms of the users' numbers of views.
     """
-    n = items.shape[0]
+    n, logarithm = items.shape[0], 0.0
     for i in range(n):
         at, ignored, days = load(users, i) * width, 0.0, 0.0
         entry = _find_view_entry(views, at, load(items, i))
@@ -80,8 +88,9 @@ def write_ignored_view_inputs(
             days = max(float(load(now_s, load(users, i)) - load(views, entry)), 0.0) / 86_400
         store(out, i, np.float32(ignored))
         store(out, n + i, np.float32(ignored / (1 + days)))
-        total = min(float(load(views, at + HISTORY_EVENTS)), 1_000.0)
-        store(out, 2 * n + i, np.float32(math.log1p(total / 10)))
+        if i == 0 or load(users, i) != load(users, i - 1):
+            logarithm = math.log1p(min(float(load(views, at + HISTORY_EVENTS)), 1_000.0) / 10)
+        store(out, 2 * n + i, np.float32(logarithm))
 
 
 @inlined
@@ -92,12 +101,20 @@ def _decayed_count(rows: F64, at: Int, h: Int, half_life_s: float, now_s: float)
 
 
 @kernel
-def write_click_rates(rows: F64, half_lives_s: F64, mean: F64, places: I64, out: F32) -> None:
+def write_click_rates(
+    rows: F64,
+    half_lives_s: F64,
+    mean: float,
+    places: I64,
+    events: F64,
+    support: float,
+    out: F32,
+    strengths: F32,
+) -> None:
     """Describe n candidates by the rows places[i] of the @outcomes table. The last row is that of all items.
 
-    mean: float64[1], the clicks per view of all items.
-    out: float32[2 * half-lives * n]. For each half-life, it receives the logarithm of clicks over expected clicks.
-        Then it receives the logarithm of 1 plus the expected clicks.
+    mean: The clicks per view of all items. strengths: Receives `support` for the promising items, or else 0.
+    out: The inputs of HighCtrItems. Rates are logarithms of clicks over expected clicks.
     """
     n, lives = places.shape[0], half_lives_s.shape[0]
     part = COUNTS + lives
@@ -106,19 +123,75 @@ def write_click_rates(rows: F64, half_lives_s: F64, mean: F64, places: I64, out:
     for i in range(n):
         at = load(places, i) * 2 * part
         for h in range(lives):
-            expected = load(mean, 0) * _decayed_count(rows, at, h, load(half_lives_s, h), now_s)
+            expected = mean * _decayed_count(rows, at, h, load(half_lives_s, h), now_s)
             clicks = _decayed_count(rows, at + part, h, load(half_lives_s, h), now_s)
             ratio = (clicks + SMOOTHING) / (expected + SMOOTHING)
-            store(out, h * n + i, np.float32(0 if ratio == 1 else math.log(ratio)))
-            store(out, (lives + h) * n + i, np.float32(math.log1p(expected) if expected else 0))
+            store(out, (2 + h) * n + i, np.float32(0 if ratio == 1 else math.log(ratio)))
+            store(out, (2 + lives + h) * n + i, np.float32(math.log1p(expected) if expected else 0))
+        ever = load(out, (1 + lives) * n + i)
+        store(out, i, math.log(mean))
+        # The fewer outside events an item has, the more its click rate tells.
+        store(out, n + i, ever * min((load(rows, at + _CLICKS) + 1) / (load(events, i) + 1), 1.0))
+        # An item is promising rather than popular if it has twice the clicks that it should, and these are few.
+        store(strengths, i, support * (ever > _TWICE and load(out, len(out) - n + i) < 1))
 
 
 @kernel
-def write_inputs(x: F32, related: F32, scores: F32, offsets: I64, out: F32) -> None:
+def write_click_lifts(
+    of_items: F64, places: I64, rows: F64, parents: I64, mean: float, rates: F64, lifts: F64
+) -> None:
+    """Write clicks over expected clicks for each member of feed_sources.Groups. `rates` is scratch.
+
+    The first n members have the rows of_items[places[i]] of @outcomes and get a lift of 1. The others have `rows`.
+    """
+    for i in range(len(places)):
+        at = load(places, i) * _WIDTH
+        views = load(of_items, at + _VIEWS) + SMOOTHING / mean
+        store(rates, i, (load(of_items, at + _CLICKS) + SMOOTHING) / views)
+        store(lifts, i, 1.0)
+    for i in range(len(places), len(parents)):
+        at, parent = (i - len(places)) * _WIDTH, load(parents, i)
+        # Without a context, the mean rate is expected. With one, the rate without it is.
+        expected = load(rows, at + _VIEWS) * (mean if parent == i else load(rates, parent))
+        store(
+            lifts, i, (load(rows, at + _CLICKS) + _GROUP_SMOOTHING) / (expected + _GROUP_SMOOTHING)
+        )
+        store(rates, i, mean * load(lifts, i))
+
+
+@kernel
+def write_means(values: F64, pairs: I64, ends: I64, out: F64) -> None:
+    """Average the values of the members of feed_sources.Groups, by input and pair. out: float64[inputs * n]."""
+    at, n = 0, len(out) // len(ends)
+    for row in range(len(ends)):
+        for i in range(n):
+            total, first = 0.0, at
+            while at < load(ends, row) and load(pairs, at) == i:
+                total += load(values, at)
+                at += 1
+            store(out, row * n + i, total / (at - first) if at > first + 1 else total)
+
+
+@kernel
+def write_uncertainty(
+    rows: F64, events: F64, mean: float, trial_views: float, deviations: F64, on_trial: Bool
+) -> None:
+    """Write the standard deviations of candidates' log odds, and which are on trial, given their rows of @outcomes."""
+    unseen = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / mean), 0.0)
+    for i in range(len(events)):
+        views, clicks = load(rows, i * _WIDTH + _VIEWS), load(rows, i * _WIDTH + _CLICKS)
+        of_events = _DEVIATION / math.sqrt(SMOOTHING + load(events, i))
+        store(deviations, i, of_events + unseen / math.sqrt(1 + views / _FIRST_VIEWS))
+        on_trial[i] = views < trial_views and clicks == 0 and load(events, i) == 0
+
+
+@kernel
+def write_inputs(x: F32, related: F32, scores: F32, offsets: I64, trust: float, out: F32) -> None:
     """Write the inputs of n candidates at the first position to `out`, float32[n * (OWN_INPUTS + k)].
 
     x: float32[k * n], the sources' inputs. related, scores: Become logarithms of a share among the candidates of a
         request, the scores by a softmax. offsets: Where each request's candidates begin, and the end.
+    trust: The factor of the input from the scores.
     """
     n = related.shape[0]
     k = x.shape[0] // max(n, 1)
@@ -137,7 +210,7 @@ def write_inputs(x: F32, related: F32, scores: F32, offsets: I64, out: F32) -> N
             at = i * width
             share = whole * load(out, at + NEXT_EVENT) / of_scores
             store(out, at + POSITION, np.float32(0))
-            store(out, at + NEXT_EVENT, np.float32(math.log(share + 1e-5) + 5))
+            store(out, at + NEXT_EVENT, np.float32(math.log(share + 1e-5) + 5) * trust)
             share = whole * load(related, i) / of_related
             store(out, at + RELATED, np.float32(math.log(share + 1e-5) + 5))
             for j in range(k):

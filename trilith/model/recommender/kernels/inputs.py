@@ -1,11 +1,11 @@
-"""Kernels that turn rows of a recommender's state tables into the ranker's inputs. Arrays are flat."""
+"""Kernels that turn rows of a recommender's state tables into the ranker's inputs. Arrays are contiguous."""
 
 from __future__ import annotations
 
 import numpy as np
 
 from trilith.base.arrays import F32, F64, I64, U32, Int
-from trilith.base.jit.decorators import kernel
+from trilith.base.jit.decorators import kernel, with_signature
 from trilith.model.recommender.kernels.merges import (
     BYTE,
     COUNT_SHIFT,
@@ -21,6 +21,9 @@ from trilith.model.recommender.kernels.merges import (
 )
 from trilith.ps.kernels.intrinsics import load, store
 
+# The pause before a user's first event.
+_LONG_S = 1e8
+
 
 @kernel
 def decode_histories(
@@ -29,7 +32,7 @@ def decode_histories(
     """Decode the first h entries of r histories. `weight_of` has the weight for each code.
 
     entries: int64[3 * r * h]. It receives the identities (-1 if unused), the times and the counts.
-    weights: float32[r * h]. events: int64[2 * r]. It receives all events, and those without an entry.
+    weights: float32[r * h], 0 if unused. events: int64[2 * r]. It receives all events, and those without an entry.
     """
     r, size = words.shape[0] // width, weights.shape[0]
     h = size // max(r, 1)
@@ -45,7 +48,7 @@ def decode_histories(
             store(entries, to, np.int64(identity_at(words, at) if is_used else -1))
             store(entries, size + to, np.int64(load(words, at)))
             store(entries, 2 * size + to, rest >> COUNT_SHIFT & BYTE)
-            store(weights, to, load(weight_of, rest >> WEIGHT_SHIFT))
+            store(weights, to, load(weight_of, rest >> WEIGHT_SHIFT) * is_used)
             left -= rest >> COUNT_SHIFT & BYTE
         store(events, r + row, left)
 
@@ -88,3 +91,28 @@ def write_popularity(
         latest_s = max(load(rows, at * (COUNTS + lives) + LATEST), first_s)
         store(out, lives * n + i, np.float32(max(now - first_s, 0.0)))
         store(out, (lives + 1) * n + i, np.float32(max(now - latest_s, 0.0)))
+
+
+@with_signature(matrices="items times_s out")
+@kernel
+def write_pauses(items: I64, times_s: I64, events: I64, now_s: F64, offsets: I64, out: F32) -> None:
+    """Write each request's last two pauses and its number of events for all its candidates, as float32[3, n]."""
+    for r in range(len(items)):
+        at = r * items.shape[1]
+        last_s = load(now_s, r) - load(times_s, at) if load(items, at) >= 0 else _LONG_S
+        before_s = (
+            load(times_s, at) - load(times_s, at + 1) if load(items, at + 1) >= 0 else _LONG_S
+        )
+        for row, value in enumerate((last_s, before_s, min(load(events, r), 200.0))):
+            for i in range(load(offsets, r), load(offsets, r + 1)):
+                store(out, row * out.shape[1] + i, max(value, 0.0))
+
+
+@with_signature(matrices="x")
+@kernel
+def shift_and_divide(x: F32, shifts: F32, divisors: F32) -> None:
+    """Add a number to each row, and divide the row by another, in place."""
+    for row in range(len(x)):
+        shift, divisor = load(shifts, row), load(divisors, row)
+        for i in range(row * x.shape[1], (row + 1) * x.shape[1]):
+            store(x, i, (load(x, i) + shift) / divisor)
