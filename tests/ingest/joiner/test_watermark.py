@@ -249,7 +249,7 @@ class Scripted:
             JoinPlan(spec, Live(None), Live(None), self.sink, folder, **settings), self.clock
         )
 
-    def advance(self, rows=0, seconds=0.0, text=""):
+    def advance(self, rows=0, seconds=0.0, text="", stream="impressions"):
         """Let time pass and read some impressions. Return the numbers of joined and of committed ones."""
         self.clock.advance_s(seconds)
         offsets, self.read = np.arange(self.read, self.read + rows), self.read + rows
@@ -257,7 +257,7 @@ class Scripted:
             {"request_id": offsets, "event_ts_us": offsets, "text": [text] * rows}
         )
         chunk = EventChunk(Span("0", self.read - rows, self.read), offsets, batch)
-        self.inputs.take.return_value = StreamChunk("impressions", chunk) if rows else None
+        self.inputs.take.return_value = StreamChunk(stream, chunk) if rows else None
         self.process.process_next_chunk()
         return self.process.counts.impressions, self.process._state.counts.impressions
 
@@ -281,17 +281,35 @@ def test_live_records_are_buffered_for_100_ms_and_committed_on_time(tmp_path, mo
             (0, 0, (0, 0), 0),
             (0, 0, (0, 0), 0.5),
             (1, 0, (1, 0), 0.5),
-            (1, 0.0625, (1, 0), 0.05),
+            (1, 0.0625, (1, 0), 0.1 - 0.0625),
             (1, 0.03125, (1, 0), 0.1 - 0.09375),
             (0, 0.09375, (3, 0), 0),
-            (1, 0, (3, 0), 0.05),
-            (0, 0, (3, 0), 0.05),
+            (1, 0, (3, 0), 0.0625),
+            (0, 0, (3, 0), 0.0625),
             (0, 0.0625, (4, 4), 0),
         ):
             assert (job.advance(rows, seconds), job.waited_s) == (counts, waited_s)
         state = job.process._state
         job.advance(seconds=9.0)
         assert (job.process._state is state, job.waited_s) == (True, 0.5)
+
+
+def test_actions_wait_a_limited_time_for_the_next_impressions(tmp_path, monkeypatch):
+    job = Scripted(tmp_path, monkeypatch, commit_every_s=0.125, await_s=0.5)
+    with job.process:
+        for stream, rows, seconds, commits in (
+            ("impressions", 1, 1.0, True),
+            ("actions", 1, 0.25, False),
+            ("impressions", 1, 0.0, True),
+            ("impressions", 1, 0.0625, False),
+            ("impressions", 0, 0.0625, True),
+            ("actions", 1, 0.4375, False),
+            ("actions", 0, 0.0625, True),
+            ("actions", 1, 0.125, True),
+        ):
+            state = job.process._state
+            job.advance(rows, seconds, stream=stream)
+            assert (job.process._state is not state) == commits
 
 
 def test_a_full_chunk_is_joined_at_once_and_many_records_are_committed_early(tmp_path, monkeypatch):

@@ -93,7 +93,9 @@ class JoinPlan:
 
     folder: The state folder, which must not be shared with other joiners.
     memory_bytes: The memory limit for impressions that await labels. The rest are kept only in `folder`.
-    commit_every_s: The longest time that a finished example waits to be written.
+    commit_every_s: The longest time that a finished example waits to be written, apart from `await_s`.
+    await_s: How long after a step with live impressions the next step waits for more of them. Servers send them
+        once per model version, so one step then handles that version's actions and closed windows too.
     partitioned_by: The column that selects each example's output partition, among `sink` and `more_sinks`.
     partitioner: The hash that assigns requests to joiners. If set, both sources must be SharedSources.
     updates: The test for catalog updates among the actions. They are copied to the examples at once.
@@ -124,6 +126,7 @@ class JoinPlan:
     is_feed: bool = False
     before_append: Callable[[JoinState], None] | None = None
     store: Callable[[], Location] | None = None
+    await_s: float = 0.0
 
     @property
     def consumer_name(self) -> str:
@@ -148,6 +151,7 @@ class JoinerProcess(CloseOnExit):
             as_live_source(source) is not None for source in (plan.impressions, plan.actions)
         )
         self._gather_s = min(plan.commit_every_s, _LONGEST_GATHER_S) if is_live else 0.0
+        self._await_s = plan.await_s if is_live else 0.0
         self._store = JoinStore(plan.folder)
         self._outputs = OutputWriter([plan.sink, *plan.more_sinks])
         try:
@@ -229,7 +233,7 @@ class JoinerProcess(CloseOnExit):
         wait_s = _TAKE_S * (
             1 if self._unsaved or self._unwritten_bytes or is_behind else _IDLE_TAKES
         )
-        taken = self._inputs.take(min(max(left_s, 0.0), _TAKE_S) if has_work else wait_s)
+        taken = self._inputs.take(max(left_s, 0.0) if has_work or left_s > 0 else wait_s)
         if taken is not None:
             self._buffer_chunk(taken)
         now_s = self._clock.monotonic_s()
@@ -239,7 +243,7 @@ class JoinerProcess(CloseOnExit):
             or self._pending_rows >= DEFAULT_CHUNK_ROWS
             or self._pending_bytes >= _MOST_GATHERED_BYTES
         ):
-            watermark_us, is_busy = self._inputs.watermark_us(), bool(self._pending)
+            watermark_us, streams = self._inputs.watermark_us(), {*self._pending}
             self._join_buffered(watermark_us)
             is_time = now_s >= self._committed_s + self._plan.commit_every_s
             if (
@@ -248,14 +252,16 @@ class JoinerProcess(CloseOnExit):
                 or (is_time and (self._unsaved or self._unwritten_bytes))
             ):
                 self.commit()
-            self._join_at_s = self._next_join_time_s(watermark_us, is_busy=is_busy)
+            self._join_at_s = self._next_join_time_s(watermark_us, streams)
         return not self._inputs.all_ended or self._joiner.watermark_us < AFTER_ALL
 
-    def _next_join_time_s(self, watermark_us: int, *, is_busy: bool) -> float:
-        """Return the time of the next join step, after a step up to `watermark_us`."""
+    def _next_join_time_s(self, watermark_us: int, streams: set[str]) -> float:
+        """Return the time of the next join step, after a step with records of `streams` up to `watermark_us`."""
         now_s = self._clock.monotonic_s()
-        if not is_busy or self._joiner.watermark_us < watermark_us - 1:
+        if not streams or self._joiner.watermark_us < watermark_us - 1:
             return now_s  # a lone record must not wait, nor must examples that did not fit into the step
+        if self._await_s and IMPRESSIONS in streams and not (self._unsaved or self.is_reloading):
+            return now_s + self._await_s
         commit_s = self._committed_s + self._plan.commit_every_s
         return min(now_s + self._gather_s, commit_s)
 
@@ -270,6 +276,8 @@ class JoinerProcess(CloseOnExit):
         self._pending_rows += records.num_rows
         self._pending_bytes += records.get_total_buffer_size()
         self._unsaved += span.end - span.begin
+        if taken.stream == IMPRESSIONS and self._await_s:
+            self._join_at_s = min(self._join_at_s, self._committed_s + self._plan.commit_every_s)
 
     def _join_buffered(self, watermark_us: int) -> None:
         """Join the gathered records, and queue the results for the next commit."""

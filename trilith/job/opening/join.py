@@ -39,6 +39,8 @@ logger = logging.getLogger(__name__)
 
 # A hidden name, which no stream can have.
 JOINER_STATE = ".joined"
+# Each commit syncs to disk, so a very short sync interval must not make commits more frequent than this.
+_LEAST_COMMIT_S = 0.05
 
 
 def resolve_join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
@@ -178,6 +180,11 @@ def open_join(
     own = _JoinerPartSettings(part, parts, follow, partitions, state / consumer, saved)
     opened = _open_log_streams if section.kafka is None else _open_kafka_streams
     url = store_url or (settings.store and url_or_path(settings.store.url, job.document.folder))
+    commit_every_s, await_s = section.commit_every, 0.0
+    if commit_every_s is None:
+        # Busy servers write twice per interval, and any server's batch may be a little early or late.
+        commit_every_s = max(0.4 * settings.serve.gather_s, _LEAST_COMMIT_S)
+        await_s = max(1.2 * settings.serve.gather_s, commit_every_s)
     with opened(job, section, errors, own) as streams:
         yield JoinPlan(
             spec,
@@ -186,7 +193,8 @@ def open_join(
             streams.sinks[0],
             state / consumer,
             memory_bytes=section.memory,
-            commit_every_s=section.commit_every,
+            commit_every_s=commit_every_s,
+            await_s=await_s,
             lateness_us=_to_microseconds(section.lateness),
             idle_s=section.idle,
             max_ahead_us=_to_microseconds(section.max_ahead),

@@ -173,10 +173,11 @@ class JoinSection(PydanticSection):
         "1h",
         default=300.0,
     )
-    commit_every: Duration = key(
-        "Maximum delay before finished examples are written. Each commit syncs to disk.",
+    commit_every: Duration | None = key(
+        "Maximum delay before finished examples are written. Each commit syncs to disk. If null, commits "
+        "follow the impressions, which servers send once per model version, and the delay is at most 300 ms.",
         "1s",
-        default=0.1,
+        default=None,
     )
     memory: Size = key(
         "Memory budget for the impressions that await their labels; the rest wait on disk. Each request "
