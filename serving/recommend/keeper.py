@@ -7,6 +7,7 @@ and in child processes that only map the shared memory.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING
@@ -90,22 +91,28 @@ class CatalogKeeper:
         self._is_queued = np.zeros(0, np.bool_)
         # The sweep's next position, and how many are not refreshed since the model last changed.
         self._sweep_position = self._stale_count = 0
+        self._sweep_chunks = math.inf
+        self._rechecked = np.empty(0, np.uint64)
         self._has_warned = False
         self._withdrawals = predictor.withdrawals
         # A mask of the catalog's items that are not withdrawn, after the versions for which it holds.
         self._searchable: tuple[object, Bool] = None, self.catalog.items.is_there
 
-    def scan_changes(self) -> None:
-        """Scan the replica for new and changed items, and queue them."""
+    def scan_changes(self, sweep_share: float | None = None) -> None:
+        """Scan the replica for new and changed items, and queue them.
+
+        sweep_share: The share of all items to refresh until the next scan, but at least a chunk. None is no limit.
+        """
         item, catalog = self._factoriser.item, self.catalog
         tables = (*filter_name_tables(self.replica.store_factories), item.table)
         readers = [reader for name in tables for reader in self.replica.row_readers(name)]
         self._watched = {
             reader: self._watched.get(reader) or RowChanges(reader, item.slot) for reader in readers
         }
-        fids = np.sort(
-            np.concatenate([changes.take_changed_fids() for changes in self._watched.values()])
-        )
+        written = np.concatenate([rows.take_changed_fids() for rows in self._watched.values()])
+        fids = np.sort(np.append(written, self._rechecked))
+        # An item's attributes may come from another shard than its embedding, and so arrive later.
+        self._rechecked = written[: _CHUNK if self.replica.shard_count > 1 else 0].copy()
         fids = np.delete(fids, np.flatnonzero(fids[1:] == fids[:-1]))
         places, size = catalog.indices_of(fids), len(catalog.items.fids)
         if len(self._is_queued) < size:
@@ -116,7 +123,9 @@ class CatalogKeeper:
         changed = changed[~self._is_queued[changed]]
         self._is_queued[changed] = True
         self._changed.extendleft(_split_into_chunks(catalog.items.fids[changed]))
-        # An item's attributes may come from another shard than its embedding, and so arrive later.
+        self._sweep_chunks = (
+            math.inf if sweep_share is None else max(1, round(sweep_share * size / _CHUNK))
+        )
         readers += [
             reader for name in self._state_tables for reader in self.replica.row_readers(name)
         ]
@@ -192,10 +201,11 @@ class CatalogKeeper:
         return True
 
     def refresh_next_chunk(self) -> bool:
-        """Recompute the next chunk of items in a cyclic pass over the catalog. Return False if none is stale."""
+        """Recompute the next chunk of items in a cyclic pass over the catalog. Return False if none is due."""
         items = self.catalog.items
-        if self._stale_count <= 0:
+        if self._stale_count <= 0 or not self._sweep_chunks:
             return False
+        self._sweep_chunks -= 1
         own = slice(self._sweep_position, min(self._sweep_position + _CHUNK, len(items.fids)))
         self._sweep_position, self._stale_count = (
             own.stop % len(items.fids),
@@ -231,15 +241,14 @@ class CatalogKeeper:
         places = self.catalog.indices_of(fids)
         self._is_queued[places[(places >= 0) & (places < len(self._is_queued))]] = False
         eligible = recommendable_mask(fids, self._weights)
-        if not self._has_warned and has_overlong_name(
-            fids[~eligible], partial(read_rows, self._weights)
-        ):
-            self._has_warned = True
-            logger.warning(
-                "items with IDs longer than %d bytes are never recommended; use shorter IDs",
-                MOST_NAME_BYTES,
-            )
-        self.catalog.remove(fids[~eligible])
+        if len(gone := fids[~eligible]):
+            self.catalog.remove(gone)
+            if not self._has_warned and has_overlong_name(gone, partial(read_rows, self._weights)):
+                self._has_warned = True
+                logger.warning(
+                    "items with IDs longer than %d bytes are never recommended; use shorter IDs",
+                    MOST_NAME_BYTES,
+                )
         if not eligible.any():
             return
         places = self.catalog.put(fids[eligible], self._factoriser.item_factors(fids[eligible]))

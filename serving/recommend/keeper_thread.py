@@ -17,8 +17,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# The pause between maintenance rounds, and each phase's time budget. Sweeping takes a tenth of a core.
+# The pause between maintenance rounds, and each phase's time budget. Sweeping takes at most a tenth of a core.
 _PAUSE_S, _CATCH_UP_S, _REGROUP_S, _SWEEP_S = 0.05, 0.25, 0.1, 0.005
+# The replica is scanned once per model version, and at least this often.
+_SCAN_S = 0.5
+# A sweep only follows the drift of shared weights, so it is spread over this time. Changed items do not wait.
+_PASS_S = 5.0
 _AFTER_FAILURE_S = 5.0
 
 
@@ -70,9 +74,15 @@ def _run_keeper(
         return False
 
     pause_s = 0.0
+    scanned_s = clock.monotonic_s()
+    scanned_version = None
     while not closed.wait(pause_s):
         try:
-            keeper.scan_changes()
+            version = keeper.replica.version()
+            now_s = clock.monotonic_s()
+            if version is not scanned_version or now_s >= scanned_s + _SCAN_S:
+                keeper.scan_changes(sweep_share=(now_s - scanned_s) / _PASS_S)
+                scanned_version, scanned_s = version, now_s
             is_behind = repeat_until_done(keeper.catch_up, _CATCH_UP_S)
             if keeper.has_all_items:
                 loaded.set()
@@ -82,4 +92,5 @@ def _run_keeper(
         except Exception:
             logger.exception("cannot update the item catalog; reloading it")
             keeper.request_rescan()
+            scanned_version = None
             pause_s = _AFTER_FAILURE_S
