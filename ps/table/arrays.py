@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -76,7 +77,8 @@ def with_output_buffers(
     if memory is None:
         fids, weights, state, seen_s = (np.empty(size, dtype=np.uint8) for size in sizes)
     else:
-        fids, weights, state, seen_s = np.split(memory.allocate(sum(sizes)), np.cumsum(sizes[:-1]))
+        whole, bounds = memory.allocate(sum(sizes)), pairwise(accumulate(sizes, initial=0))
+        fids, weights, state, seen_s = (whole[begin:end] for begin, end in bounds)
     return arrays._replace(
         out_fids=fids.view(np.uint64),
         out_seen_s=seen_s.view(np.uint32),

@@ -122,6 +122,7 @@ class ServingChild:
         self._rows = AttachedRows()
         self._files: dict[int, int] = {}
         self._for_parent: list[int] = []
+        self._was_polled = False
         sink = None
         if spec.impressions is not None:
             ours, theirs = ProcessChannel.pair()
@@ -180,7 +181,9 @@ class ServingChild:
     def _report_loop(self) -> None:
         with suppress(OSError):
             while not self._server.wait(_COUNT_S):
-                self._send_report()
+                if not self._was_polled:
+                    self._send_report()
+                self._was_polled = False
 
     def _send_report(self) -> None:
         self._channel.send(MetricsReport(list(self._server.metrics.registry.collect())))
@@ -220,6 +223,7 @@ class SoleChild(ServingChild):
         match message:
             case Poll(number):
                 self._last_poll_number = number
+                self._was_polled = True
                 self._send_report()
             case ServedModels():
                 self._models.set_desired_models(message)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pickle
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakKeyDictionary
 
 from trilith.serving.replica.freshness import ShardVersion  # noqa: TC001  # pickled by its name
 from trilith.serving.replica.row_memory import RowMemory
-from trilith.serving.replica.row_store import RowReader, ServingTable, TableStore, TableStores
+from trilith.serving.replica.row_store import RowReader, TableStore, TableStores
 from trilith.serving.replica.shard_set import ReplicaShard, ShardSet, make_shard_router
 from trilith.serving.replica.shard_tables import TableReaders
 
@@ -16,12 +18,14 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32
 
+# A table's settings never change, and would take most of the time to send and receive a model version.
+_pickled_tables: WeakKeyDictionary[TableStore, bytes] = WeakKeyDictionary()
 
-@dataclass(frozen=True, slots=True)
-class SharedRows:
+
+class SharedRows(NamedTuple):
     """A reference to one shard's embedding table in shared memory. `memory` identifies the memory segment."""
 
-    table: ServingTable
+    table: bytes  # the pickled ServingTable
     memory: int
     capacity_rows: int
 
@@ -51,7 +55,9 @@ def describe_shared_shards(shards: ShardSet) -> tuple[list[SharedShard], dict[in
         for name, store in shard.tables.readers.items():
             if not isinstance(store, TableStore) or store.memory.fd is None:
                 raise TypeError(f"table {name} is not in shared memory")
-            rows[name] = SharedRows(store.table, store.memory.number, store.memory.capacity_rows)
+            if (table := _pickled_tables.get(store)) is None:
+                table = _pickled_tables[store] = pickle.dumps(store.table)
+            rows[name] = SharedRows(table, store.memory.number, store.memory.capacity_rows)
             files[store.memory.number] = store.memory.fd
         reported.append(SharedShard(rows, shard.dense, shard.version, end))
     return reported, files
@@ -74,11 +80,12 @@ class AttachedRows:
             for name, rows in shard.rows.items():
                 reader = self._readers.get(rows.memory)
                 if reader is None:
-                    file, stride = files[rows.memory], rows.table.row_format.stride
+                    table = pickle.loads(rows.table)  # noqa: S301  # from the parent process
+                    file, stride = files[rows.memory], table.row_format.stride
                     memory = RowMemory.attach_readonly(file, rows.capacity_rows, stride)
-                    reader = RowReader(rows.table, memory)
+                    reader = RowReader(table, memory)
                 here[name] = readers[rows.memory] = reader
-                stores[name] = TableStores(rows.table)
+                stores[name] = TableStores(reader.table)
             attached = ReplicaShard(TableReaders(here), shard.dense, shard.version)
             if shard.end_bucket is None:
                 shards.append(attached)

@@ -207,13 +207,14 @@ class RowChanges:
 
     def __init__(self, reader: RowReader, slot: int) -> None:
         self._reader, self._slot = reader, slot
+        self._form = reader.table.row_format
         self._seen: U64 = np.empty(0, np.uint64)
         # The index word and the write count at the last two scans.
         self._last_scans = [(-1, -1)] * 2
 
     def take_changed_fids(self) -> U64:
         """Return the feature IDs written since the last call. The first call or an index rebuild yields all."""
-        arrays, form = self._reader.memory.arrays, self._reader.table.row_format
+        arrays, form = self._reader.memory.arrays, self._form
         word = int(arrays.header[layout.INDEX])
         now = word, self._reader.write_count
         # Require two equal scans, because a write is counted before it becomes visible.

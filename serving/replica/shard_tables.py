@@ -67,7 +67,8 @@ class ShardTables(TableReaders):
         if len(removed) and len(delta.fids):
             # Overwrite a removed and re-created row in place, so that no reader misses it.
             removed = removed[~np.isin(removed, delta.fids)]
-        store.remove(removed)
+        if len(removed):
+            store.remove(removed)
         if len(store) == 0:
             store.reserve_rows(len(delta.fids))
         chunk_rows = max(1, _CHUNK_WEIGHTS // store.width)

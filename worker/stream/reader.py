@@ -295,8 +295,9 @@ class StreamReader:
                 if chunk.chunk.is_silent and source is not None and self._wait_for_records(source):
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
-            if chunk.chunk.is_silent or not chunk.chunk.is_idle_marker:
-                self._wait_count = 0  # retries count their backoff in short waits
+            # New records end a wait. Only retries, which count waits, and other workers need short ones.
+            if chunk.chunk.is_silent or not (chunk.chunk.is_idle_marker or self._windows is None):
+                self._wait_count = 0
             yield chunk.slice_offsets(begin, limit)
             if limit is not None and chunk.chunk.span.end >= limit:
                 return

@@ -251,10 +251,11 @@ def _screen_actions(
 ) -> Iterator[UnusableRecords]:
     joined = ~action_mask(records, rules.other_actions)
     missing = missing_mask(records, ACTION)
+    lacks_request = missing_mask(records, REQUEST)
     # A feed's outside event may have its type in the column of the action.
-    is_update = _catalog_update_mask(records, updates, missing_mask(records, REQUEST))
+    is_update = _catalog_update_mask(records, updates, lacks_request)
     if rules.events is not None:
-        rest = joined & ~is_update & missing_mask(records, REQUEST)
+        rest = joined & ~is_update & lacks_request
         yield from _screen_outside_events(records, rules.events, rest)
     for problem in _screen_join_fields(records, rules, now_us, joined):
         # A catalog update needs no request ID, but a valid time.
@@ -323,8 +324,9 @@ def _screen_missing_items(
     records: pa.RecordBatch, rules: JoinRules, joined: Bool
 ) -> Iterator[UnusableRecords]:
     missing = missing_mask(records, ITEM)
-    reason = f"{ITEM} is missing; only the action {UNUSED} may omit it"
-    yield UnusableRecords(joined & missing & ~action_mask(records, {UNUSED}), reason)
+    if missing.any():
+        reason = f"{ITEM} is missing; only the action {UNUSED} may omit it"
+        yield UnusableRecords(joined & missing & ~action_mask(records, {UNUSED}), reason)
     if rules.item == "position" and ITEM in records.schema.names:
         rows = joined & ~missing & ~np.isfinite(parse_numbers(records[ITEM]).values)
         reason = (
@@ -366,7 +368,7 @@ def missing_mask(records: pa.RecordBatch, name: str) -> Bool:
 
 
 def action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
-    if ACTION not in records.schema.names or pt.is_nested(records[ACTION].type):
+    if not actions or ACTION not in records.schema.names or pt.is_nested(records[ACTION].type):
         return np.zeros(records.num_rows, np.bool_)
     names: Any = as_strings(records[ACTION])[0]
     found: Any = pc.is_in(names, pa.array([*actions], names.type))

@@ -35,12 +35,13 @@ def to_storage_format(records: pa.RecordBatch) -> pa.RecordBatch:
     for name, column in zip(names, records.columns, strict=True):
         try:
             column.validate(full=True)
-            columns.append(to_simplest_type(column) if _needs_dictionary(column.type) else column)
+            is_encoded = _needs_dictionary(column.type)
+            columns.append(to_simplest_type(column) if is_encoded else column)
         except (pa.ArrowException, ValueError, TypeError) as error:
             raise RecordsError(
                 f"column {name!r} ({column.type}) cannot be stored: {error}"
             ) from error
-        if _needs_dictionary(columns[-1].type):
+        if is_encoded and _needs_dictionary(columns[-1].type):
             raise RecordsError(
                 f"column {name!r} has dictionaries within {column.type}; decode them first"
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, cast, runtime_checkable
 
 import numpy as np
 import pyarrow as pa
@@ -206,7 +206,9 @@ class LiveSource(Source, Protocol):
 
 def as_live_source(source: Source) -> LiveSource | None:
     """Return the source if it is live, or else None."""
-    return source if isinstance(source, LiveSource) and source.is_live else None
+    # Readers call this at every poll, and isinstance() of a protocol is slow.
+    is_live = hasattr(source, "wait") and getattr(source, "is_live", False)
+    return cast("LiveSource", source) if is_live else None
 
 
 @runtime_checkable

@@ -157,10 +157,8 @@ def as_lists(column: Column) -> ListColumn:
 
 def empty_text_mask(column: Column) -> Bool:
     """Return a bool[n] mask of the nulls and empty strings in a string column."""
-    zero: Any = pa.scalar(0, pa.int32())
     lengths: Any = pc.call_function("binary_length", [column])
-    empty: Any = pc.equal(lengths.fill_null(0), zero)
-    mask: Bool = empty.to_numpy(zero_copy_only=False)
+    mask: Bool = ~(lengths.to_numpy(zero_copy_only=False) > 0)  # a null becomes NaN
     return mask
 
 
