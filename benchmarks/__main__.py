@@ -52,6 +52,7 @@ NAMES = (
     "recommend",
     "recommender",
     "feed_requests",
+    "feed_loop",
     "catalog",
 )
 DEADLINE_S = 900.0

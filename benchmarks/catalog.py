@@ -42,7 +42,7 @@ _TRILITH = (sys.executable, "-m", "trilith")
 
 def measure_requests(items: int) -> Figures:
     """Return each model's CPU time per request with withdrawals, relative to that without."""
-    engine = train_feed(items, items // 10)._require_engine("the benchmark")  # noqa: SLF001
+    engine = train_feed(items, items // 50)._require_engine("the benchmark")  # noqa: SLF001
     replica = build_replica(engine.spec.shards, clock := SystemClock())
     replica.apply(engine.shards[0].export(clock.now_us()))
     feed = ModelHandlers(

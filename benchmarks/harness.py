@@ -26,15 +26,23 @@ class Options:
     """quick: a smaller run, to see that it works. json: where to write the figures.
 
     flags: The benchmark's own flags that were given.
+    against, checkout: The arguments of other_tree.tree_of(), for a comparison with another commit.
     """
 
     quick: bool
     json: Path | None
     flags: frozenset[str] = frozenset()
+    against: str | None = None
+    checkout: Path | None = None
 
 
-def parse_options(description: str, needs: Sequence[str] = (), **flags: str) -> Options:
-    """Parse --quick, --json FILE and `flags`, which maps names to help texts. needs: See check_installed."""
+def parse_options(
+    description: str, needs: Sequence[str] = (), *, compares: bool = False, **flags: str
+) -> Options:
+    """Parse --quick, --json FILE and `flags`, which maps names to help texts.
+
+    needs: See check_installed. compares: Whether to accept --against and --checkout.
+    """
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument(
         "--quick",
@@ -46,10 +54,19 @@ def parse_options(description: str, needs: Sequence[str] = (), **flags: str) -> 
     )
     for name, text in flags.items():
         parser.add_argument(f"--{name}", action="store_true", help=text)
+    parser.set_defaults(against=None, checkout=None)
+    if compares:
+        parser.add_argument("--against", metavar="REV", help="the commit to compare with")
+        parser.add_argument(
+            "--checkout",
+            type=Path,
+            metavar="FOLDER",
+            help="directory that keeps the other commit's files and compiled kernels between runs",
+        )
     arguments = parser.parse_args()
     check_installed(needs)
     given = frozenset(name for name in flags if getattr(arguments, name))
-    return Options(quick=arguments.quick, json=arguments.json, flags=given)
+    return Options(arguments.quick, arguments.json, given, arguments.against, arguments.checkout)
 
 
 def check_installed(modules: Sequence[str]) -> None:

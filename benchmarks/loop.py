@@ -32,6 +32,7 @@ import sys
 import tempfile
 import threading
 import time
+from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -43,6 +44,7 @@ import psutil
 import trilith
 from benchmarks.harness import finish, median, medians, notify, parse_options
 from benchmarks.loop_audit import audit
+from benchmarks.other_tree import this_tree
 from trilith.cluster.admin.client import AdminClient
 from trilith.serving.errors import PredictError
 
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from benchmarks.harness import Figures
+    from benchmarks.other_tree import Tree
 
 USERS, ITEMS, BRANDS, CANDIDATES, CALLERS = 5_000, 2_000, 20, 50, 4
 STEADY_PER_S, STEADY_SHARE, STEADY_USERS = 760, 0.85, 100
@@ -57,14 +60,14 @@ STEADY_PER_S, STEADY_SHARE, STEADY_USERS = 760, 0.85, 100
 _DEADLINE_S = 240.0
 
 
-def _free_address() -> str:
+def free_address() -> str:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
-def _write_job(folder: Path, *, is_closed: bool) -> dict[str, Any]:
-    """Write the job of the closed loop, or of the same model trained on a short file, and return it."""
+def _write_job(folder: Path, *, is_closed: bool) -> Path:
+    """Write the job of the closed loop, or of the same model trained on a short file, and return its file."""
     names = ("user", "device", "item", "brand")
     job: dict[str, Any] = {
         "job": "loop",
@@ -72,14 +75,14 @@ def _write_job(folder: Path, *, is_closed: bool) -> dict[str, Any]:
         "label": {"column": "click"},
         "statistics": "auto",
         "model": {"kind": "deepfm"},
-        "serve": {"listen": _free_address()},
-        "admin": {"listen": _free_address()},
+        "serve": {"listen": free_address()},
+        "admin": {"listen": free_address()},
         "status_page": "off",
     }
     folder.mkdir()
     if is_closed:
         job["serve"]["impressions"] = {"item": "item"}
-        job["events"] = {"listen": _free_address()}
+        job["events"] = {"listen": free_address()}
         job["join"] = {"labels": {"click": {"window": "1s"}}, "lateness": "1s"}
         job["source"] = {"format": "log", "path": "events/examples"}
     else:
@@ -94,29 +97,28 @@ def _write_job(folder: Path, *, is_closed: bool) -> dict[str, Any]:
         job["event_time"] = {"column": "ts", "unit": "s"}
         job["train"] = {"metrics": {"impression": "page"}}
     (folder / "job.yaml").write_text(json.dumps(job))
-    return job
+    return folder / "job.yaml"
 
 
-class ServedJob:
+class ServedJob(ABC):
     """A `trilith serve` process and its callers. `responses` counts the requests that it has answered."""
 
-    def __init__(self, folder: Path, stack: ExitStack, *, is_closed: bool) -> None:
-        job = _write_job(folder, is_closed=is_closed)
-        command = [sys.executable, "-m", "trilith", "serve", str(folder / "job.yaml"), "--quiet"]
-        self._process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+    def __init__(self, file: Path, stack: ExitStack, tree: Tree) -> None:
+        job = json.loads(file.read_text())
+        command = [sys.executable, *tree.serve_arguments(file)]
+        self._process = stack.enter_context(
+            subprocess.Popen(
+                command, cwd=tree.root, env=tree.environment, stdout=subprocess.DEVNULL
+            )
+        )
         stack.callback(self._process.terminate)
-        events = job["events"]["listen"] if is_closed else None
+        events = job["events"]["listen"] if "events" in job else None
         self._client = trilith.Client(job["serve"]["listen"], events=events)
         stack.enter_context(closing(self._client))
         self._admin = stack.enter_context(AdminClient(job["admin"]["listen"]))
-        self._is_closed, self._rng = is_closed, random.Random(1)  # noqa: S311
-        self._slates = [
-            [{"item": i, "brand": i % BRANDS} for i in self._rng.sample(range(ITEMS), CANDIDATES)]
-            for _ in range(200)
-        ]
+        self._rng = random.Random(1)  # noqa: S311
         self._counting = threading.Lock()
-        self.responses, self.users = 0, USERS
-        self._wait(self._responds, "answer a request")
+        self.responses = 0
 
     def call(self, seconds: float, callers: int, per_s: float | None = None) -> list[float]:
         """Send requests, at most `per_s` a second in total, and return their latencies in seconds."""
@@ -140,10 +142,10 @@ class ServedJob:
         """Return the number of examples that the job has trained on."""
         return self._admin.status(within_s=30.0).examples
 
-    def catch_up(self) -> None:
-        """Wait until the job has trained on all impressions."""
+    def wait_trained(self, examples: int) -> None:
+        """Send the queued feedback, and wait until the job has trained on this many examples."""
         self._client.flush()
-        self._wait(lambda: self.trained() >= self.responses * CANDIDATES, "train on everything")
+        self._wait(lambda: self.trained() >= examples, "train on everything")
 
     def memory_bytes(self) -> int:
         """Return the memory of the job's processes. Pages that they share count once."""
@@ -152,16 +154,9 @@ class ServedJob:
             process.memory_full_info().pss for process in (main, *main.children(recursive=True))
         )
 
+    @abstractmethod
     def _request(self) -> float:
-        user, slate = self._rng.randrange(self.users), self._rng.choice(self._slates)
-        began_s = time.monotonic()
-        response = self._client.predict({"user": user, "device": user % 3}, slate, timeout_s=30.0)
-        took_s = time.monotonic() - began_s
-        if self._is_closed and self._rng.random() < 0.5:
-            self._client.feedback(response, item=slate[0]["item"])
-        with self._counting:
-            self.responses += 1
-        return took_s
+        """Send and count one request, and return its latency in seconds."""
 
     def _responds(self) -> bool:
         try:
@@ -178,7 +173,36 @@ class ServedJob:
             time.sleep(0.25)
 
 
-def measure_peak(loop: ServedJob, alone: ServedJob, seconds: float) -> Figures:
+class RankingJob(ServedJob):
+    """The job that ranks the candidates of Predict requests, with or without the closed loop."""
+
+    def __init__(self, folder: Path, stack: ExitStack, *, is_closed: bool) -> None:
+        super().__init__(_write_job(folder, is_closed=is_closed), stack, this_tree())
+        self._is_closed = is_closed
+        self.users = USERS
+        self._slates = [
+            [{"item": i, "brand": i % BRANDS} for i in self._rng.sample(range(ITEMS), CANDIDATES)]
+            for _ in range(200)
+        ]
+        self._wait(self._responds, "answer a request")
+
+    def _request(self) -> float:
+        user, slate = self._rng.randrange(self.users), self._rng.choice(self._slates)
+        began_s = time.monotonic()
+        response = self._client.predict({"user": user, "device": user % 3}, slate, timeout_s=30.0)
+        took_s = time.monotonic() - began_s
+        if self._is_closed and self._rng.random() < 0.5:
+            self._client.feedback(response, item=slate[0]["item"])
+        with self._counting:
+            self.responses += 1
+        return took_s
+
+    def catch_up(self) -> None:
+        """Wait until the job has trained on all impressions."""
+        self.wait_trained(self.responses * CANDIDATES)
+
+
+def measure_peak(loop: RankingJob, alone: RankingJob, seconds: float) -> Figures:
     """Measure both jobs in turn, without a limit on the request rate."""
     found = []
     for job in (alone, loop):
@@ -198,7 +222,7 @@ def measure_peak(loop: ServedJob, alone: ServedJob, seconds: float) -> Figures:
     }
 
 
-def measure_steady(loop: ServedJob, seconds: float, per_s: float) -> Figures:
+def measure_steady(loop: RankingJob, seconds: float, per_s: float) -> Figures:
     """Send `per_s` requests a second, and watch the backlog and the memory."""
     loop.users = STEADY_USERS
     samples: list[tuple[float, int, int, int]] = []
@@ -232,9 +256,9 @@ def main() -> None:
         if shutil.disk_usage(folder).free < 7e7 * (steady_s + 60):
             sys.exit(f"not enough free space in {folder.parent}; set TMPDIR to a larger disk")
         with ExitStack() as stack:
-            loop = ServedJob(folder / "loop", stack, is_closed=True)
+            loop = RankingJob(folder / "loop", stack, is_closed=True)
             with ExitStack() as shorter:
-                alone = ServedJob(folder / "alone", shorter, is_closed=False)
+                alone = RankingJob(folder / "alone", shorter, is_closed=False)
                 figures = medians([measure_peak(loop, alone, round_s) for _ in range(rounds)])
             per_s = min(STEADY_PER_S, STEADY_SHARE * figures["loop_requests_per_s"])
             figures |= measure_steady(loop, steady_s, per_s)
