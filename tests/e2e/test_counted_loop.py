@@ -170,7 +170,7 @@ def test_late_action_keeps_its_time_and_the_hour_feature_of_its_impression(
 
     def watch(*given):
         found = with_counters(*given)
-        counted_batches.append(found.batch)
+        counted_batches.append(found[0].batch)
         return found
 
     monkeypatch.setattr(preparation, "_add_count_only_records", watch)
