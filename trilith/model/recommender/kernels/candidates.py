@@ -207,6 +207,13 @@ def add_neighbor_candidates(
     last = weights.shape[0] // requests
     for r in range(requests):
         n, recent, lasting = np.int64(0), _ONE, np.float32(0.25)
+        # A hash set that is no larger than this request needs stays in the CPU's cache.
+        needed, used_cells = np.int64(0), len(cells)
+        for k in range(2 * last):
+            row = (2 * load(places, r * last + k // 2) + k % 2) * width
+            needed += np.int64(load(words, row + LIST_USED)) if row >= 0 else 0
+        while used_cells > 4 * needed + 4:
+            used_cells //= 2
         for k in range(last):
             for side in range(2):
                 row = (2 * load(places, r * last + k) + side) * width
@@ -221,7 +228,7 @@ def add_neighbor_candidates(
                 for j in range(np.int64(load(words, row + LIST_USED))):
                     item = np.int64(load(words, own + 2 * entries + j)) << 32
                     item |= np.int64(load(words, own + entries + j))
-                    cell = find_cell(cells, 0, cells.shape[0], item)
+                    cell = find_cell(cells, 0, used_cells, item)
                     if load(cells, cell) == 0:
                         store(cells, cell, item + 1)
                         store(ranks, cell, np.int32(n))
