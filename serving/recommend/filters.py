@@ -65,13 +65,11 @@ def filter_mask(
             among = among & ~_is_in_sorted(values, condition.none_of)
         if condition.is_positive:
             among = among & ~(values <= 0)
-        for compare, bound in (
-            (np.greater_equal, condition.at_least),
-            (np.less_equal, condition.at_most),
-        ):
-            if len(bound):
-                with np.errstate(invalid="ignore"):  # of complex NaN
-                    among = among & compare(values, bound)
+        with np.errstate(invalid="ignore"):  # of complex NaN
+            if len(condition.at_least):
+                among = among & (values >= condition.at_least)
+            if len(condition.at_most):
+                among = among & (values <= condition.at_most)
     return among
 
 
@@ -81,7 +79,7 @@ def _is_in_sorted(values: Values, ascending: Values) -> Bool:
     An item with several values is a member if any of them is.
     """
     found: Bool = (
-        np.equal.outer(ascending, values).any(axis=0)
+        np.logical_or.reduce(np.equal.outer(ascending, values))
         if len(ascending) < 10
         else ascending.take(np.searchsorted(ascending, values), mode="clip") == values
     )

@@ -108,7 +108,6 @@ class SourcedRetriever(Retriever):
         self._user, self._item = features[model.options.user], features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
         self._reader = ContextReader(predictor)
-        self._counted: tuple[object, int] = None, 0
         self._lock = threading.Lock()
         self._payoff = ExplorationPayoff(model.retrieval, predictor.pull)
         vectors = next(
@@ -197,7 +196,7 @@ class SourcedRetriever(Retriever):
             item_column=self._item.columns[0],
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             is_similar=bool(len(similar_to)),
-            item_count=self._count_items(weights.version),
+            item_count=self._count_items(),
             capped=search.caps,
             requests=requests,
             value=self._value,
@@ -207,19 +206,15 @@ class SourcedRetriever(Retriever):
         for candidates in self._iter_candidates(requests, users, search, excluded[None]):
             yield _SourcedShortlist(served, *candidates)
 
-    def _count_items(self, version: object) -> int:
+    def _count_items(self) -> int:
         """Return the number of items. With catalog_only, an unlisted item has counts, but no name."""
         if self._is_catalog_only and self.needs_catalog:
             return len(self.keeper.catalog)
-        counted_at, count = self._counted
-        if counted_at is version:
-            return count
         replica = self._predictor.replica
         count = sum(map(len, replica.row_readers(ITEMS))) - 1  # one row holds totals
         if self._is_catalog_only:
             names = min(filter_name_tables(replica.store_factories))
             count = min(count, sum(map(len, replica.row_readers(names))))
-        self._counted = version, count
         return count
 
     def _iter_candidates(

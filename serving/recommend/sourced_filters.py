@@ -108,17 +108,11 @@ class FilteredItems:
         self, names: Collection[str], fids: U64, stored: AttributeValues, places: I64
     ) -> dict[str, F64]:
         """Return some attributes as factors.extract_item_attributes() does. `places` has the items' indices in `stored`."""
-        attributes = {}
-        for at, attribute in enumerate(self._reader.attributes):
+        attributes, categorical = {}, self._reader.attributes
+        for at, attribute in enumerate(categorical):
             if attribute.name in names:
-                offsets = stored.offsets[
-                    at * (len(stored.offsets) - 1) // len(self._reader.attributes) :
-                ]
-                width = (
-                    (offsets[places + 1] - offsets[places]).max(initial=1)
-                    if attribute.has_many
-                    else 1
-                )
+                offsets = stored.offsets[at * (len(stored.offsets) - 1) // len(categorical) :]
+                width = np.diff(offsets)[places].max(initial=1) if attribute.has_many else 1
                 values = np.full((len(places), width), NO_VALUE)
                 values[:, 0] = MISSING_IDENTITY
                 write_padded(stored.values, offsets, places, values)

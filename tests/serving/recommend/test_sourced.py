@@ -1,13 +1,18 @@
 """Recommenders and feeds train and respond as their NumPy reference does, for all request options."""
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 import trilith
 from tests.more import extra_cases
 from tests.seeds import seed_of
 from tests.serving.recommend import reference_sourced
+from trilith.model.features import FeatureSpec, MultiValued
+from trilith.model.features.entries import fids_to_values
+from trilith.model.fids import MISSING_IDENTITY
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompson, Ucb
+from trilith.serving.recommend.filters import filter_values
 from trilith.serving.recommend.messages import Between, Not, build_recommend_request
 from trilith.serving.recommend.request_rules import parse_context_query
 
@@ -142,3 +147,14 @@ def test_slates_reasons_and_impressions_equal_the_reference(job, monkeypatch):
     for (strings, numbers), wanted in zip(compiled, responses(job, seed), strict=True):
         assert strings == wanted[0]
         np.testing.assert_allclose(numbers, wanted[1], rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("separator", [None, "|", "-", " "])
+def test_filter_values_are_read_as_records_are(separator):
+    feature = MultiValued("tags", "tags", 3, separator)
+    spec = FeatureSpec((feature,))
+    for text in ("a", "12", "12.0", "NA", "null", "a b", "a-b", "a|b", " a", "['a']", "é", ""):
+        records = pa.RecordBatch.from_pydict({"tags": [text]})
+        fids = spec.extract(records, np.zeros(1, np.int64)).columns["tags"].fids
+        wanted = fids_to_values(fids).tolist() or [MISSING_IDENTITY]
+        assert filter_values(feature, [text], spec).tolist() == wanted

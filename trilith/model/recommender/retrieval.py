@@ -152,7 +152,11 @@ class Retrieval:
         had = none if include_had else requests.excluded_items(repeats=self.state.repeats)
         extra = none if extra is None else extra
         most = extra.shape[1] + sum(source.max_candidates(requests, k) for source in self.sources)
-        excluded = had if excluded is None or not excluded.size else np.concatenate([had, excluded], axis=1)
+        excluded = (
+            had
+            if excluded is None or not excluded.size
+            else np.concatenate([had, excluded], axis=1)
+        )
         pool = CandidatePool(len(requests), most, excluded)
         if extra.size:
             pool.add(extra, extra.shape[1])

@@ -214,7 +214,7 @@ class RecommenderState:
         ]
 
     def item_fids(self, identities: I64) -> U64:
-        return identities.astype(np.uint64) | self.item_slot << IDENTITY_BITS
+        return identities.astype(np.uint64) | np.uint64(self.item_slot << IDENTITY_BITS)
 
     def neighbor_list_keys(self, lists: I64) -> U64:
         """Return the keys of lists, each given as twice its item's identity, plus 1 for the "before" list."""

@@ -119,12 +119,10 @@ class ValueSource(CandidateSource):
         ranked = np.zeros((len(rows), BEST_ITEMS), np.int64)
         sort_lists(rows, np.empty(BEST_ITEMS), ranked)
         size = hash_set_size(liked.size // len(liked) * BEST_ITEMS)
-        add_voted_candidates(
-            *(pool.keys, pool.numbers, pool.items, pool.counts),
-            *(ranked, places, liked, _BY_RANK, max(_LIMIT, k)),
-            *(np.empty(size, np.int64), np.empty(size, np.int32)),
-            *(np.empty(size, np.int64), np.empty(size)),
-        )
+        cells, offered = np.empty(size, np.int64), np.empty(size, np.int64)
+        scratch = cells, np.empty(size, np.int32), offered, np.empty(size)
+        votes = ranked, places, liked, _BY_RANK, max(_LIMIT, k)
+        add_voted_candidates(pool.keys, pool.numbers, pool.items, pool.counts, *votes, *scratch)
 
     def _candidate_support(
         self, listed: Candidates, recent: F32, likeness: F32, causes: I64

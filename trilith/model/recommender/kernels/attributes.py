@@ -77,8 +77,8 @@ def _sum_tastes(
     first: Int,
 ) -> None:
     """Fill the hash table with request r's tastes for the attribute whose offsets begin at `first`."""
-    for at in range(len(cells)):
-        store(cells, at, 0)
+    for cell in range(len(cells)):
+        store(cells, cell, 0)
     for age in range(history.shape[1]):
         entry = r * history.shape[1] + age
         place = load(history, entry)
