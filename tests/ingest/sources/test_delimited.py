@@ -159,6 +159,20 @@ def test_lone_utf_16_surrogate_rejects_its_record(tmp_path: Path) -> None:
     assert [offset for offset, _ in rejected] == [1]
 
 
+def test_only_a_quoted_value_may_have_a_carriage_return(tmp_path: Path) -> None:
+    data = b'a,b\n1,"x""\ry"\n2,5"\r3,6"\n"\r4",z\r\n'
+    rows, rejected = rows_and_rejections(csv_of(tmp_path, data))
+    assert rows == [["1", 'x"\ry'], ["\r4", "z"]]
+    assert rejected == [(1, "unclosed quote or stray carriage return")]
+
+
+def test_a_record_may_lack_only_the_columns_that_woocommerce_appends(tmp_path: Path) -> None:
+    data = b'ID,Name,Attribute 1 name,Meta: x\n1,"a,b"\r\n2\n3,c,size\n4,d,size,y\n'
+    rows, rejected = rows_and_rejections(csv_of(tmp_path, data))
+    assert rows == [["1", "a,b", "", ""], ["3", "c", "size", ""], ["4", "d", "size", "y"]]
+    assert rejected == [(1, "fewer than 4 fields")]
+
+
 def test_lines_may_end_with_carriage_returns_alone(tmp_path: Path) -> None:
     rows, rejected = rows_and_rejections(csv_of(tmp_path, b"a,b\r1,2\r3,4\r"))
     assert (rows, rejected) == ([["1", "2"], ["3", "4"]], [])

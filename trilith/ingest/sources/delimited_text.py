@@ -16,7 +16,7 @@ import pyarrow.csv as pc
 from trilith.ingest.arrow import as_arrow_file, filter_rows, table_to_batch
 from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.headers import split_fields
-from trilith.ingest.sources.quoting import FieldRewriter
+from trilith.ingest.sources.quoting import FieldRewriter, without_quoted_values
 from trilith.ingest.sources.records import printable_text, split_records
 from trilith.ingest.stream.events import EventChunk, RejectedRecord
 from trilith.ps.stream import Span
@@ -71,7 +71,7 @@ class RecordParser:
             FieldRewriter(
                 file_format.delimiter,
                 file_format.quote,
-                len(names),
+                names,
                 is_spaced=file_format.is_spaced,
             )
             if file_format.quote is not None and file_format.delimiter.isascii()
@@ -236,7 +236,7 @@ class RecordParser:
         ]
 
     def _try_arrow_parse(self, data: bytes, indices: I64, wrong: list[_Bad]) -> pa.Table | None:
-        """Call Arrow's parser once. Return None if it fails or the data has a lone carriage return.
+        """Call Arrow's parser once. Return None if it fails or the data has a stray carriage return.
 
         If the data has quotes, a sentinel record is appended and must come out as the last row. Otherwise the
         last record has an unclosed quote, which Arrow would silently close.
@@ -244,10 +244,10 @@ class RecordParser:
         quoted = self._quote is not None and self._quote in data
         if quoted:
             data += self._sentinel
-        if b"\r" in data and data.count(b"\r") != data.count(b"\r\n"):
+        if self._has_stray_return(data):
             # Line ends that were written in text mode on Windows have an extra carriage return.
             data = _LINE_ENDS.sub(b"\n", data)
-            if b"\r" in data:
+            if self._has_stray_return(data):
                 return None
 
         def skip(row: pc.InvalidRow) -> Literal["skip", "error"]:
@@ -276,6 +276,14 @@ class RecordParser:
             return table
         complete = table.num_rows + len(wrong) == len(indices) + 1
         return table.slice(0, table.num_rows - 1) if complete else None
+
+    def _has_stray_return(self, data: bytes) -> bool:
+        """Return whether a carriage return outside quotes lacks its newline."""
+        if b"\r" not in data or data.count(b"\r") == data.count(b"\r\n"):
+            return False
+        if self._quote is not None:
+            data = without_quoted_values(data, self._quote, self._format.delimiter.encode())
+        return data.count(b"\r") != data.count(b"\r\n")
 
     def _restore_delimiter(self, text: str) -> str:
         delimiter = self._format.delimiter

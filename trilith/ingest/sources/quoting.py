@@ -9,21 +9,41 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.arrays import I64
+
+# WooCommerce appends these columns as it meets them, and does not extend the rows that it has written.
+_LATE_COLUMN = re.compile(r"M[eé]ta\s?: .+|(Attribute?|Download) \d+ \D+|.+\bat+ributo? \d+")
+
+
+def required_fields(names: Sequence[str]) -> int:
+    """Return the number of fields that each record under this header must have."""
+    fixed = (at + 1 for at, name in enumerate(names) if not _LATE_COLUMN.fullmatch(name))
+    return max(fixed, default=len(names))
+
+
+def without_quoted_values(data: bytes, quote: bytes, delimiter: bytes) -> bytes:
+    """Return records with each quoted value replaced by an underscore."""
+    mark, sign = re.escape(quote), re.escape(delimiter)
+    return re.sub(rb"(?<![^\n%b])(?:%b[^%b]*+%b)++" % (sign, mark, mark, mark), b"_", data)
 
 
 class FieldRewriter:
     """A converter of backslash-escaped records, as Spark, Hive and MySQL write them, to RFC 4180.
 
-    A record that already has `width` fields under RFC 4180 stays unchanged, so a value may end with a
-    backslash. If `is_spaced`, spaces around fields are stripped.
+    A record that already has all fields under RFC 4180 stays unchanged, so a value may end with a
+    backslash. If `is_spaced`, spaces around fields are stripped. Absent optional fields are added.
     """
 
-    def __init__(self, delimiter: str, quote: str, width: int, *, is_spaced: bool) -> None:
+    def __init__(
+        self, delimiter: str, quote: str, names: Sequence[str], *, is_spaced: bool
+    ) -> None:
         sign, mark = re.escape(delimiter.encode()), re.escape(quote.encode())
         blank = rb" *" if is_spaced else rb""
         self._delimiter, self._quote = delimiter.encode(), quote.encode()
-        self._width = width
+        self._width = len(names)
+        self._required = required_fields(names)
         self._is_spaced = is_spaced
         # Backslashes pair up only before a character that they could escape.
         self._in_quotes = re.compile(rb"(\\+)(%b|$)|%b(%b)" % (mark, mark, mark))
@@ -42,7 +62,7 @@ class FieldRewriter:
 
     def may_need_rewrite(self, text: bytes) -> bool:
         """Return whether any record in a text may need rewriting."""
-        if self._is_spaced and self._quote in text:
+        if self._required < self._width or (self._is_spaced and self._quote in text):
             return True
         return b"\\" in text and (b"\\" + self._quote in text or b"\\" + self._delimiter in text)
 
@@ -53,13 +73,13 @@ class FieldRewriter:
         line = record.rstrip(b"\r\n")
         fields = self._split_fields(line, self._doubled, are_escaped=False)
         if fields is not None and not self._is_spaced:
-            return record
+            return line + self._delimiter * (self._width - len(fields)) + record[len(line) :]
         fields = fields or self._split_fields(line, self._escaped, are_escaped=True)
         if fields is None:
             return record
         mark = self._quote
         quoted = (mark + field.replace(mark, mark * 2) + mark for field in fields)
-        return self._delimiter.join(quoted) + b"\n"
+        return self._delimiter.join(quoted) + self._delimiter * (self._width - len(fields)) + b"\n"
 
     def _split_fields(
         self, line: bytes, pattern: re.Pattern[bytes], *, are_escaped: bool
@@ -77,7 +97,7 @@ class FieldRewriter:
             fields.append(field)
             at = found.end() + 1
             if at > len(line):
-                return fields if len(fields) == self._width else None
+                return fields if self._required <= len(fields) <= self._width else None
             if line[at - 1 : at] != self._delimiter:
                 return None
         return None
