@@ -215,3 +215,64 @@ def test_a_database_dump_without_a_log_gives_its_products():
         Path(f"dump/{name}.csv").write_text("\n".join([header, *rows, ""]))
     draft = draft_job("dump", Options(online=True))
     assert (draft.data, draft.item) == ("dump/products.csv", "product_id")
+
+
+def draft_of(header, rows):
+    Path("data.csv").write_text("\n".join([header, *rows, ""]))
+    return draft_job("data.csv", Options(online=True))
+
+
+def test_most_rows_may_be_shorter_than_the_header():
+    job = job_for("ID,Price,Meta: a\n1,1.5\n2,2.5\n3,3.5\n4,4.5,x\n")
+    assert items_of(job) == [{"ID": f"{n}", "Price": f"{n}.5"} for n in range(1, 5)]
+
+
+@pytest.mark.parametrize("item", ["Référence", "Artikelnummer", "id_producto"])
+def test_a_catalog_may_have_names_in_another_language(item):
+    rows = (f"n{n},{n * 37},{n}.5,{'oui' if n % 3 else 'non'}" for n in range(20))
+    draft = draft_of(f"Nom,{item},Prix HT,Nouveauté", rows)
+    assert (draft.is_catalog, draft.item) == (True, item)
+
+
+@pytest.mark.parametrize(
+    "ids", ["receipt_id,article_number", "u,i", "id_cliente,Código de producto"]
+)
+def test_a_log_without_times_is_no_catalog(ids):
+    rows = (f"{n // 3},{n % 7},{n % 7}.5,{'view' if n % 4 else 'dismiss'}" for n in range(60))
+    model = draft_of(f"{ids},price,event", rows).sections["model"]
+    assert [model["user"], model["item"]] == ids.split(",")
+    assert model["weights"] == {"view": 1, "dismiss": -1}
+
+
+def test_a_guessed_label_comes_with_the_option_for_a_feed():
+    draft = draft_of("user,item,rating", (f"{n // 3},{n % 7},{n % 5 + 1}" for n in range(60)))
+    assert "--model recommender" in draft.notes[-1]
+
+
+def test_a_comma_in_a_few_names_makes_no_list():
+    names = ["Ash, Inc.", "Elm, Inc.", "Oak, Inc.", *(f"Press{n}" for n in range(20))]
+    rows = (f'T{n},{n * 37},"{name}",{n % 4 + 2}' for n, name in enumerate(names * 2))
+    draft = draft_of("Title,ISBN Valid,Publisher,max_players", rows)
+    kinds = {feature.entry["name"]: feature.entry["kind"] for feature in draft.features}
+    assert (draft.item, kinds["Publisher"], kinds["max_players"]) == (
+        "Title",
+        "categorical",
+        "numeric",
+    )
+
+
+def test_a_price_shows_that_dots_separate_thousands():
+    job = job_for("sku;price;pages\na;1.471,75;1.152\nb;2,50;90\nc;3,50;80\n")
+    assert items_of(job)[0] == {"sku": "a", "price": "1471.75", "pages": "1152"}
+
+
+def test_logins_do_not_hide_the_event_types():
+    rows = (f"{n // 3},{n % 7},cart" if n % 2 else f"{n // 3},,login" for n in range(60))
+    assert draft_of("user,item,kind", rows).sections["model"]["weights"]["cart"] == 3
+
+
+@pytest.mark.parametrize("policy", ["deny", "continue"])
+def test_an_unused_quantity_is_reported(policy):
+    header = "Handle,Variant Inventory Qty,Variant Inventory Policy"
+    notes = draft_of(header, [f"a,0,{policy}", "b,0,deny", "c,5,deny"]).notes
+    assert ("--available 'Variant Inventory Qty'" in " ".join(notes)) == (policy == "continue")

@@ -31,7 +31,7 @@ TEXTS = word_set(
 )
 _MEASURES = word_set(
     "year price cost rating ratings stars score runtime pages votes reviews discount stock grams width date time "
-    "timestamp at qty quantity preis prix precio prezzo prijs cena цена"
+    "min max timestamp at qty quantity preis prix precio prezzo prijs cena цена"
 )
 _DATES = word_set("date added created updated published released")
 _STOCK = re.compile(
@@ -180,4 +180,6 @@ def _list_separator(column: ColumnProfile) -> str | None:
     if not parts or (np.mean([len(part.split()) for part in parts]) > 4 and not is_named):
         return column.separator
     recur = len({*parts} - {*values}) < 0.7 * len(parts)
-    return separator if is_named or recur else column.separator
+    # Combinations make up many of a list's values, but few names are like "Little, Brown".
+    is_usual = separator != "," or len(lists) >= 0.2 * len(values)
+    return separator if is_named or (recur and is_usual) else column.separator

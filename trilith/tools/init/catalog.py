@@ -163,6 +163,8 @@ class CatalogDrafter(RecommenderDrafter):
         }
         if "parent" in rows or len(item.values) < item.present.sum():
             fix = "delete stages.catalog_rows.parent" if "parent" in rows else "give another --item"
+            if not _is_grouped(item):
+                fix += "; if they are events, give --user"
             self._notes.append(
                 f"rows with the same {rows.get('parent', item.name)} are merged into one item; to keep them apart, {fix}"
             )
@@ -187,7 +189,8 @@ class CatalogDrafter(RecommenderDrafter):
 
     def _has_product_columns(self) -> bool:
         return any(
-            c.name_has_any_word(TEXTS | {"price", "size", "stock"}) for c in self._columns.values()
+            (TEXTS | {"price", "size", "stock"}).intersection(c.english_words)
+            for c in self._columns.values()
         )
 
     def _parent_keys(self, item: ColumnProfile) -> dict[str, Any]:
@@ -232,6 +235,12 @@ class CatalogDrafter(RecommenderDrafter):
         self._notes += [
             f"{column.name} withdraws no items; filter by it in requests"
             for column in filter(is_negated_flag, self._unused_columns(used))
+        ]
+        self._notes += [
+            f"{c.name} withdraws no items, since some may be sold without stock; to withdraw all "
+            f"items without stock, give --available '{c.name}'"
+            for c in self._unused_columns([*used, *columns])
+            if c.words == ("variant", "inventory", "qty") and c.values
         ]
         return next(iter(columns), None)
 
@@ -293,8 +302,9 @@ def _id_rank(column: ColumnProfile) -> int:
     if not column.words:
         return 0
     certain, likely = (best_column_by_name([column], [words]) for words in ROLES["item"])
-    last, is_distinct = column.words[-1], _is_distinct(column)
-    is_id = last in ID_ENDINGS | {"slug", "ref", "reference", "tconst"} or last.endswith("id")
+    last, is_distinct = column.english_words[-1], _is_distinct(column)
+    is_id = last in ID_ENDINGS | {"slug", "ref", "reference", "tconst"}
+    is_id |= last.endswith("id") and not last.endswith(("valid", "paid"))
     is_short = max(map(len, column.values[:200])) < 300
     conditions = [
         certain

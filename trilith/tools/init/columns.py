@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from functools import cached_property
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -46,6 +47,20 @@ ITEM_WORDS = word_set(
     "item itemid iid product movie movieid film article video ad adid song track book recipe sku asin "
     "headline news post listing creative offer content"
 )
+# German, French, Spanish, Portuguese, Italian and Dutch names, without accents.
+_ENGLISH = {
+    word: english
+    for english, words in {
+        "user": "kunde kunden benutzer nutzer utilisateur usuario cliente utente klant gebruiker",
+        "item": "artikel produkt produit producto produto prodotto articulo articolo libro livre livro",
+        "id": "nummer numero codigo codice referencia",
+        "name": "bezeichnung nom nombre nome naam",
+        "title": "titel titre titulo titolo",
+        "price": "preis prix precio preco prezzo prijs",
+    }.items()
+    for word in words.split()
+}
+_COMPOUND = re.compile(f"(?i)({'|'.join(_ENGLISH)})(nummer|nr|id|name|naam)")
 
 
 class ColumnProfile:
@@ -72,6 +87,21 @@ class ColumnProfile:
         self.values = [value for value, is_kept in zip(found, is_value, strict=True) if is_kept]
         self.present: Bool = self.codes >= 0
         self.counts: I64 = np.bincount(self.codes[self.present], minlength=len(self.values))
+
+    @cached_property
+    def english_words(self) -> tuple[str, ...]:
+        """The name's words in English and in its order, such as (user, id) for id_usuario or Kundennummer."""
+        plain = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFD", self.name))
+        spelled = map(str.lower, _WORD.findall(_COMPOUND.sub(r"\1 \2", plain)))
+        words = [
+            _ENGLISH.get(word, word) for word in spelled if word not in ("de", "du", "del", "do")
+        ]
+        is_reversed = (
+            len(words) == 2
+            and words[0] in ("id", "code", "name")
+            and words[1] in USER_WORDS | ITEM_WORDS
+        )
+        return tuple(words[::-1] if is_reversed else words) or self.words
 
     def name_has_any_word(self, words: frozenset[str]) -> bool:
         return not words.isdisjoint(self.words)

@@ -127,8 +127,9 @@ def draft_job(path: str, options: Options) -> Draft:
                 "For a list of items, give --online and --item"
             ) from None
     draft = _LabelDrafter(sample, columns, label, options).build_draft()
-    if item is not None and not label.explode:
-        note = "if the file is a list of items without a label, give --model recommender"
+    is_guessed = may_be_feed and not has_outcome_name(chosen, LABELS | ACTIONS)
+    if (item is not None or is_guessed) and not label.explode:
+        note = "if the file lists items or events without a label, give --model recommender"
         return replace(draft, notes=[*draft.notes, note])
     return draft
 

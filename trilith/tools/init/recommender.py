@@ -38,7 +38,9 @@ ROLES = {
     "user": (
         USER_WORDS | word_set("customerid cust buyer listener player subscriber student person"),
         word_set("profile household email cookie anonymous distinct"),
-        word_set("session sessionid sid visit basket cart order invoice transaction playlist"),
+        word_set(
+            "session sessionid sid visit basket cart order invoice receipt bill transaction playlist"
+        ),
     ),
     "item": (
         ITEM_WORDS
@@ -55,7 +57,7 @@ _EVENT_WORDS = word_set("event action behavior behaviour interaction activity")
 # The first group with a word of an event type gives its weight. Words also match with the endings of _ENDING.
 _WEIGHTS = (
     (0, word_set("remove delete undo unlike skip return refund cancel cancellation fail")),
-    (-1, word_set("dislike hide hidden downvote thumbsdown notinterested")),
+    (-1, word_set("dislike dismiss hide hidden downvote thumbsdown notinterested")),
     (0, word_set("not impression shown update catalog")),
     (1, word_set("view pageview pv click detail open play read watch")),
     (3, word_set("cart addtocart added basket wishlist fav favorite like save share checkout")),
@@ -94,7 +96,7 @@ class RecommenderDrafter(Drafter):
             features.append(id_feature(guest, "guest"))
             model["guest"], has_id = features[-1].entry["name"], has_id | guest.present
             used.append(guest)
-        event = self._event_column(used)
+        event = self._event_column(item, used)
         model["repeats"] = self._infer_allow_repeats(user, item, time, event)
         if event is not None:
             model |= {"event": event.name, "weights": self._infer_event_weights(event, user)}
@@ -137,8 +139,10 @@ class RecommenderDrafter(Drafter):
             if column.is_typed_list or column.is_nested or not column.values:
                 raise InitError(f"--{role}: {column.name} must hold one ID in each record")
         free = [column for column in self._unused_columns(found.values()) if may_be_id(column)]
+        has_initials = self._columns.keys() >= {"u", "i"}
         for role, groups in ROLES.items():
-            if role not in found and (best := best_column_by_name(free, groups)):
+            names = [*groups, word_set(role[0])] if has_initials else groups
+            if role not in found and (best := best_column_by_name(free, names)):
                 found[role] = best
                 free.remove(best)
         missing = [role for role in ROLES if role not in found]
@@ -243,7 +247,9 @@ class RecommenderDrafter(Drafter):
         )
         return share >= _RETURNS
 
-    def _event_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
+    def _event_column(
+        self, item: ColumnProfile, used: Sequence[ColumnProfile]
+    ) -> ColumnProfile | None:
         name = self._options.event
         if name is not None and (name != "none" or name in self._columns):
             column = find_column(self._columns, name, "--event")
@@ -256,13 +262,13 @@ class RecommenderDrafter(Drafter):
         found = [
             column
             for column in self._unused_columns(used)
-            if name is None and self._has_event_types(column)
+            if name is None and self._has_event_types(column, item)
         ]
         if not found and self._options.weights:
             raise InitError("--weight needs the column with the type of each event; give --event")
         return max(found, key=lambda column: column.name_has_any_word(_EVENT_WORDS), default=None)
 
-    def _has_event_types(self, column: ColumnProfile) -> bool:
+    def _has_event_types(self, column: ColumnProfile, item: ColumnProfile) -> bool:
         if not 1 < len(column.values) <= _MOST_TYPES:
             return False
         is_named = column.name_has_any_word(_EVENT_WORDS)
@@ -271,7 +277,9 @@ class RecommenderDrafter(Drafter):
             or (is_named and value in self._options.weights)
             for value in column.values
         ]
-        return bool(column.counts[known].sum() > (0 if is_named else 0.8 * column.counts.sum()))
+        # Events without an item, such as logins, are skipped whatever their type.
+        is_known = np.array(known)[column.codes[column.present & item.present]]
+        return any(known) if is_named else bool(is_known.sum() > 0.8 * len(is_known))
 
     def _infer_event_weights(self, event: ColumnProfile, user: ColumnProfile) -> dict[str, float]:
         given = self._options.weights
@@ -408,7 +416,7 @@ def best_column_by_name(
     """Return the column with a name such as product, product_id or product_name, preferring IDs to names."""
 
     def matches_name(column: ColumnProfile, words: frozenset[str]) -> bool:
-        last, own = column.words[-1], column.words
+        last, own = column.english_words[-1], column.english_words
         while own[-1] not in words and len(own) > 1 and own[-1] in ID_ENDINGS | _NAME_ENDINGS:
             own = own[:-1]
         return own[-1] in words and (len(own) == 1 or last in ID_ENDINGS or column.numbers is None)
@@ -417,7 +425,10 @@ def best_column_by_name(
         if found := [column for column in columns if column.words and matches_name(column, words)]:
             return max(
                 found,
-                key=lambda column: (column.words[-1] not in _NAME_ENDINGS, len(column.values)),
+                key=lambda column: (
+                    column.english_words[-1] not in _NAME_ENDINGS,
+                    len(column.values),
+                ),
             )
     return None
 

@@ -18,6 +18,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.click_logs import CRITEO_COLUMNS
 from trilith.ingest.sources.content import BrokenStreamError, TextContent
 from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
+from trilith.ingest.sources.quoting import required_fields
 from trilith.ingest.stream.events import EventChunk
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 _DELIMITERS = ("\t", "::", ";", ",", "|", "\x01")
 _BLOCKS, _CHARS, _ROWS = 16, 1 << 20, 500
 _NUMBER = re.compile(r"[-+]?[\d.,]*\d([eE][-+]?\d+)?|\d{4}-\d\d-\d\d.*|true|false", re.IGNORECASE)
+_SEPARATED_DIGITS = r"\d[, \x{a0}\x{202f}]\d"
 _TYPED = re.compile(r"[^:]+:[A-Za-z_]\w*")
 # An object or an array of objects, which may follow a few comments.
 _JSON = re.compile(r'(\s*(#|//|```).*\n){0,5}\s*(\[\s*)?\{\s*["}]')
@@ -93,7 +95,7 @@ def infer_text_settings(
 def infer_separators(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
     """Return the `decimal` and `thousands` settings with which the most columns are numeric."""
     spread = records.take(np.arange(0, len(records), max(1, len(records) // 2_000)))
-    marked = [name for name in spread.schema.names if _has_digit_separators(spread[name])]
+    marked = [name for name in spread.schema.names if _contains(spread[name], _SEPARATED_DIGITS)]
     spread = spread.select(marked)
     english = [{"thousands": ","}]
     others = [{"decimal": ","}, *({"decimal": ",", "thousands": separator} for separator in ". ")]
@@ -105,6 +107,9 @@ def infer_separators(file: DataFile, records: pa.RecordBatch, delimiter: str) ->
         choices if marked else [{}],
         key=lambda marks: sum(map(_is_numeric, _normalize_numbers(spread, marks).columns)),
     )
+    # A number such as 1.471,75 needs no setting, but it shows how to read 1.152.
+    if best == {"decimal": ","} and any(_contains(c, r"^\d+\.\d{3},\d+$") for c in spread.columns):
+        best |= {"thousands": "."}
     try:
         NumberNormalizer(records.schema.names, NumberSeparators(**best)).check(file, records)
     except SourceError:  # training would ask what the dot means
@@ -119,9 +124,8 @@ def to_plain_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.Recor
     return pa.RecordBatch.from_arrays(columns, names=records.schema.names)
 
 
-def _has_digit_separators(column: Column) -> bool:
-    """Return whether a column has digits with a comma or a space between them."""
-    return bool(pc.any(pc.match_substring_regex(column, r"\d[, \x{a0}\x{202f}]\d")).as_py())
+def _contains(column: Column, pattern: str) -> bool:
+    return bool(pc.any(pc.match_substring_regex(column, pattern)).as_py())
 
 
 def _normalize_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
@@ -163,9 +167,15 @@ def _split_rows(text: str, delimiter: str, *, quoted: bool = True) -> list[list[
             reader = csv.reader(
                 io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True
             )
-            return list(islice(filter(None, reader), _ROWS))
+            return _padded(list(islice(filter(None, reader), _ROWS)))
     lines = (line.rstrip("\r") for line in text.split("\n", _ROWS)[:_ROWS])
     return [line.split(delimiter) for line in lines if line]
+
+
+def _padded(rows: list[list[str]]) -> list[list[str]]:
+    """Add the optional fields that rows lack, as the reader does."""
+    required = required_fields(rows[0]) if rows else 0
+    return [row + [""] * (len(rows[0]) - len(row)) if len(row) >= required else row for row in rows]
 
 
 def _has_stray_quotes(text: str, delimiter: str) -> bool:
@@ -185,7 +195,8 @@ def _has_multiline_values(text: str, delimiter: str) -> bool:
     rows: list[list[str]] = []
     with suppress(csv.Error):
         rows.extend(csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True))
-    width = _modal_field_count([row for row in rows if row])[1]
+    rows = _padded([row for row in rows if row])
+    width = _modal_field_count(rows)[1]
     return any(len(row) == width and "\n" in cell for row in rows for cell in row)
 
 
