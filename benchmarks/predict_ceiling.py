@@ -1,7 +1,8 @@
 """Compare DeepFM's forward pass with ONNX Runtime, excluding row lookups.
 
 forward_vs_onnx: ONNX Runtime's single-threaded time for the MLP alone (480 inputs, 256, 128, 1), relative to Trilith's
-whole forward pass, which also concatenates embeddings and computes interactions.
+forward pass in Predict. That also concatenates embeddings and computes interactions, but multiplies the 18 fields of the
+context only once.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import numpy as np
 from benchmarks.harness import median, seconds
 from benchmarks.predict_server import CANDIDATES, CONTEXT, TABLE, features, first_block, model_of
 from trilith.model.batch import Batch, FidColumn, Inputs
+from trilith.model.features.candidates import Candidates
 from trilith.model.features.lookup import LookupBuilder
 
 if TYPE_CHECKING:
@@ -67,6 +69,7 @@ def forward_vs_onnx(size: int, turns: int) -> float:
     layers = [(dense[f"mlp.{i}.weight"], dense[f"mlp.{i}.bias"]) for i in range(2)]
     layers.append((dense["mlp.out.weight"].reshape(-1, 1), np.zeros(1, np.float32)))
     run = _onnx_session(layers)
+    candidates = _candidates(inputs)
     x = np.random.default_rng(5).normal(0, 0.05, (size, len(layers[0][0]))).astype(np.float32)
 
     def repeat(work: Callable[[], object]) -> None:
@@ -77,9 +80,26 @@ def forward_vs_onnx(size: int, turns: int) -> float:
     with threadpool_limits(1):
         for _ in range(turns + 1):
             theirs = seconds(repeat, lambda: run(x))
-            ours = seconds(repeat, lambda: model.forward(inputs))
+            ours = seconds(repeat, lambda: model.forward_candidates(candidates))
             ratios.append(theirs / ours)
     return median(ratios[1:])
+
+
+def _candidates(inputs: Inputs) -> Candidates:
+    """Return the inputs as Predict passes them, with the context's fields stored once."""
+    lookup = inputs.lookups[TABLE]
+    shared = [lookup.inverse[name][:1] for name in CONTEXT]
+    return Candidates(
+        layout=features().layout,
+        size=inputs.batch.size,
+        order=np.arange(len(CONTEXT) + len(CANDIDATES)),
+        shared=len(CONTEXT),
+        places=np.concatenate(shared + [lookup.inverse[name] for name in CANDIDATES]),
+        fids=lookup.fids,
+        rows=inputs.rows[TABLE],
+        numbers=inputs.batch.dense,
+        dense=inputs.dense,
+    )
 
 
 def _inputs(size: int, width: int, dense: dict[str, F32]) -> Inputs:

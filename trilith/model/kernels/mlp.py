@@ -10,11 +10,19 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.model.kernels.tile import COLUMNS, ROWS, multiply_row, multiply_rows
+from trilith.model.kernels.tile import (
+    COLUMNS,
+    MAX_COLUMNS,
+    MAX_ROWS,
+    PANEL,
+    ROWS,
+    multiply_row,
+    multiply_rows,
+)
 from trilith.ps.kernels.intrinsics import load, store
 
 # The number of examples that pass through all layers together, so that activations stay in the L2 cache and
-# memory does not grow with the number of candidates. A multiple of ROWS.
+# memory does not grow with the number of candidates. A multiple of MAX_ROWS.
 AT_ONCE = 128
 _ZERO = np.float32(0)
 _NO_FLOOR = np.float32(-np.inf)
@@ -64,6 +72,7 @@ def _add_mlp_range(
                 depth,
                 packed,
                 p * widths[0],
+                PANEL * widths[0],
                 base,
                 p,
                 h,
@@ -86,6 +95,7 @@ def _add_mlp_range(
                     depth,
                     packed,
                     at + p * depth,
+                    PANEL * depth,
                     packed,
                     at + depth * width + p,
                     h,
@@ -96,7 +106,7 @@ def _add_mlp_range(
         at += (depth + 1) * width
         below, above = above, below
     width = widths[widths.shape[0] - 1]
-    for i in range(begin, min(end, logits.shape[0])):
+    for i in range(begin, end):
         own = _dot_product(h, below + (i - begin) * width, packed, at, width)
         store(logits, i, load(logits, i) + own)
 
@@ -115,22 +125,22 @@ def add_mlp(
     """Run the MLP on [shared | x[i]] for each candidate i, and add its output to logits[i].
 
     shared: float32[S], the inputs that all candidates have in common.
-    x: float32[m, E], where m is len(logits) rounded up to a multiple of ROWS. Padding is ignored.
+    x: float32[m, E], where m is len(logits) rounded up to a multiple of MAX_ROWS. Padding is ignored.
     lines: int64[S + E + max(widths)], each input's row in the first weight matrix, followed by 0, 1, 2, ...
-    widths: int64[layers + 1], the input width and the layer widths (multiples of COLUMNS).
-    packed: Each layer's weights in panels of 16 columns and its biases, then the output weights.
+    widths: int64[layers + 1], the input width and the layer widths (multiples of MAX_COLUMNS).
+    packed: Each layer's weights in panels of PANEL columns and its biases, then the output weights.
     Scratch: base, float32[widths[1]]; h, float32[2 * min(m, AT_ONCE) * max(widths[1:])].
     """
     n, given = logits.shape[0], shared.shape[0]
     if n == 0:
         return
-    m = (n + ROWS - 1) // ROWS * ROWS
-    for p in range(0, widths[1], COLUMNS):
+    m, size = (n + MAX_ROWS - 1) // MAX_ROWS * MAX_ROWS, PANEL * widths[0]
+    for p in range(0, widths[1], MAX_COLUMNS):
         panel, bias = p * widths[0], widths[0] * widths[1] + p
         multiply_row(
-            shared, 0, 0, lines, 0, given, packed, panel, packed, bias, base, p, 0, _NO_FLOOR
+            shared, 0, 0, lines, 0, given, packed, panel, size, packed, bias, base, p, 0, _NO_FLOOR
         )
-    for begin in range(0, m, AT_ONCE):
+    for begin in range(0, n, AT_ONCE):
         _add_mlp_range(
-            x, m, begin, min(m, begin + AT_ONCE), given, lines, widths, packed, base, h, logits
+            x, m, begin, min(n, begin + AT_ONCE), given, lines, widths, packed, base, h, logits
         )

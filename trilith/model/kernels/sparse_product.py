@@ -25,7 +25,7 @@ def _add_rows(
     for column in range(0, width, WIDE):
         to = row * width + column
         multiply_wide_row(
-            scales, at, 0, lines, at, count, matrix, column, out, to, out, to, 0, _NO_FLOOR
+            scales, at, 0, lines, at, count, matrix, column, 0, out, to, out, to, 0, _NO_FLOOR
         )
 
 

@@ -2,22 +2,36 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from llvmlite import ir
 from numba.core import types
 
+from trilith.base.jit.kernel_target import AVX512, native_target
 from trilith.ps.kernels.intrinsics import address_of, cgutils, intrinsic, splat
 
-# The shape of a tile: 8 accumulators of 8 floats each keep both AVX2 multipliers busy.
-ROWS = 4
-COLUMNS = 16
+# The columns of a panel of packed weights.
+PANEL = 16
+# Arrays are padded for the largest tile, because a process may load kernels that were compiled for another CPU.
+MAX_ROWS, MAX_COLUMNS = 8, 32
 # The columns of a tile that has only one row.
-WIDE = ROWS * COLUMNS
+WIDE = 64
 
 
-def _make_tile_intrinsic(rows: int, columns: int = COLUMNS) -> Any:
-    """Build the LLVM intrinsic that computes a tile of a matrix product with `rows` rows."""
+def tile_shape(cpu: str | None) -> tuple[int, int]:
+    """Return the rows and columns of a tile for a CPU's name in LLVM, or for this machine if it is None.
+
+    Two multipliers need at least 8 accumulators to stay busy. The small tile has 8 with AVX2, but only 4 with
+    AVX-512. The large tile does not fit in the registers of AVX2. Both compute the same bits.
+    """
+    is_native = cpu in (None, native_target().cpu)
+    has_avx512 = not AVX512.missing_features() if is_native else cpu == AVX512.cpu
+    return (MAX_ROWS, MAX_COLUMNS) if has_avx512 else (4, PANEL)
+
+
+def make_tile(rows: int, columns: int, panels: int = 1) -> Any:
+    """Build the LLVM intrinsic for a tile of `rows` rows, and `panels` panels with `columns` columns each."""
 
     @intrinsic
     def multiply(
@@ -30,6 +44,7 @@ def _make_tile_intrinsic(rows: int, columns: int = COLUMNS) -> Any:
         depth: Any,
         panel: Any,
         panel_at: Any,
+        panel_size: Any,
         start: Any,
         start_at: Any,
         out: Any,
@@ -40,30 +55,40 @@ def _make_tile_intrinsic(rows: int, columns: int = COLUMNS) -> Any:
         """Compute one tile of max(floor, start + x @ panel) and write it to `out`.
 
         Each `*_at` is an offset into its flat array. Column k < depth of x is multiplied with row
-        lines[lines_at + k] of the panel. NaN is preserved.
+        lines[lines_at + k] of each panel. Panels lie `panel_size` floats apart. NaN is preserved.
         """
         at = types.int64
-        sig = types.void(x, at, at, lines, at, at, panel, at, start, at, out, at, at, types.float32)
-        return sig, _make_codegen(rows, columns)
+        sig = types.void(
+            x, at, at, lines, at, at, panel, at, at, start, at, out, at, at, types.float32
+        )
+        return sig, _make_codegen(rows, columns, panels)
 
     return multiply
 
 
-def _make_codegen(rows: int, columns: int) -> Any:
+def _make_codegen(rows: int, columns: int, panels: int) -> Any:
     lanes = ir.VectorType(ir.FloatType(), columns)
     many = ir.IntType(64)
 
-    def vector_pointer(context: Any, builder: Any, kind: Any, array: Any, at: Any) -> Any:
-        return builder.bitcast(address_of(context, builder, kind, array, at), lanes.as_pointer())
-
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        x, x_at, x_width, lines, lines_at, depth, panel, panel_at = args[:8]
-        start, start_at, out, out_at, out_width, floor = args[8:]
+        x, x_at, x_width, lines, lines_at, depth, panel, panel_at, panel_size = args[:9]
+        start, start_at, out, out_at, out_width, floor = args[9:]
         kinds = signature.args
-        begin = builder.load(vector_pointer(context, builder, kinds[8], start, start_at), align=4)
-        sums = [cgutils.alloca_once(builder, lanes) for _ in range(rows)]
-        for total in sums:
-            builder.store(begin, total)
+
+        def vector_pointers(kind: Any, array: Any, at: Any, step: Any) -> list[Any]:
+            offsets = (builder.add(at, builder.mul(step, many(p))) for p in range(panels))
+            return [
+                builder.bitcast(
+                    address_of(context, builder, kind, array, offset), lanes.as_pointer()
+                )
+                for offset in offsets
+            ]
+
+        sums = [[cgutils.alloca_once(builder, lanes) for _ in range(panels)] for _ in range(rows)]
+        for p, pointer in enumerate(vector_pointers(kinds[9], start, start_at, many(columns))):
+            begin = builder.load(pointer, align=4)
+            for row in sums:
+                builder.store(begin, row[p])
         # A fused multiply-add, if the CPU supports it.
         muladd = cgutils.get_or_insert_function(
             builder.module, ir.FunctionType(lanes, [lanes] * 3), f"llvm.fmuladd.v{columns}f32"
@@ -73,25 +98,33 @@ def _make_codegen(rows: int, columns: int) -> Any:
                 address_of(context, builder, kinds[3], lines, builder.add(lines_at, loop.index))
             )
             weights_at = builder.add(panel_at, builder.mul(line, many(columns)))
-            weights = builder.load(
-                vector_pointer(context, builder, kinds[6], panel, weights_at), align=4
-            )
-            for i, total in enumerate(sums):
+            vectors = [
+                builder.load(pointer, align=4)
+                for pointer in vector_pointers(kinds[6], panel, weights_at, panel_size)
+            ]
+            for i, row in enumerate(sums):
                 at = builder.add(x_at, builder.add(builder.mul(x_width, many(i)), loop.index))
                 factor = builder.load(address_of(context, builder, kinds[0], x, at))
                 factor = splat(builder, factor, columns)
-                builder.store(builder.call(muladd, [factor, weights, builder.load(total)]), total)
+                for total, weights in zip(row, vectors, strict=True):
+                    builder.store(
+                        builder.call(muladd, [factor, weights, builder.load(total)]), total
+                    )
         least = splat(builder, floor, columns)
-        for i, total in enumerate(sums):
-            found = builder.load(total)
-            found = builder.select(builder.fcmp_ordered("<", found, least), least, found)
+        for i, row in enumerate(sums):
             at = builder.add(out_at, builder.mul(out_width, many(i)))
-            builder.store(found, vector_pointer(context, builder, kinds[10], out, at), align=4)
+            for total, pointer in zip(
+                row, vector_pointers(kinds[11], out, at, many(columns)), strict=True
+            ):
+                found = builder.load(total)
+                found = builder.select(builder.fcmp_ordered("<", found, least), least, found)
+                builder.store(found, pointer, align=4)
         return context.get_dummy_value()
 
     return codegen
 
 
-multiply_row: Any = _make_tile_intrinsic(1)
-multiply_rows: Any = _make_tile_intrinsic(ROWS)
-multiply_wide_row: Any = _make_tile_intrinsic(1, WIDE)
+ROWS, COLUMNS = tile_shape(os.environ.get("NUMBA_CPU_NAME"))
+multiply_row: Any = make_tile(1, PANEL, MAX_COLUMNS // PANEL)
+multiply_rows: Any = make_tile(ROWS, PANEL, COLUMNS // PANEL)
+multiply_wide_row: Any = make_tile(1, WIDE)

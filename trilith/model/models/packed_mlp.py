@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.kernels.mlp import AT_ONCE, add_mlp
-from trilith.model.kernels.tile import COLUMNS, ROWS
+from trilith.model.kernels.tile import MAX_COLUMNS, MAX_ROWS, PANEL
 from trilith.model.models.scratch import Scratch, aligned_empty
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class PackedMlp:
         widths: The input width, followed by each layer's width.
         """
         self._names = [name for layer in layers for name in layer] + [out]
-        hidden = [round_up(width, COLUMNS) for width in widths[1:]]
+        hidden = [round_up(width, MAX_COLUMNS) for width in widths[1:]]
         self._widths = np.array([widths[0], *hidden], np.int64)
         self._widest = max(hidden)
         self._scratch = Scratch()
@@ -39,7 +39,7 @@ class PackedMlp:
 
     def input_buffer(self, size: int, width: int) -> F32:
         """Return an uninitialized float32[>= size, width] buffer for the per-candidate inputs."""
-        return self._scratch.matrix("x", round_up(size, ROWS), width)
+        return self._scratch.matrix("x", round_up(size, MAX_ROWS), width)
 
     def weight_rows(self, order: I64) -> I64:
         """Return the first layer's weight row for each input, given the order in which the inputs are passed."""
@@ -79,9 +79,9 @@ class PackedMlp:
         for (depth, width), weight, bias in zip(
             pairs, variables[:-1:2], variables[1::2], strict=True
         ):
-            panels = packed[at : at + depth * width].reshape(-1, depth, COLUMNS)[:, : len(weight)]
-            whole, rest = divmod(weight.shape[1], COLUMNS)
-            full = weight[:, : whole * COLUMNS].reshape(len(weight), whole, COLUMNS)
+            panels = packed[at : at + depth * width].reshape(-1, depth, PANEL)[:, : len(weight)]
+            whole, rest = divmod(weight.shape[1], PANEL)
+            full = weight[:, : whole * PANEL].reshape(len(weight), whole, PANEL)
             panels[:whole] = full.swapaxes(0, 1)
             if rest:
                 panels[whole, :, :rest] = weight[:, -rest:]
