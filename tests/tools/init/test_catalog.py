@@ -271,8 +271,12 @@ def test_logins_do_not_hide_the_event_types():
     assert draft_of("user,item,kind", rows).sections["model"]["weights"]["cart"] == 3
 
 
-@pytest.mark.parametrize("policy", ["deny", "continue"])
-def test_an_unused_quantity_is_reported(policy):
-    header = "Handle,Variant Inventory Qty,Variant Inventory Policy"
-    notes = draft_of(header, [f"a,0,{policy}", "b,0,deny", "c,5,deny"]).notes
-    assert ("--available 'Variant Inventory Qty'" in " ".join(notes)) == (policy == "continue")
+def test_only_variants_that_need_stock_sell_out():
+    job = job_for(
+        "Handle,Variant Inventory Qty,Variant Inventory Policy,Variant Inventory Tracker,Status\n"
+        "mixed,0,deny,shopify,active\nmixed,-2,continue,shopify,\n"
+        "sold,0,deny,shopify,active\nsold,,,,\n"
+        "untracked,0,deny,,active\nstocked,5,continue,shopify,active\ndraft,0,continue,shopify,draft\n"
+    )
+    stock = {item["Handle"]: int(item["Variant Inventory Qty"]) for item in items_of(job)}
+    assert stock == {"mixed": 1, "sold": 0, "untracked": 1, "stocked": 5, "draft": 0}

@@ -19,7 +19,7 @@ from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY, column_fids, is_anonymous
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import I64, U64, Bool
     from trilith.model.columns.arrow import Column
@@ -48,6 +48,7 @@ class ItemRows:
     parent: str | None = None
     parent_key: str | None = None
     published: Sequence[str] = ()
+    backorders: Mapping[str, str] | None = None
     _warnings: set[str] = field(default_factory=set)
 
     def merge(self, records: pa.RecordBatch) -> tuple[pa.RecordBatch, I64]:
@@ -57,7 +58,7 @@ class ItemRows:
         ids = take_rows(columns[self.id], parents)
         fids = column_fids(np.uint64(0), to_identifiers(ids)[0], self.missing)
         is_child = parents != np.arange(len(ids))
-        is_offered = self._apply_published(columns, fids, is_child)
+        is_offered = self._correct_stock(columns, fids, is_child)
         rows = np.flatnonzero(~is_anonymous(fids))
         if len(rows) < len(ids):
             self.warn(f"{len(ids) - len(rows):,} rows have no {self.id}, and are skipped")
@@ -102,8 +103,8 @@ class ItemRows:
         records = pa.RecordBatch.from_pydict(columns)
         return InputRows(records, np.zeros(len(records), np.int64), self.missing)
 
-    def _apply_published(self, columns: dict[str, Column], fids: U64, is_child: Bool) -> Bool:
-        """Set the stock of unpublished items to 0, and return a mask of the rows that are in stock."""
+    def _correct_stock(self, columns: dict[str, Column], fids: U64, is_child: Bool) -> Bool:
+        """Set the stock of unpublished items to 0, and of backorders to 1. Return a mask of the rows that are in stock."""
         rows = self._input_rows(columns)
         if self.availability is None or (stock := self.availability.feature.columns[0]) not in rows:
             return np.ones(rows.size, np.bool_)
@@ -114,11 +115,19 @@ class ItemRows:
             # Variants often leave the product's columns empty.
             is_stated = self._has_value(columns[name]) & ~is_child
             is_hidden |= ~is_stated & np.isin(fids, fids[is_hidden & is_stated])
-        if is_hidden.any():
-            values = np.array(as_strings(columns[stock])[0].to_pylist(), object)
-            columns[stock] = pa.array(np.where(is_hidden, "0", values), pa.string())
         has_value, is_unavailable = self.availability.read(rows)
-        return has_value & ~is_unavailable & ~is_hidden
+        is_backorder = np.zeros(rows.size, np.bool_)
+        for name, value in (self.backorders or {}).items():
+            if name in columns:
+                cells = as_strings(columns[name])[0].to_pylist()
+                is_backorder |= is_unavailable & np.array(
+                    [(c or "") == value for c in cells], np.bool_
+                )
+        if is_hidden.any() or is_backorder.any():
+            values = np.array(as_strings(columns[stock])[0].to_pylist(), object)
+            values[is_backorder], values[is_hidden] = "1", "0"
+            columns[stock] = pa.array(values, pa.string())
+        return has_value & (is_backorder | ~is_unavailable) & ~is_hidden
 
     def _parent_rows(self, columns: dict[str, Column]) -> I64:
         """Return the row of each row's parent, or its own if the file has no such parent."""

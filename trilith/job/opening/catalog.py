@@ -48,7 +48,8 @@ def open_catalog(
         has_variants=not (stages and stages.catalog and stages.catalog_rows is None),
         **keys.model_dump() | {"id": keys.id or item},
     )
-    others = {*attribute_columns(job), keys.parent, keys.parent_key, *keys.published} - {rows.id}
+    others = {*attribute_columns(job), keys.parent, keys.parent_key, *keys.published}
+    others = others.union(keys.backorders or ()) - {rows.id}
     listed = replace(job, settings=job.settings.model_copy(update={"source": section}))
     also = sorted(filter(None, others))
     return open_source(listed, [rows.id], errors, also=also, events_at=events_at), rows

@@ -194,6 +194,11 @@ class CatalogRowsSection(PydanticSection):
         ["Status"],
         default=(),
     )
+    backorders: dict[Text, str] | None = key(
+        "By column, the value of rows that are sold without stock, and count as 1. `''` matches an empty cell. If null, there are none.",
+        {"Policy": "continue"},
+        default=None,
+    )
 
 
 class StagesSection(PydanticSection):

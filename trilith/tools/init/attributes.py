@@ -114,20 +114,10 @@ def availability_columns(columns: Sequence[ColumnProfile]) -> list[ColumnProfile
     """Return the best stock column, if there is one, followed by the columns that say whether an item is published."""
     named = {"".join(column.words): column for column in columns}
     stocks = [column for name, column in named.items() if _STOCK.fullmatch(name) and column.values]
-    # Shopify sells a variant at any quantity if it is not tracked, or if its policy says so.
-    is_unlimited = np.zeros(1, np.bool_)
-    if tracker := named.get("variantinventorytracker"):
-        is_unlimited = ~tracker.present
-    if (policy := named.get("variantinventorypolicy")) and "continue" in policy.values:
-        is_unlimited = is_unlimited | (policy.codes == policy.values.index("continue"))
     usable = [
         column
         for column in sorted(stocks, key=lambda column: not is_flag(column))
-        if (
-            is_flag(column)
-            if column.numbers is None
-            else not (is_unlimited & (column.numbers <= 0)).any()
-        )
+        if is_flag(column) or column.numbers is not None
     ]
     statuses = [c for name, c in named.items() if _STATUS.fullmatch(name) and is_flag(c)]
     # A column that withdraws every item is not maintained.

@@ -49,6 +49,11 @@ if TYPE_CHECKING:
 
 # A list of items may name a few of them twice.
 _DISTINCT = 0.95
+# Shopify sells a variant at any quantity if it is not tracked, or if its policy says so.
+_BACKORDERS: dict[tuple[str, ...], str] = {
+    ("variant", "inventory", "tracker"): "",
+    ("variant", "inventory", "policy"): "continue",
+}
 _HANDLES = (("handle",), ("url", "handle"))
 _LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
 _PAGE_WORDS = word_set(
@@ -236,12 +241,11 @@ class CatalogDrafter(RecommenderDrafter):
             f"{column.name} withdraws no items; filter by it in requests"
             for column in filter(is_negated_flag, self._unused_columns(used))
         ]
-        self._notes += [
-            f"{c.name} withdraws no items, since some may be sold without stock; to withdraw all "
-            f"items without stock, give --available '{c.name}'"
-            for c in self._unused_columns([*used, *columns])
-            if c.words == ("variant", "inventory", "qty") and c.values
-        ]
+        backorders = {
+            c.name: _BACKORDERS[c.words] for c in self._columns.values() if c.words in _BACKORDERS
+        }
+        if backorders and columns and columns[0].words == ("variant", "inventory", "qty"):
+            self._sections["stages"]["catalog_rows"]["backorders"] = backorders
         return next(iter(columns), None)
 
     def _attribute(self, column: ColumnProfile, item: ColumnProfile, kind: str | None) -> Feature:
