@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 # Matches the strings that a multi-valued feature may parse as a list, or strip.
 _NEEDS_PARSING = re.compile(r"[\[{(]|^\s|\s$")
+_DECIMAL = re.compile(r"-?[0-9]{1,15}(\.[0-9]{1,15})?")
 
 
 class ContextReader:
@@ -123,7 +124,7 @@ class ContextReader:
                 columns[feature.name] = FidColumn(np.array([fid], np.uint64))
             elif isinstance(feature, MultiValued) and (listed := _read_list(feature, value)):
                 columns[feature.name] = listed
-            elif isinstance(value, str | bool | list) or (feature.has_many and feature.columns):
+            elif not _is_plain_number(value) or (feature.has_many and feature.columns):
                 return None
             elif isinstance(feature, FidFeature) and (
                 feature.reads == "number" or not feature.columns
@@ -139,6 +140,13 @@ class ContextReader:
 def _exceeds_id_limit(context: Context, given: Batch, size: int) -> bool:
     limit = context.rules.max_ids
     return limit is not None and size * sum(len(c.fids) for c in given.columns.values()) > limit
+
+
+def _is_plain_number(value: object) -> bool:
+    """Return whether a value is absent, or NumPy converts it to the same number as parse_numbers()."""
+    if isinstance(value, str):
+        return _DECIMAL.fullmatch(value) is not None
+    return not isinstance(value, list)
 
 
 def _read_list(feature: MultiValued, value: object) -> FidColumn | None:
