@@ -33,14 +33,14 @@ class KeeperThread:
         self.keeper, self._clock = keeper, clock
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._loaded, self._closed = threading.Event(), threading.Event()
+        self.loaded, self._closed = threading.Event(), threading.Event()
         weakref.finalize(self, self._closed.set)
 
     def start(self) -> None:
         """Start the catalog thread. Idempotent."""
         with self._lock:
             if self._thread is None:
-                given = self.keeper, self._clock, self._loaded, self._closed
+                given = self.keeper, self._clock, self.loaded, self._closed
                 self._thread = threading.Thread(
                     target=_run_keeper, args=given, name="catalog", daemon=True
                 )
@@ -55,7 +55,7 @@ class KeeperThread:
         """Wait until the catalog has loaded all items. Raises NotReadyError on timeout."""
         if self.keeper.replica.ready:
             self.start()
-        if not self._loaded.wait(timeout_s):
+        if not self.loaded.wait(timeout_s):
             raise NotReadyError(
                 f"this server is still loading its items ({len(self.keeper.catalog):,} so far); try "
                 "again shortly"

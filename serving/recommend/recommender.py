@@ -90,6 +90,11 @@ class Recommender:
     def close(self) -> None:
         self._thread.close()
 
+    @property
+    def is_loaded(self) -> bool:
+        """Whether the catalog has loaded, so that no request will wait for it."""
+        return self._thread.loaded.is_set()
+
     def wait_loaded(self, timeout_s: float) -> None:
         """Wait for the catalog, if every request needs it. Raises NotReadyError on timeout."""
         if self.retriever.needs_catalog:

@@ -131,8 +131,6 @@ class ModelHandlers:
         self.recommender = build_recommender(
             predictor, recommend, clock, max_candidates, random_share
         )
-        # Whether the catalog is known to have loaded, so that no request will wait for it.
-        self._has_catalog = False
         self.calls = ("Predict",) if self.recommender is None else self.recommender.retriever.calls
 
     def start(self, *, wait: bool = False) -> None:
@@ -267,7 +265,7 @@ class ModelHandlers:
         if self.recommender is None:
             return True
         if (
-            not self._has_catalog
+            not self.recommender.is_loaded
             or request.max_per
             or max(request.k, request.explore.places) > _BRIEF_K
         ):
@@ -355,9 +353,8 @@ class ModelHandlers:
                 f"model {self.name!r} is not configured for recommendations; add serve: "
                 f"{{recommend: {{item: FEATURE}}}} to its job file, or send candidates to Predict"
             )
-        if not self._has_catalog:
+        if not self.recommender.is_loaded:
             self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
-            self._has_catalog = self.recommender.retriever.needs_catalog
         self._acquire_compute_lock("", caller, self.turns)
         try:
             best = self.recommender.recommend(

@@ -2,7 +2,6 @@
 
 import random
 from copy import copy
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -67,7 +66,7 @@ JOBS = {
 VALUES = {
     "user": [1, "2", 3.0, "4.0", -5, "nobody", "null", "undefined", True, [6], [1, 2]],
     "city": ["c1", "c2", "", 1.5],
-    "age": [20, 31.5, 0, -3, "40", True, float("nan"), float("inf"), "old"],
+    "age": [20, 31.5, 0, -3, "40", "-2.50", " 7", True, float("nan"), float("inf"), "old"],
     "likes": [[1, 2], ["1", "", "1"], [2.0, 0.5], "1|2", [" 1"], "[1, 2]", 3, [*range(70)]],
     "before": [[1, 2], NAMES[38:80], "ï1", [3.0]],
 }
@@ -231,7 +230,7 @@ def test_usual_request_needs_no_arrow_and_skips_an_item_that_has_just_lost_its_n
 ):
     recommender, spec = loaded_recommender(*with_lists), with_lists[0].spec
     monkeypatch.delattr(type(spec), "extract")
-    context = {"user": "1", "age": 2.5, "likes": [1, 2], "before": [3]}
+    context = {"user": "1", "age": "2.5", "likes": [1, 2], "before": [3]}
     request = build_recommend_request(context, 3, None, [5], session=[4])
     given = recommender, parse_context_query, request, build_query_rules(spec, 100, None)
     lost, *others = respond(*given).items
@@ -254,9 +253,7 @@ def test_only_small_requests_are_brief_and_only_once_the_catalog_has_loaded(with
     assert not any(router.may_be_brief("Recommend", body) for body in bodies)
     handlers.start(wait=True)
     handlers.close()
-    router.recommend(
-        requests[0], SimpleNamespace(is_active=lambda: True, time_remaining=lambda: None)
-    )
+    # The model has had no request, like a challenger without a share of the traffic.
     assert [router.may_be_brief("Recommend", body) for body in bodies] == [
         True,
         False,
