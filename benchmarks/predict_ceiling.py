@@ -16,6 +16,7 @@ from benchmarks.predict_server import CANDIDATES, CONTEXT, TABLE, features, firs
 from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.features.candidates import Candidates
 from trilith.model.features.lookup import LookupBuilder
+from trilith.model.pipeline import Pipeline
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,6 +71,7 @@ def forward_vs_onnx(size: int, turns: int) -> float:
     layers.append((dense["mlp.out.weight"].reshape(-1, 1), np.zeros(1, np.float32)))
     run = _onnx_session(layers)
     candidates = _candidates(inputs)
+    pipeline = Pipeline.from_model(model)
     x = np.random.default_rng(5).normal(0, 0.05, (size, len(layers[0][0]))).astype(np.float32)
 
     def repeat(work: Callable[[], object]) -> None:
@@ -80,7 +82,7 @@ def forward_vs_onnx(size: int, turns: int) -> float:
     with threadpool_limits(1):
         for _ in range(turns + 1):
             theirs = seconds(repeat, lambda: run(x))
-            ours = seconds(repeat, lambda: model.forward_candidates(candidates))
+            ours = seconds(repeat, lambda: pipeline.forward_candidates(candidates))
             ratios.append(theirs / ours)
     return median(ratios[1:])
 
