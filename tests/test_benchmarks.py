@@ -61,7 +61,7 @@ def test_speedup_is_the_median_of_per_round_ratios() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", ["logistic", "fm", "pairs", "deepfm", "statistics", "matched", "rowwise"]
+    "kind", ["logistic", "fm", "pairs", "deepfm", "wide", "statistics", "matched", "rowwise"]
 )
 def test_each_trilith_benchmark_configuration_is_a_valid_job(kind: str, tmp_path: Path) -> None:
     job = job_of(parse_row(f"{kind}-csv-2shards@before"), tmp_path / "log.csv")

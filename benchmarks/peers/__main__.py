@@ -11,6 +11,7 @@ A row is one command that trains on the log of benchmarks.interactions, with 26 
     matched               Trilith's DeepFM with their settings: AdaGrad, Adam and batches of 1,024
     torchrec-rowwise      torchrec with row-wise AdaGrad; rowwise is the same for Trilith
     deepfm, fm, logistic  Trilith with default settings
+    wide                  deepfm with the peers' layers of 256 and 128 units
     pairs, statistics     fm with `pairs: auto`, which is the default model, and deepfm with `statistics: auto`
     vw, vw-cache          Vowpal Wabbit's default logistic regression, from text or from its binary cache
 
@@ -44,7 +45,13 @@ if TYPE_CHECKING:
     from benchmarks.harness import Figures
     from benchmarks.peers.rows import Row
 
-DEFAULT = ("matched/torchrec", "deepfm/torchrec", "matched/tfra", "logistic-csv/vw")
+DEFAULT = (
+    "matched/torchrec",
+    "deepfm/torchrec",
+    "wide/torchrec",
+    "matched/tfra",
+    "logistic-csv/vw",
+)
 EXAMPLES, _FEWEST_EXAMPLES = 1 << 20, 16 * BATCH
 _LOG_SOURCES = ("interactions.py", "peers/log.py")
 # The columns of each table, with their decimal places.

@@ -23,7 +23,7 @@ _TIMEOUT_S = 3_600.0
 _WARM_UP_EXAMPLES = 65_536
 _PEER = re.compile(r"(torchrec)(-rowwise)?|(tfra)|(vw)(-cache)?")
 _TRILITH = re.compile(
-    r"(logistic|fm|pairs|deepfm|statistics|matched|rowwise)(-csv)?(?:-([1-9]\d*)shards)?(@before)?"
+    r"(logistic|fm|pairs|deepfm|wide|statistics|matched|rowwise)(-csv)?(?:-([1-9]\d*)shards)?(@before)?"
 )
 _PEER_LOGS = {"torchrec": "rows", "tfra": "parquet", "vw": "vw"}
 
@@ -75,6 +75,8 @@ def job_of(row: Row, log: Path) -> dict[str, Any]:
     }
     if row.kind in ("pairs", "statistics"):
         job[row.kind] = "auto"
+    if row.kind == "wide":
+        job["model"] |= {"dim": peers.DIM, "hidden": peers.HIDDEN}
     if row.kind in ("matched", "rowwise"):
         optimizer = {
             "kind": "adagrad" if row.kind == "matched" else "rowwise_adagrad",

@@ -61,9 +61,11 @@ def test_batches_are_fixed_if_their_size_affects_predictions(changes):
 
 
 @pytest.mark.parametrize("spread", [None, ProcessCounts(workers=2)])
-def test_batches_of_deepfm_double_after_a_thousand_batches(spread):
+def test_batches_of_deepfm_grow_after_a_thousand_batches(spread):
     plan = plan_of(spread, model={"kind": "deepfm"}, store={"url": "s3://bucket/store"})
-    assert sizes_of(plan) == [64, 64, 128, 256, 4_096]
+    assert sizes_of(plan) == [64, 64, 256, 512, 4_096]
+    later = [batch_size_schedule(plan.train, 1)(1 << bits) for bits in range(18, 22)]
+    assert later == [1_024, 1_024, 2_048, 4_096]
 
 
 def test_batches_grow_with_the_records_of_all_workers():
@@ -71,7 +73,7 @@ def test_batches_grow_with_the_records_of_all_workers():
     size_at = _batch_sizes(
         plan, StreamRequest(["a"], states, windows=SimpleNamespace(share=0.25)), 0
     )
-    assert [size_at(65_536 + own) for own in (0, 16_383, 16_384)] == [128, 128, 256]
+    assert [size_at(65_536 + own) for own in (0, 16_383, 16_384)] == [256, 256, 512]
 
 
 def test_deepfm_batches_grow_later_with_statistics_and_slates():

@@ -76,6 +76,7 @@ class ModelRecipe(Struct, frozen=True):
     labels: The encoding of each binary label column whose first records showed one (model.labeling.labels).
     shuffles: Whether sorted files may be shuffled by default. Stores of earlier releases keep the file order.
     rates_vectors: Whether a feed matches its context with item vectors. An older store's click model has no such inputs.
+    fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
     """
 
     version: int = VERSION
@@ -88,6 +89,7 @@ class ModelRecipe(Struct, frozen=True):
     labels: Decision[dict[str, str] | None] = Decision(None)
     shuffles: bool = False
     rates_vectors: bool = False
+    fast_layers: bool = False
 
 
 @dataclass(frozen=True, slots=True)

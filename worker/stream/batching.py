@@ -39,14 +39,19 @@ class OffsetSizes(NamedTuple):
 
 
 class BatchSizeGrowth(NamedTuple):
-    """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled."""
+    """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled.
+
+    doubled_below: A size that has begun to grow is doubled once more if it is below this.
+    """
 
     after: int
     most_doublings: int
+    doubled_below: int = 0
 
     def size_at(self, batch_size: int, place: int) -> int:
         """Return the size of the batch that begins after `place` records."""
-        return batch_size << min((place >> self.after).bit_length(), self.most_doublings)
+        size = batch_size << min((place >> self.after).bit_length(), self.most_doublings)
+        return 2 * size if batch_size < size < self.doubled_below else size
 
 
 def batches_per_read(batch_size: int) -> int:

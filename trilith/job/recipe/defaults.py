@@ -23,7 +23,7 @@ from trilith.model.pipeline import Pipeline
 from trilith.model.stages.floor import FLOOR
 from trilith.model.stages.stacking import STACKING, Stacking
 from trilith.model.stages.stage import PipelineSpec
-from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman
+from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, Adam, FtrlProximal, Kalman
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
@@ -45,6 +45,9 @@ BY_EXAMPLE = tuple(name for name, model in MODELS.items() if model.by_example)
 _RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
 # AdaGrad's steps stop shrinking after about 10,000 updates.
 _DECAY = 1e-4
+# See ModelRecipe.fast_layers. With Adam's usual momentum, the layers lag behind a positive rate that changes hourly.
+_FAST_WIDTHS = (64, 64)
+_FAST_OPTIMIZER = Adam(learning_rate=0.004, beta1=0.5, beta2=0.99)
 # The smallest default batch.
 _FULL_BATCH = 32
 # Stores from before the base rate was tracked. They also have other default optimizers.
@@ -137,6 +140,19 @@ class Defaults:
             return Decision(False, "the job sets an optimizer", key)
         return Decision(True, "predictions shrink while they lose to the base rate", key)
 
+    def has_fast_layers(self, stored: ModelRecipe | None) -> bool:
+        """Return the recipe's `fast_layers`. It does not depend on the model's kind, which a warm start may change."""
+        if stored is not None:
+            return stored.fast_layers
+        # Adam's steps do not shrink, which would limit the precision of a regression.
+        return self._presets.fast_layers and self.loss == LOGISTIC
+
+    def with_layer_widths(self, options: ModelOptions) -> ModelOptions:
+        """Return a model's options with the default widths of its recipe."""
+        if self.recipe.fast_layers and isinstance(options, DeepFmModel):
+            return replace(options, hidden=options.hidden or _FAST_WIDTHS)
+        return options
+
     @property
     def loss(self) -> Loss:
         heads = task_of(self.job).heads()
@@ -177,7 +193,7 @@ class Defaults:
             layout, self.loss, bias, self._sampling_logit_shift, options, full, precision
         )
         task = task_of(self.job)
-        model = task.model_options().with_job_settings(
+        model = self.with_layer_widths(task.model_options()).with_job_settings(
             self.job.code_folder, self.job.settings.train.seed
         )
         return task.model_factory(
@@ -232,6 +248,9 @@ class Defaults:
             return self._presets.dense_optimizer
         if self.recipe.initial_bias == _EARLY_BIAS:
             return FtrlProximal(alpha=0.1) if self._model_options.is_linear else AdaGrad()
+        is_fast = self.recipe.fast_layers and isinstance(self._model_options, DeepFmModel)
+        if is_fast and variable.startswith("mlp."):
+            return _FAST_OPTIMIZER
         if variable.rpartition(".")[2] != LINEAR:
             # Layer gradients are small batch means, so a larger accumulator would slow training.
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)

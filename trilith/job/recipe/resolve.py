@@ -51,7 +51,11 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     shuffles = given.is_new or (given.stored is not None and given.stored.shuffles)
     rates_vectors = given.stored is None or given.stored.rates_vectors
     recipe = msgspec.structs.replace(
-        recipe, labels=labels, shuffles=shuffles, rates_vectors=rates_vectors
+        recipe,
+        labels=labels,
+        shuffles=shuffles,
+        rates_vectors=rates_vectors,
+        fast_layers=Defaults(given.job).has_fast_layers(given.stored),
     )
     return recipe, features
 

@@ -102,7 +102,7 @@ def build_shard_specs(
         if job.settings.weight or (learned and HISTOGRAM.name in learned.description.dense):
             dense.append(HISTOGRAM)
     _check_sizes(initial_batch_size(job, defaults.recipe), features, model, dense, errors)
-    fingerprint = f"{job.name}@{_model_fingerprint(job, features, tables, dense)}"
+    fingerprint = f"{job.name}@{_model_fingerprint(defaults, features, tables, dense)}"
     with errors.located_at("tables"):
         whole = ShardSpec(
             model=fingerprint,
@@ -309,18 +309,22 @@ def _admission_policy(section: Admission | None) -> AdmissionPolicy:
 
 
 def _model_fingerprint(
-    job: LoadedJob, features: FeatureSpec, tables: Sequence[TableSpec], dense: Sequence[DenseSpec]
+    defaults: Defaults,
+    features: FeatureSpec,
+    tables: Sequence[TableSpec],
+    dense: Sequence[DenseSpec],
 ) -> str:
     """Return eight hex digits that hash all settings that define the meaning of the weights.
 
     Learning rates, admission, TTLs, the shard count and table capacity are excluded, so they may change
     between runs.
     """
+    settings = defaults.job.settings
     # Quantiles were running means in earlier releases, and their meaning has not changed.
     renamed = {QuantileSketch.name: RunningMean.name}
     described = {
         "features": features.fingerprint(),
-        "model": job.settings.model.identity_settings(),
+        "model": defaults.with_layer_widths(settings.model).identity_settings(),
         "tables": {
             table.name: [table.width, table.optimizer.name, repr(table.initializer)]
             for table in tables
@@ -330,6 +334,6 @@ def _model_fingerprint(
             for variable in dense
             for rule in [variable.optimizer.name]
         },
-        "seed": job.settings.train.seed,
+        "seed": settings.train.seed,
     }
     return hashlib.sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()[:8]

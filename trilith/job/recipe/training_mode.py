@@ -67,6 +67,8 @@ def decide_training_mode(
             if is_fresh or (settings.statistics and is_grouped):
                 log2 = first.bit_length() - 1
                 growth = BatchSizeGrowth(log2 + _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 - log2)
+                if recipe.fast_layers and is_fresh:
+                    growth = growth._replace(doubled_below=_PUSH_EXAMPLES)
         elif per_example and _is_batch_size_invariant(given, features, tables):
             growth = _OF_EXAMPLES
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"

@@ -47,6 +47,7 @@ class Presets:
 
     grain: How often the model updates, if the task decides it.
     decay: The decay of default AdaGrad optimizers.
+    fast_layers: Whether a new model may get the recipe's `fast_layers`.
     """
 
     slates: Decision[Slates | None] | None = None
@@ -59,6 +60,7 @@ class Presets:
     batch_size: int | None = None
     grain: Grain | None = None
     slate_column: str | None = None
+    fast_layers: bool = True
 
     @classmethod
     def for_counts(cls, kind: str) -> Presets:
@@ -69,6 +71,7 @@ class Presets:
             initial_bias=Decision(None),
             row_optimizer=Sgd(learning_rate=1.0),
             dense_optimizer=Sgd(learning_rate=1.0),
+            fast_layers=False,
         )
 
 

@@ -13,6 +13,7 @@ from trilith.model.model import DenseShape, LayeredOutputs
 from trilith.model.models.fm import fm_onnx_logits
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.options import (
+    WIDE_LAYERS,
     ModelOptions,
     Widths,
     dim_option,
@@ -158,7 +159,10 @@ class DeepFmModel(ModelOptions):
     pools = True
 
     dim: int = dim_option()
-    hidden: Widths = hidden_option()
+    hidden: Widths | None = hidden_option(
+        None,
+        "null: [64, 64] for one binary label, and [256, 128] for other labels, feeds and stores of earlier releases.",
+    )
     experts: int | None = key(
         "Number of expert MLPs that each label mixes with its own gate (MMoE), for jobs with several "
         "`labels`. If null, all labels share one MLP.",
@@ -170,16 +174,17 @@ class DeepFmModel(ModelOptions):
     kind: Literal["deepfm"] = kind_option()
 
     def identity_settings(self) -> dict[str, Any]:
-        settings = ModelOptions.identity_settings(self)
+        settings = ModelOptions.identity_settings(self) | {"hidden": self.hidden or WIDE_LAYERS}
         if self.experts is None:  # keeps the fingerprint of stores that predate this option
             del settings["experts"]
         return settings
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+        hidden = self.hidden or WIDE_LAYERS
         if heads:
             from trilith.model.models.multi_head import MultiHeadDeepFm
 
-            return MultiHeadDeepFm(layout, self.dim, self.hidden, heads, self.experts)
+            return MultiHeadDeepFm(layout, self.dim, hidden, heads, self.experts)
         if self.experts is not None:
             raise ModelOptionsError(self.kind, ["`experts` requires several labels; remove it"])
-        return DeepFm(layout, self.dim, self.hidden)
+        return DeepFm(layout, self.dim, hidden)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
 
 MOST_LAYERS = 64
+WIDE_LAYERS = (256, 128)
 Width = Annotated[int, bounded(ge=1, le=65_536)]
 Widths = tuple[Width, ...]
 
@@ -26,14 +27,14 @@ def dim_option() -> Any:
     return key("Size of each ID's embedding vector.", 8, ge=1, le=4_096, default=16)
 
 
-def hidden_option() -> Any:
+def hidden_option(default: Widths | None = WIDE_LAYERS, note: str = "") -> Any:
     """Return the job-file key `hidden`, which several model kinds share."""
     return key(
-        "Widths of the MLP's layers, first to last.",
+        f"Widths of the MLP's layers, first to last. {note}".strip(),
         [64, 32],
         min_length=1,
         max_length=MOST_LAYERS,
-        default=(256, 128),
+        default=default,
     )
 
 
