@@ -30,6 +30,7 @@ def layers_of(plan):
         ({"dense": {"optimizer": {"kind": "sgd"}}}, ([64, 64], {"sgd"})),
         ({"model": {"kind": "dcn"}}, WIDE),
         (REGRESSION, WIDE),
+        ({"train": {"keep_adapting": False}}, WIDE),
         ({"labels": [CLICK | {"name": "a"}, CLICK | {"name": "b"}]}, WIDE),
         ({"label": CLICK, "candidates": {"user": "user", "item": "item"}}, WIDE),
     ],

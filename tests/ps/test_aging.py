@@ -186,7 +186,10 @@ def test_keep_adapting_is_on_for_new_stores_and_opt_in_for_legacy_stores(
     if is_released:
         released = TrainedModel(replace(describe_model(before.shards), recipe=None))
         plan, before = plan.with_stored_model(released), before.with_stored_model(released)
+    else:
+        before = before.with_stored_model(TrainedModel(describe_model(plan.shards)))
     [shard] = plan.shards
     [layer] = (variable for variable in shard.dense if variable.name == "mlp.0.weight")
-    assert (shard.tables[0].optimizer.variance_floor > 0) == (layer.optimizer.decay > 0) == adapts
+    layer_adapts = layer.optimizer.name == "adam" or layer.optimizer.decay > 0
+    assert (shard.tables[0].optimizer.variance_floor > 0) == layer_adapts == adapts
     assert describe_model(plan.shards) == describe_model(before.shards)

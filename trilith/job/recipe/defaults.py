@@ -145,7 +145,8 @@ class Defaults:
         if stored is not None:
             return stored.fast_layers
         # Adam's steps do not shrink, which would limit the precision of a regression.
-        return self._presets.fast_layers and self.loss == LOGISTIC
+        must_shrink = self.loss != LOGISTIC or not self._keeps_adapting
+        return self._presets.fast_layers and not must_shrink
 
     def with_layer_widths(self, options: ModelOptions) -> ModelOptions:
         """Return a model's options with the default widths of its recipe."""

@@ -56,7 +56,8 @@ class TrainSection:
     )
     keep_adapting: bool | None = key(
         "Whether step sizes stop shrinking as the model ages. It sets the default `variance_floor` of "
-        "kalman, and the `decay` of default adagrad optimizers. null: true, except in stores of earlier releases.",
+        "kalman, and the `decay` of default adagrad optimizers. If false, a new deepfm uses adagrad instead "
+        "of adam. null: true, except in stores of earlier releases.",
         True,
         default=None,
     )

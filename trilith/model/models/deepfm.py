@@ -161,7 +161,8 @@ class DeepFmModel(ModelOptions):
     dim: int = dim_option()
     hidden: Widths | None = hidden_option(
         None,
-        "null: [64, 64] for one binary label, and [256, 128] for other labels, feeds and stores of earlier releases.",
+        "null: [64, 64] for one binary label, and [256, 128] for other labels, feeds, stores of earlier "
+        "releases, and stores created with `train.keep_adapting: false`.",
     )
     experts: int | None = key(
         "Number of expert MLPs that each label mixes with its own gate (MMoE), for jobs with several "
