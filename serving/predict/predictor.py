@@ -420,7 +420,9 @@ class Predictor:
             prediction = self.predict(query)
         self.explain(query)
         self.explore(query, Explore(self.default_policy), "")
-        policy = Thompson() if self.default_policy.needs_deviations else BEST_FIRST
+        # With selection rules, Recommend gets deviations from counts, even if the model has none.
+        has_deviations = self.default_policy.needs_deviations or self.spec.selection is not None
+        policy = Thompson() if has_deviations else BEST_FIRST
         sample_slate(Explore(policy), np.zeros(BRIEF + 1), np.ones(BRIEF + 1), "")
         return prediction
 

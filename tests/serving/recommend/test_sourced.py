@@ -1,5 +1,7 @@
 """Recommenders and feeds train and respond as their NumPy reference does, for all request options."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -11,6 +13,7 @@ from tests.serving.recommend import reference_sourced
 from trilith.model.features import FeatureSpec, MultiValued
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import MISSING_IDENTITY
+from trilith.serving.exploration import policies
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompson, Ucb
 from trilith.serving.recommend.filters import filter_values
 from trilith.serving.recommend.messages import Between, Not, build_recommend_request
@@ -147,6 +150,17 @@ def test_slates_reasons_and_impressions_equal_the_reference(job, monkeypatch):
     for (strings, numbers), wanted in zip(compiled, responses(job, seed), strict=True):
         assert strings == wanted[0]
         np.testing.assert_allclose(numbers, wanted[1], rtol=1e-4, atol=1e-5)
+
+
+def test_a_feed_warms_up_the_kernels_of_every_policy(monkeypatch):
+    model = trilith.Model("recommender", user="user", item="item", label="click")
+    model.update_items([{"item": "lamp"}])
+    predictor = model._require_engine("test").predictor
+    names = "fill_slate", "take_best_samples", "win_chances"
+    for name in names:
+        monkeypatch.setattr(policies, name, Mock(wraps=getattr(policies, name)))
+    predictor.warm_up_model()
+    assert [name for name in names if not getattr(policies, name).called] == []
 
 
 @pytest.mark.parametrize("separator", [None, "|", "-", " "])
