@@ -13,6 +13,7 @@ from trilith.ps.dense.slices import Slice, is_large_enough_to_slice, join_weight
 from trilith.ps.gradients import check_push
 from trilith.ps.kernels.routing import group_by_shard
 from trilith.ps.messages import (
+    BATCH_SHARE,
     WITH_STATE,
     Origin,
     PulledWeights,
@@ -209,7 +210,10 @@ class RoutingClient(ShardHandle):
             self.pull_dense()
         split: list[dict[str, F32]] = [{} for _ in self.shards]
         for name, grad in grads.items():
-            if self._sliced and name in self._sliced:
+            if name == BATCH_SHARE:
+                for own in split:
+                    own[name] = grad
+            elif self._sliced and name in self._sliced:
                 flat = grad.reshape(-1)
                 for number, own in enumerate(split):
                     piece = Slice(name, grad.shape, number, len(split))

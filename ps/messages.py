@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 # In a pull or push, this suffix of a name means weights together with optimizer state (ps.per_example.working_copy).
 WITH_STATE = "\twith state"
+# Among dense gradients, this key holds a short batch's share of a full one, float32[1]. It shortens Adam's steps.
+BATCH_SHARE = "\tbatch share"
 
 
 @dataclass(slots=True)

@@ -14,8 +14,8 @@ from trilith.ps.block.block import DenseDelta, check_state_indexes
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.gradients import check_push
 from trilith.ps.kernels.dense import init_variable, step_dense_variable
-from trilith.ps.messages import WITH_STATE
-from trilith.ps.optimizers import RunningMean, SampleMerger
+from trilith.ps.messages import BATCH_SHARE, WITH_STATE
+from trilith.ps.optimizers import Adam, RunningMean, SampleMerger
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.optimizers.initializers import Initializer
 
@@ -25,19 +25,23 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.ps.messages import Origin
 
+# A much smaller share would vanish from the float32 step count.
+_LEAST_SHARE = 0.001
+
 
 @dataclass(slots=True)
 class _OpenStep:
     """A dense variable's latest optimizer step, to which the gradients of concurrent pushes can be added.
 
     `version` is the shard's push count before the step, and `before` the weights and optimizer state at that
-    time. `total` is the weighted sum of the step's gradients.
+    time. `total` is the weighted sum of the step's gradients, and `share` the sum of their BATCH_SHARE.
     """
 
     version: int
     before: F32
     total: F32
     weight: float
+    share: float = 0.0
 
 
 class _Variable:
@@ -96,6 +100,19 @@ class _Variable:
         step.weight += origin.weight
         mean: F32 = step.total / np.float32(max(step.weight, 1.0))
         return mean
+
+    def take_step(self, grad: F32, share: float) -> None:
+        """Apply the optimizer to the mean gradient of `share` of a full batch (docs/design/parallel-training.md#layers)."""
+        optimizer, hyper = self.spec.optimizer, self.hyper
+        if self.step is not None:
+            self.step.share += share
+            share = self.step.share
+        if share < 1 and isinstance(optimizer, Adam):
+            hyper = optimizer.hyperparameters(share)
+            self.words[-1] += share - 1  # the kernel adds 1 to the step count
+            if self.step is None:  # otherwise, average() has weighted the gradient
+                grad = grad * np.float32(share**0.5)  # as noisy as that of a full batch
+        step_dense_variable(optimizer.kind, self.words, self.spec.size, grad, hyper)
 
     def to_delta(self) -> DenseDelta:
         return DenseDelta(weights=self.weights.copy(), state=self.state.copy())
@@ -165,6 +182,10 @@ class DenseStore:
         Raises ShapeError for an unknown variable, shape or dtype, and NonFiniteGradientError for bad values.
         """
         for name, grad in grads.items():
+            if name == BATCH_SHARE:
+                if grad.shape != (1,) or not _LEAST_SHARE <= grad[0] <= 1:
+                    raise ShapeError(f"a batch's share must be one number from {_LEAST_SHARE} to 1")
+                continue
             variable = self._get_variable(name.removesuffix(WITH_STATE))
             spec = variable.spec
             shape = spec.shape if name in self else (2, variable.words.size)
@@ -184,7 +205,10 @@ class DenseStore:
 
         `origin` identifies the weights that stale gradients were computed at. `version` counts pushes so far.
         """
+        share = float(grads[BATCH_SHARE][0]) if BATCH_SHARE in grads else 1.0
         for name, grad in grads.items():
+            if name == BATCH_SHARE:
+                continue
             if name.endswith(WITH_STATE):
                 _, words, _ = self.kernel_args(name.removesuffix(WITH_STATE))
                 words[:] = grad[0] + grad[1] * words
@@ -201,9 +225,7 @@ class DenseStore:
                 variable.step = None
             else:
                 flat = variable.average(flat, origin, version)
-            step_dense_variable(
-                spec.optimizer.kind, variable.words, spec.size, flat, variable.hyper
-            )
+            variable.take_step(flat, share)
 
     def kernel_args(self, name: str) -> tuple[DenseSpec, F32, F32]:
         """Return a variable's spec, storage and hyperparameters, so that a kernel can update it per example.

@@ -126,14 +126,19 @@ class Adam(Optimizer):
     state_per_row: ClassVar[int] = 1
     is_elementwise: ClassVar[bool] = True
 
-    def hyperparameters(self) -> F32:
+    def hyperparameters(self, share: float = 1.0) -> F32:
+        """Return the hyperparameters for `share` of a full batch. The step count must advance by `share`.
+
+        The rate and beta2 follow the square root scaling rule (Malladi et al. 2022, arXiv 2205.10287).
+        """
+        beta2 = self.beta2**share
         return pad_hyperparameters(
-            self.learning_rate,
+            self.learning_rate * math.sqrt(share),
             self.beta1,
-            self.beta2,
+            beta2,
             self.epsilon,
             1.0 - self.beta1,
-            1.0 - self.beta2,
-            math.log(self.beta1) if self.beta1 > 0.0 else -math.inf,
+            1.0 - beta2,
+            math.log(self.beta1) / share if self.beta1 > 0.0 else -math.inf,
             math.log(self.beta2) if self.beta2 > 0.0 else -math.inf,
         )

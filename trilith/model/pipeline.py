@@ -32,6 +32,7 @@ from trilith.model.stages.stage import (
     Stage,
 )
 from trilith.model.stages.tiers import BaseModelStage
+from trilith.ps.messages import BATCH_SHARE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping, Sequence
@@ -208,7 +209,7 @@ class Pipeline:
         """Return the gradients for the errors of uncorrected_logits(), with all updates except those of apply_stages()."""
         inputs, (logits, updates) = self._pending.take()
         found = self.core.backward(self._base_rate.score_gradients(dlogits, inputs.dense))
-        self._damp_short_batch_grads(found, inputs)
+        self._damp_short_batch_grads(found, inputs, updates)
         for name in self._linear & found.dense.keys():
             found.dense[name][1 + self._unweighted] = 0
         updates |= self._base_rate.update(logits, inputs)
@@ -251,14 +252,18 @@ class Pipeline:
         inputs, (logits, updates) = self._pending.take()
         dscores = self._base_rate.score_gradients(dlogits, inputs.dense)
         found = cast("LayeredModel", self.core).backward_layers(dscores)
-        self._damp_short_batch_grads(found, inputs)
+        self._damp_short_batch_grads(found, inputs, updates)
         for first in self.corrections[:1]:
             if first.prefers_batch_logits and inputs.batch.served is not None:
                 updates |= first.update(logits, inputs.batch, inputs.dense)
         return Gradients(found.rows, {**found.dense, **updates})
 
-    def _damp_short_batch_grads(self, gradients: Gradients, inputs: Inputs) -> None:
-        """Keep one label of a short batch from undoing a precise regression. Dense gradients are batch means."""
+    def _damp_short_batch_grads(
+        self, gradients: Gradients, inputs: Inputs, updates: dict[str, F32]
+    ) -> None:
+        """Keep one label of a short batch from undoing earlier training. Dense gradients are batch means."""
+        if 0 < inputs.batch.size < self.spec.full_step:  # Adam ignores the scale of gradients
+            updates[BATCH_SHARE] = np.array([inputs.batch.size / self.spec.full_step], np.float32)
         if inputs.batch.size < self.spec.full_batch and self.loss.numeric_labels:
             shapes = self.core.dense_shapes()
             for name, gradient in gradients.dense.items():

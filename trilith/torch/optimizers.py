@@ -36,8 +36,8 @@ _NAMES = [name for name in OPTIMIZERS if name != Kalman.name]
 class _SparseAdam(Adam):
     """Adam without bias correction in the kernel, because SparseAdam puts it in the learning rate."""
 
-    def hyperparameters(self) -> F32:
-        return pad_hyperparameters(*Adam.hyperparameters(self)[:6], -math.inf, -math.inf)
+    def hyperparameters(self, share: float = 1.0) -> F32:
+        return pad_hyperparameters(*Adam.hyperparameters(self, share)[:6], -math.inf, -math.inf)
 
 
 def build_optimizer(optimizer: str | Mapping[str, Any]) -> tuple[Optimizer, float | None]:

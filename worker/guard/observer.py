@@ -9,6 +9,7 @@ import numpy as np
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.model import BUFFER
 from trilith.model.pipeline import STAGES
+from trilith.ps.messages import BATCH_SHARE
 from trilith.ps.optimizers import BASE_RATE
 from trilith.worker.guard.observation import (
     BUCKETS,
@@ -320,6 +321,7 @@ def _gradient_norm(gradients: Mapping[str, F32]) -> float:
     flat = (
         gradient.reshape(-1)
         for name, gradient in gradients.items()
-        if name.partition(":")[0] not in _STATISTICS and not name.startswith((_OF_LABELS, BUFFER))
+        if name.partition(":")[0] not in _STATISTICS
+        and not name.startswith((_OF_LABELS, BUFFER, BATCH_SHARE))
     )
     return float(np.sqrt(sum(float(gradient @ gradient) for gradient in flat)))

@@ -48,6 +48,8 @@ _DECAY = 1e-4
 # See ModelRecipe.fast_layers. With Adam's usual momentum, the layers lag behind a positive rate that changes hourly.
 _FAST_WIDTHS = (64, 64)
 _FAST_OPTIMIZER = Adam(learning_rate=0.004, beta1=0.5, beta2=0.99)
+# The prefix of the variables of DeepFM's layers.
+_LAYERS = "mlp."
 # The smallest default batch.
 _FULL_BATCH = 32
 # Stores from before the base rate was tracked. They also have other default optimizers.
@@ -193,6 +195,8 @@ class Defaults:
         spec = PipelineSpec(
             layout, self.loss, bias, self._sampling_logit_shift, options, full, precision
         )
+        if self.dense_optimizer(_LAYERS, layout) is _FAST_OPTIMIZER:
+            spec = replace(spec, full_step=_FULL_BATCH)
         task = task_of(self.job)
         model = self.with_layer_widths(task.model_options()).with_job_settings(
             self.job.code_folder, self.job.settings.train.seed
@@ -250,7 +254,7 @@ class Defaults:
         if self.recipe.initial_bias == _EARLY_BIAS:
             return FtrlProximal(alpha=0.1) if self._model_options.is_linear else AdaGrad()
         is_fast = self.recipe.fast_layers and isinstance(self._model_options, DeepFmModel)
-        if is_fast and variable.startswith("mlp."):
+        if is_fast and variable.startswith(_LAYERS):
             return _FAST_OPTIMIZER
         if variable.rpartition(".")[2] != LINEAR:
             # Layer gradients are small batch means, so a larger accumulator would slow training.

@@ -32,6 +32,7 @@ class PipelineSpec:
     full_batch: A regression's dense gradients shrink in proportion if a batch is smaller than this.
     options: The settings of each optional stage that is in use, by the stage's name.
     precision: The precision of the layers' products in training, as in `train.precision`.
+    full_step: Adam takes a shorter step if a batch is smaller than this.
     """
 
     layout: FeatureLayout
@@ -41,6 +42,7 @@ class PipelineSpec:
     options: Mapping[str, Any] = field(default_factory=dict)
     full_batch: int = 1
     precision: str = "float32"
+    full_step: int = 1
 
 
 class Stage:
