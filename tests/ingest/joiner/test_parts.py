@@ -163,7 +163,8 @@ def saved_impressions(*segments, spec=JoinSpec((CLICK,), "two_windows", 4, 100))
         shown = NewImpressions(
             number, keys_of_numbers(requests), np.array(shown_us), np.equal(phases, None)
         )
-        return shown, np.array([phase or 0 for phase in phases], np.uint8)
+        reported = np.zeros(len(phases), np.uint32)
+        return shown, np.array([phase or 0 for phase in phases], np.uint8), reported
 
     saved = SavedImpressions(spec, read)
     for number in range(len(segments)):
