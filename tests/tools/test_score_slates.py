@@ -20,8 +20,10 @@ from trilith.job.planner import resolve_job_config
 from trilith.job.schema.job_file import load_job
 from trilith.model.columns.packed import unpack_columns
 from trilith.serving.config import RecommendSettings
+from trilith.serving.predict.query import QueryRules
 from trilith.serving.recommend.messages import build_recommend_request
 from trilith.serving.recommend.recommender import Recommender
+from trilith.serving.recommend.request_rules import parse_context_query
 from trilith.serving.starting import start_server
 from trilith.tools.scoring import score
 
@@ -142,10 +144,9 @@ def test_a_slate_is_never_split_into_requests(job, predictor, tmp_path, limit) -
 def test_recommended_items_are_scored_as_the_slate_that_they_form(predictor) -> None:
     recommender = Recommender(predictor, RecommendSettings("item"), SystemClock(), 1_000)
     catch_up(recommender.keeper)
-    context = {"user": 1, "age": 3}
-    best = recommender.recommend(
-        build_recommend_request(context, 5, {}, None), query(predictor, context, [{}])
-    )
+    request = build_recommend_request({"user": 1, "age": 3}, 5, {}, None)
+    rules, now_us = QueryRules(predictor.fields, 1_000), FIRST_S * 1_000_000
+    best = recommender.recommend(request, parse_context_query(request, rules, now_us))
     expected = predicted(predictor, *best.items)
     assert len(expected) == 5
     assert expected == sorted(expected, reverse=True)

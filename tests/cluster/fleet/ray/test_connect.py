@@ -61,7 +61,7 @@ def test_non_ray_service_at_the_address_is_reported(scheme: str, said: str) -> N
 
 @pytest.mark.parametrize("address", ["nonsense", "host:", ":6379", "host:port"])
 def test_malformed_address_is_rejected(address: str) -> None:
-    assert "use auto, HOST:PORT or ray://HOST:PORT" in connect_error(address)
+    assert "use local, auto, HOST:PORT or ray://HOST:PORT" in connect_error(address)
 
 
 def test_auto_address_fails_without_a_local_cluster(
