@@ -48,6 +48,7 @@ def measure_requests(items: int) -> Figures:
     feed = ModelHandlers(
         engine.spec.predictor(replica, clock), ServingMetrics(replica), clock, 10_000
     )
+    feed.start(wait=True)
     shop = Shop(items, ttl_s=86_400, shortlist=500)
     chosen = np.random.default_rng(4).choice(items, items // 10, replace=False)
     withdrawn = Withdrawals().apply([WithdrawalChange.withdraw(chosen)])
