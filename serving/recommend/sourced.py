@@ -299,7 +299,7 @@ class SourcedRetriever(Retriever):
 
 @dataclass(slots=True)
 class _RequestContext:
-    """What all shortlists of one request share."""
+    """The state that is shared by all shortlists of one request."""
 
     predictor: Predictor
     retrieval: Retrieval
