@@ -3,6 +3,8 @@
 from types import SimpleNamespace
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from tests.e2e.jobs import job_text
@@ -10,7 +12,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.opening.stream import _batch_sizes
+from trilith.job.opening.stream import _batch_sizes, open_stream
 from trilith.job.planner import resolve_plan
 from trilith.job.recipe.training_mode import batch_size_schedule
 from trilith.worker.stream.reader import StreamRequest
@@ -99,3 +101,29 @@ def test_growing_batches_change_no_prediction(model):
     growing, fixed = predictions(None), predictions({"batch_size": 1_024})
     assert [len(batch) for batch in growing[:-1]] == [1_024] * 64 + [2_048] * 32 + [4_096] * 4
     assert np.array_equal(np.concatenate(growing), np.concatenate(fixed))
+
+
+@pytest.mark.parametrize("label", [None, {"column": "click"}], ids=["recommender", "feed"])
+def test_a_recommenders_default_batches_grow_while_its_stream_is_dense(tmp_path, label):
+    rows = np.arange(6_144)
+    times_s = 1.7e9 + np.cumsum(np.where(rows < 4_096, 0.01, 0.2))
+    log = {"ts": times_s, "user": rows % 99, "item": rows % 70, "click": rows % 2}
+    pq.write_table(pa.table(log), tmp_path / "log.parquet")
+    job = {
+        "source": {"format": "parquet", "path": str(tmp_path / "log.parquet")},
+        "event_time": {"column": "ts", "unit": "s"},
+        "features": [{"name": name, "kind": "categorical"} for name in ("user", "item")],
+        "model": {"kind": "recommender", "user": "user", "item": "item"},
+        "label": label,
+    }
+
+    def sizes(plan, trained):
+        request = StreamRequest(plan.source.partitions(), [{"earlier": trained}])
+        [(_, batches)] = open_stream(plan, ManualClock(), request)
+        return [prepared.batch.size for prepared in batches]
+
+    plan = plan_of(**job)
+    assert plan.train.full_batch_size == 256
+    assert sizes(plan, 0) == [256] * 24
+    assert sizes(plan, (1 << 19) - 1_024) == [512] * 2 + [1_024] * 3 + [256] * 8
+    assert sizes(plan_of(**job, train={"batch_size": 256}), 1 << 20) == [256] * 24

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F64, I64
     from trilith.ps.shard.alignment import Window
-    from trilith.worker.stream.batching import OffsetSizes
+    from trilith.worker.stream.batching import DensityLimit, OffsetSizes
     from trilith.worker.stream.micro_batch import MicroBatch
 
 # The time buckets (ticks) of a later pass over the stream come after all those of an earlier pass.
@@ -45,7 +45,7 @@ class Windows(Protocol):
 class BatchingRules:
     """The rules for splitting a stream into batches. `first_tick` is added to every time bucket number.
 
-    times: Returns each row's event time in microseconds. sizes: See worker.stream.batching.
+    times: Returns each row's event time in microseconds. sizes, density: See worker.stream.batching.
     size_at: Returns the batch size limit, given the number of records read so far.
     """
 
@@ -53,6 +53,7 @@ class BatchingRules:
     size_at: Callable[[int], int]
     sizes: OffsetSizes | None = None
     first_tick: int = 0
+    density: DensityLimit | None = None
 
 
 def align_to_windows(
@@ -118,7 +119,7 @@ class _Buffer:
     @property
     def has_batch(self) -> bool:
         """Whether there are more records than fit into one batch."""
-        return self._records_that_fit(self._current_batch_size()) < len(self._ticks)
+        return self._records_that_fit(self._largest_batch_size()) < len(self._ticks)
 
     def add(self, piece: MicroBatch) -> None:
         cutting = self._cutting
@@ -166,6 +167,13 @@ class _Buffer:
         return piece
 
     def _current_batch_size(self) -> int:
+        most, density, held = self._largest_batch_size(), self._cutting.density, self._held
+        if density is None or held is None:
+            return most
+        cuts = np.arange(held.begin, held.end + 1)
+        return density.limit_size(most, held, cuts, self._examples_before)
+
+    def _largest_batch_size(self) -> int:
         return self._cutting.size_at(0 if self._held is None else self._held.begin)
 
     def _records_that_fit(self, examples: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -38,15 +39,44 @@ class OffsetSizes(NamedTuple):
     of_skipped: float = 1.0
 
 
+class DensityLimit(NamedTuple):
+    """A rule that lets a batch exceed `least` examples only if that adds at most `span_us` of event time."""
+
+    least: int
+    span_us: int
+
+    def limit_size(self, most: int, records: MicroBatch, cuts: I64, before: I64 | F64) -> int:
+        """Return the size of the batch that begins at cuts[0]: `least`, doubled up to `most` while it is dense.
+
+        cuts, before: The positions at which a batch may end, and the cumulative examples at each.
+        """
+        size = self.least
+        while size < most:
+            ends = before.searchsorted((before[0] + self.least, before[0] + 2 * size), "right") - 1
+            first, small, last = records.places.searchsorted((cuts[0], *cuts[ends]))
+            times_us = records.event_ts_us[first:last]
+            since_us = times_us.max(initial=0) - self.span_us
+            # A log without times has only zeros.
+            if not 0 < since_us <= times_us[: small - first].max(initial=0):
+                break
+            # A joiner's examples are older than the views between them. In an unsorted log, most records are old.
+            if 4 * np.count_nonzero(times_us >= since_us) < len(times_us):
+                break
+            size *= 2
+        return min(size, most)
+
+
 class BatchSizeGrowth(NamedTuple):
     """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled.
 
     doubled_below: A size that has begun to grow is doubled once more if it is below this.
+    density: If set, the size is only an upper limit, which dense parts of the stream reach.
     """
 
     after: int
     most_doublings: int
     doubled_below: int = 0
+    density: DensityLimit | None = None
 
     def size_at(self, batch_size: int, place: int) -> int:
         """Return the size of the batch that begins after `place` records."""
@@ -135,6 +165,8 @@ def iter_slate_batches(
     stop: int | None,
     sizes: OffsetSizes | None = None,
     cut_at: Callable[[MicroBatch, int], int] | None = None,
+    density: DensityLimit | None = None,
+    at_once: int = 1,
 ) -> Iterator[MicroBatch]:
     """Yield batches of as many whole slates as fit, but at least one. Overlapping slates stay together.
 
@@ -142,6 +174,7 @@ def iter_slate_batches(
     size_at: Returns the maximum number of examples in the batch that starts at a position.
     stop: The end position. A slate that crosses it is left out, unless the stream starts with that slate.
     cut_at: Returns a position by which a batch must end, given the next records and the batch size.
+    at_once: With `density`, how many batches of the least size may be yielded together. See iter_batches().
     """
     if stop == 0:
         return
@@ -163,18 +196,30 @@ def iter_slate_batches(
                     full = min(full, int(np.searchsorted(cuts, cut_at(held, size), "right")) - 1)
                 if piece is not None and full == len(cuts) - 1 and held.end < limit:
                     break  # The next piece may add to this batch.
+                is_grown = False
+                if density is not None:
+                    size = density.limit_size(size, held, cuts[at:], before[at:])
+                    full = min(full, int(np.searchsorted(before, before[at] + size, "right")) - 1)
+                    is_grown = size > density.least
+                    while not (is_grown or sizes) and size <= full - at < at_once * size:
+                        most = size_at(int(cuts[full]))
+                        if full + most > last:
+                            break
+                        if density.limit_size(most, held, cuts[full:], before[full:]) > size:
+                            break
+                        full += size
                 upto = min(max(full, at + 1), last)
                 if upto <= at and held.begin:
                     return
                 at = max(upto, at + 1)
                 head, held = held.split_at(int(cuts[at]))
-                yield head
+                yield replace(head, is_grown=True) if is_grown else head
                 if held.begin >= limit:
                     return
             held = held if held.begin < held.end else None
     except SourceError:
         if held is not None:
-            yield held
+            yield from iter_slate_batches(iter([held]), size_at, stop, sizes, cut_at, density)
         raise
     finally:
         close_stream(pieces)

@@ -39,6 +39,7 @@ class MicroBatch:
     slates: The stream index at which each row's slate begins, or None if each record is its own slate.
     ranks: Each partition's 1-based number in the source, or None if this worker reads all partitions.
     items: Each row's index in its record's lists, or None if no record has lost some of its rows.
+    is_grown: Whether this is one large batch of a dense stream, and not several that were read together.
     """
 
     begin: int
@@ -54,6 +55,7 @@ class MicroBatch:
     slates: I64 | None = None
     ranks: Mapping[str, int] | None = None
     items: I64 | None = None
+    is_grown: bool = False
 
     def partitions_at(self, places: I64) -> I64 | None:
         """Return the 1-based number of each record's partition, or None if one worker reads them all."""

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.worker.stream.aligned import Windows
-    from trilith.worker.stream.batching import OffsetSizes
+    from trilith.worker.stream.batching import DensityLimit, OffsetSizes
     from trilith.worker.stream.slates import SlateKeys
 
 # How long an idle live stream waits before it checks whether to stop: at first, and after so many waits.
@@ -99,7 +99,7 @@ class StreamReader:
 
     columns: The column names for batches without rows.
     max_jump_us, clock: The limit and the wall clock for checking event times (ingest.stream.event_times).
-    sizes, at_once, size_at: See worker.stream.batching. For `on_broken`, see worker.stream.merge.merged.
+    sizes, at_once, size_at, density: See worker.stream.batching. For `on_broken`, see worker.stream.merge.merged.
     is_over: Returns whether to end a live stream. It is polled while the stream is idle.
     slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
     windows: Keeps the stream aligned with other workers in event time. until: Offsets at which partitions end.
@@ -123,6 +123,7 @@ class StreamReader:
         on_broken: Callable[[SourceError], object] | None = None,
         slate_keys: SlateKeys | None = None,
         size_at: Callable[[int], int] | None = None,
+        density: DensityLimit | None = None,
         windows: Windows | None = None,
         pass_number: int = 0,
         clock: Clock | None = None,
@@ -139,14 +140,15 @@ class StreamReader:
         self._on_broken = on_broken
         self._slate_keys = slate_keys
         self._size_at = size_at or (lambda _: batch_size)
+        self._density = density
         self._windows = windows
+        is_single = slate_keys or sizes or at_once == 1
         self._batching_rules = BatchingRules(
             self._event_times,
-            self._size_at
-            if slate_keys or sizes or at_once == 1
-            else lambda _: batch_size * at_once,
+            self._size_at if is_single else lambda _: batch_size * at_once,
             sizes,
             pass_number * TICKS_PER_PASS,
+            density if is_single else None,
         )
         self._earliest: dict[str, int] = {}
         self._context = TimeContext((clock or SystemClock()).now_us, self._first_event_times)
@@ -253,12 +255,15 @@ class StreamReader:
         )
         if self._slate_keys is not None:
             pieces = identify_slates(pieces, self._slate_keys)
+        density = self._density
         if self._windows is not None and limits is None:
             pieces = align_to_windows(pieces, self._windows, self._batching_rules)
+            if self._batching_rules.density is not None:
+                density = None  # a window's batch must not be split again
         try:
             size_at, sizes = self._size_at, self._sizes
-            if self._slate_keys is not None or self._cut_at is not None:
-                yield from iter_slate_batches(pieces, size_at, stop, sizes, self._cut_at)
+            if self._slate_keys is not None or self._cut_at is not None or density is not None:
+                yield from iter_slate_batches(pieces, size_at, stop, sizes, self._cut_at, density, self._at_once)
                 return
             yield from iter_batches(pieces, place, size_at, stop, sizes, self._at_once)
         except SourceError as error:

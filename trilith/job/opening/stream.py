@@ -71,6 +71,8 @@ def open_stream(
     _, stage = source_for_partitions(plan.source, request.partitions)
     for number, stream in iter_passes(plan, request, unread):
         size_at = _batch_sizes(plan, request, number) if _can_merge_batches(plan, stage) else None
+        if size_at is not None and plan.train.density is not None:
+            size_at = lambda _: plan.train.batch_size  # noqa: E731  # grown batches are read one by one
         delay = None if number else plan.train.delay
         is_loop = plan.train.metrics.loop is not None and stage != "history"
         prepared = prepare_batches(
@@ -121,6 +123,7 @@ def iter_passes(
             _batch_sizes(plan, request, number),
             request.is_over,
             unread=unread,
+            density=plan.train.density,
             windows=request.windows,
             stage=stage,
             until=request.until,

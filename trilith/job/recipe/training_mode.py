@@ -58,8 +58,9 @@ def decide_training_mode(
     )
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
-    growth, first = None, initial_batch_size(job, recipe)
-    if not (settings.train.batch_size or task_of(job).heads()):
+    first = initial_batch_size(job, recipe)
+    growth = None if settings.train.batch_size else task_of(job).presets.growth
+    if not (growth or settings.train.batch_size or task_of(job).heads()):
         if settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
             # Embeddings that train per example stay fresh in a large batch, unless predictions precede it.
@@ -72,7 +73,8 @@ def decide_training_mode(
         elif per_example and _is_batch_size_invariant(given, features, tables):
             growth = _OF_EXAMPLES
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
-    reason += ", which grows in long streams" if growth else ""
+    if growth:
+        reason += f", which grows in long{', dense' if growth.density else ''} streams"
     size = Decision(first, reason, "train.batch_size")
     precision = Defaults(job).precision
     if (wanted := precision.value) != "float32":

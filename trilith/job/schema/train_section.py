@@ -7,7 +7,7 @@ from trilith.base.section import Count, Duration, Size, Text, bounded, key, sect
 from trilith.model.assembly.label_delay import LabelDelay
 from trilith.worker.learning.alignment import MAX_WAIT_S
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.stream.batching import BatchSizeGrowth
+from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
 from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.replay import ReplaySpec
 from trilith.worker.stream.waiting_folder import WaitingFolder
@@ -186,5 +186,12 @@ class TrainSection:
 
     @property
     def full_batch_size(self) -> int:
-        """The batch size once it has stopped growing."""
-        return self.batch_size << (self.growth.most_doublings if self.growth else 0)
+        """The batch size once it has stopped growing, however sparse the stream is."""
+        if self.growth is None or self.density is not None:
+            return self.batch_size
+        return self.batch_size << self.growth.most_doublings
+
+    @property
+    def density(self) -> DensityLimit | None:
+        """The rule that keeps the batches of a sparse stream small, if the job has one."""
+        return None if self.growth is None else self.growth.density

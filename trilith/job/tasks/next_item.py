@@ -12,6 +12,7 @@ from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks.task import IN_ORDER, Keys, Presets, Task
 from trilith.model.recommender.events import EventWeights
 from trilith.model.recommender.tables import ITEMS
+from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -168,8 +169,12 @@ class NextItem(Task):
 
     @property
     def presets(self) -> Presets:
-        # Larger batches are faster, but train the ranker on fewer requests.
-        return replace(Presets.for_counts("recommender"), slates=NO_SLATES, batch_size=256)
+        # Larger batches are faster, but train the ranker on fewer requests, so the first 1,024 stay small.
+        # They also lack their own events' state. Half a minute is little against the shortest half-life.
+        growth = BatchSizeGrowth(18, 2, density=DensityLimit(256, 30_000_000))
+        return replace(
+            Presets.for_counts("recommender"), slates=NO_SLATES, batch_size=256, growth=growth
+        )
 
     def keeps_optimizer(self, stored: str) -> bool:
         return False

@@ -83,6 +83,7 @@ class ScoredFeed(Feed):
             stacking=stacking,
             row_optimizer=None,
             dense_optimizer=None,
+            growth=None,  # the scorer takes one step per batch
             grain="batch",
         )
 

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.worker.learning.grain import Grain
     from trilith.worker.metrics.diagnosis import Underperformance
     from trilith.worker.metrics.spec import MetricsSpec
+    from trilith.worker.stream.batching import BatchSizeGrowth
 
 Keys = dict[str, Any]
 # The event time of a trilith.Model that has state, but no `time`.
@@ -46,6 +47,7 @@ class Presets:
     """The settings that a task chooses. None leaves one to the general rules in job.recipe.
 
     grain: How often the model updates, if the task decides it.
+    growth: How `batch_size` grows, unless the job sets a size.
     decay: The decay of default AdaGrad optimizers.
     fast_layers: Whether a new model may get the recipe's `fast_layers`.
     """
@@ -58,6 +60,7 @@ class Presets:
     dense_optimizer: Optimizer | None = None
     decay: float | None = None
     batch_size: int | None = None
+    growth: BatchSizeGrowth | None = None
     grain: Grain | None = None
     slate_column: str | None = None
     fast_layers: bool = True
