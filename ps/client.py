@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
@@ -27,11 +27,12 @@ from trilith.ps.shard.handle import BundlingShard, ShardHandle
 from trilith.ps.stream import min_positions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, I64, U16, U64
     from trilith.ps.shard.handle import PendingCall
-    from trilith.ps.stream import Positions
+    from trilith.ps.stream import Positions, Spans
 
 T = TypeVar("T")
 
@@ -70,7 +71,7 @@ class _MultiShardPull:
     def result(self) -> PulledWeights:
         rows: dict[str, F32] = {}
         dense: dict[str, F32] = {}
-        collected = _collect_results([part for _, part in self.parts])
+        collected = collect_results([part for _, part in self.parts])
         for (number, _), pulled in zip(self.parts, collected, strict=True):
             for table, found in pulled.rows.items():
                 route = self.routes[table]
@@ -92,12 +93,15 @@ class _MultiShardPush:
     parts: Sequence[PendingCall[PushReceipt]]
 
     def result(self) -> PushReceipt:
-        receipts = _collect_results(self.parts)
-        return PushReceipt(
-            applied=any(receipt.applied for receipt in receipts),
-            rows_created=sum(receipt.rows_created for receipt in receipts),
-            rows_rejected=sum(receipt.rows_rejected for receipt in receipts),
-        )
+        return merge_receipts(collect_results(self.parts))
+
+
+def merge_receipts(receipts: Sequence[PushReceipt]) -> PushReceipt:
+    return PushReceipt(
+        applied=any(receipt.applied for receipt in receipts),
+        rows_created=sum(receipt.rows_created for receipt in receipts),
+        rows_rejected=sum(receipt.rows_rejected for receipt in receipts),
+    )
 
 
 class RoutingClient(ShardHandle):
@@ -106,6 +110,9 @@ class RoutingClient(ShardHandle):
     Requests go out to all shards before any response is awaited. The client is not thread-safe, but one
     thread may collect the result of a request that another thread began.
     """
+
+    # The number of workers that take turns at the stream that this client pushes.
+    workers = 1
 
     def __init__(self, shards: Sequence[ShardHandle]) -> None:
         self.shards = tuple(shards)
@@ -145,11 +152,22 @@ class RoutingClient(ShardHandle):
         """Start a push. If it is rejected, the caller must also discard any pushes that it sent later."""
         if len(self.shards) == 1:
             return self.shards[0].begin_push(push)
+        return _MultiShardPush(
+            [shard.begin_push(part) for shard, part in self._checked_parts(push)]
+        )
+
+    def in_stream_order(self, spans: Spans) -> AbstractContextManager[None]:
+        """Return a context in which a batch may train a local shard without a push."""
+        del spans
+        return nullcontext()
+
+    def _checked_parts(self, push: Push) -> Iterable[tuple[ShardHandle, Push]]:
+        if len(self.shards) == 1:
+            return [(self.shards[0], push)]
         for table, gradients in push.rows.items():
             _check_rows(table, gradients)
         check_push(push.rows, push.dense)
-        parts = zip(self.shards, self.split(push), strict=True)
-        return _MultiShardPush([shard.begin_push(part) for shard, part in parts])
+        return zip(self.shards, self.split(push), strict=True)
 
     def split(self, push: Push) -> list[Push]:
         """Return each shard's part of a push."""
@@ -268,7 +286,7 @@ def _origin_for_shard(origin: Origin | None, shard: int) -> Origin | None:
     return origin and Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
 
 
-def _collect_results(parts: Sequence[PendingCall[T]]) -> list[T]:
+def collect_results(parts: Sequence[PendingCall[T]]) -> list[T]:
     """Wait for all shard requests, then return their results in order or raise the first error."""
     results = []
     first: PsError | None = None

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U32, U64
     from trilith.ps.status import TableStats
-    from trilith.ps.stream import Spans
+    from trilith.ps.stream import Positions, Spans
 
 # In a pull or push, this suffix of a name means weights together with optimizer state (ps.per_example.working_copy).
 WITH_STATE = "\twith state"
@@ -77,6 +77,46 @@ class Origin:
     fields: int
 
 
+class Turn(NamedTuple):
+    """A push's place in a stream that workers share. A token is a hash of a rotation's batches up to some point.
+
+    after: The token that the shard must have reached, or 0. token: The token that it reaches with this push.
+    wait_ms: How long the shard waits for `after`.
+    """
+
+    after: int
+    token: int
+    wait_ms: int
+
+
+class Arrival(NamedTuple):
+    """A worker's request to take turns with the other `members` that have the fencing token `generation`.
+
+    attempt: Increases with each new request. counted: The offsets that the worker's metrics have reached.
+    start: A hash of the shards' offsets, or None if the worker has finished and nobody should wait for it.
+    """
+
+    generation: int
+    member: int
+    members: int
+    attempt: int
+    start: int | None
+    counted: Positions
+
+
+class Rotation(NamedTuple):
+    """An agreement that a worker trains on the batches whose number modulo `workers` is `rank`.
+
+    is_over: Whether a worker has left, or has read other offsets. counted: The highest Arrival.counted.
+    """
+
+    number: int
+    rank: int
+    workers: int
+    is_over: bool
+    counted: Positions
+
+
 @dataclass(slots=True)
 class Push:
     """One batch's updates for one shard, which are applied atomically.
@@ -88,6 +128,7 @@ class Push:
     event_ts_us: The batch's largest event time. origin: None if the gradients cannot be stale.
     ingest_us: The wall time at which the oldest example was read, if known. Staleness is measured from it.
     rows: Gradients by embedding table. state: Updates by state table.
+    turn: Set if workers take turns. Without spans, such a push only waits for its turn, or ends it.
     """
 
     spans: Spans
@@ -98,6 +139,7 @@ class Push:
     dense: Mapping[str, F32] = field(default_factory=dict)
     origin: Origin | None = None
     state: Mapping[str, StateUpdate] = field(default_factory=dict)
+    turn: Turn | None = None
 
 
 @dataclass(slots=True)
@@ -159,11 +201,15 @@ class ExamplePush:
 
 @dataclass(slots=True)
 class PushReceipt:
-    """A shard's response to a gradient push. `applied` is False if it had already applied that batch."""
+    """A shard's response to a gradient push. `applied` is False if it had already applied that batch.
+
+    is_early: Whether the push had no effect, because its turn has not come.
+    """
 
     applied: bool
     rows_created: int = 0
     rows_rejected: int = 0
+    is_early: bool = False
 
 
 @dataclass(frozen=True, slots=True)

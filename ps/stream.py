@@ -100,3 +100,13 @@ def min_positions(positions: Iterable[Mapping[str, int]]) -> Positions:
     known = list(positions)
     names = sorted({partition for positions in known for partition in positions})
     return {name: min(positions.get(name, 0) for positions in known) for name in names}
+
+
+def max_positions(states: Iterable[Mapping[str, int]]) -> Positions:
+    """Return each stream partition's highest offset in several offset maps."""
+    furthest: dict[str, int] = {}
+    for positions in states:
+        for partition, position in positions.items():
+            if position > furthest.get(partition, -1):
+                furthest[partition] = position
+    return dict(sorted(furthest.items()))

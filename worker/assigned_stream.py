@@ -169,7 +169,7 @@ class AssignedStream:
         self.states = client.positions_by_shard()  # 2
         newest, self.reached = self._max_shard_positions(), min_positions(self.states)
         self.uneven = {name: at for name, at in newest.items() if at > self.reached[name]}
-        self._resolve_unacknowledged()
+        self._resolve_unacknowledged(self.reached)
         self._is_settled = True
         if self._frozen is not None:
             self._frozen.reset(shards)
@@ -202,6 +202,14 @@ class AssignedStream:
                 if span.end >= self.uneven.get(span.partition, span.end + 1):
                     del self.uneven[span.partition]
 
+    def skip_counted_records(self, counted: Positions) -> None:
+        """Leave the records before these offsets, and the unapplied pushes, to the other workers in a rotation."""
+        reached, uneven = dict(self.reached), dict(self.uneven)
+        self._resolve_unacknowledged(counted)
+        self.reached, self.uneven = reached, uneven  # some shards may lack those pushes
+        self._uncertain_pushes.clear()
+        self.ledger.mark_counted(counted)
+
     def close_learner(self, learner: Learner) -> None:
         """Close a learner, record its completed batches, and remember the pushes that were not acknowledged."""
         settled, doubtful = learner.close()
@@ -230,10 +238,10 @@ class AssignedStream:
             if name in own
         }
 
-    def _resolve_unacknowledged(self) -> None:
-        """Record the unacknowledged pushes that, according to the shards' offsets, were applied after all."""
+    def _resolve_unacknowledged(self, reached: Positions) -> None:
+        """Record the unacknowledged pushes that, according to these offsets, were applied after all."""
         for spans, outcome in list(self._uncertain_pushes.items()):
-            if all(span.end <= self.reached.get(span.partition, 0) for span in spans):
+            if all(span.end <= reached.get(span.partition, 0) for span in spans):
                 self.record_outcomes([outcome])
 
 

@@ -13,7 +13,7 @@ from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.shard.alignment import Membership
 from trilith.ps.shard.handle import AligningShard
-from trilith.ps.stream import current_stream_stage, parse_stage_partition
+from trilith.ps.stream import current_stream_stage, max_positions, parse_stage_partition
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.learning.alignment import Alignment, LeftBehindError
 from trilith.worker.stream.reader import StreamRequest
@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.reporting.heartbeat import Assignment
+    from trilith.worker.rotation import RotationMember
     from trilith.worker.stream.preparation import PreparedBatch
+    from trilith.worker.stream.reader import Turns
 
     # The remaining passes, each as its number and its training batches.
     Passes = Iterator[tuple[int, Iterator[PreparedBatch]]]
@@ -66,6 +68,7 @@ class BatchLoop:
         # When the stream was last idle.
         self._last_idle_s = 0.0
         self._prefetcher: Prefetcher[Ready] | None = None
+        self._member: RotationMember | None = None
 
     def wake(self) -> None:
         """Make a loop that waits for the stream call interruption() now. Thread-safe."""
@@ -87,6 +90,11 @@ class BatchLoop:
         only_uneven: Train only on the records that some shards have applied and others have not.
         """
         own, learn = stream.assignment, partial(self._train_stream, stream, client)
+        if own.members > 1 and not only_uneven:
+            return self._train_in_turns(stream, client, interruption)
+        if own.members > 1:
+            # Any number of workers may catch up a shard. The worker that first pushed a batch counts it.
+            stream.skip_counted_records(max_positions(stream.states))
         is_live = all(
             (stage := parse_stage_partition(name)) and stage[0] == "live" for name in own.partitions
         )
@@ -110,6 +118,22 @@ class BatchLoop:
         if interruption() or not (is_over() or has_ended):
             return False
         return learn(interruption, stopping.skip_to_end())
+
+    def _train_in_turns(
+        self,
+        stream: AssignedStream,
+        client: RoutingClient,
+        interruption: Callable[[], Interruption | None],
+    ) -> bool:
+        from trilith.worker.rotation import RotationMember
+
+        if self._member is None or self._member.stream is not stream:
+            self._member = RotationMember(stream, self._stages, self._settings.max_wait_s)
+        return self._member.train(
+            client.shards,
+            lambda turns: self._train_stream(stream, turns, interruption, turns=turns),
+            interruption,
+        )
 
     def _scan_first_pass(
         self,
@@ -142,6 +166,7 @@ class BatchLoop:
         until: Positions | None = None,
         *,
         only_uneven: bool = False,
+        turns: Turns | None = None,
     ) -> bool:
         own, is_left = stream.assignment, threading.Event()
 
@@ -167,6 +192,7 @@ class BatchLoop:
             only_uneven=only_uneven,
             is_over=is_over_when_idle,
             windows=alignment,
+            turns=turns,
             until=until,
             deletions=self.deletions,
         )

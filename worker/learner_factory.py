@@ -162,6 +162,7 @@ class LearnerFactory:
     def _build_base_learner(self, client: RoutingClient, own: Assignment) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
         compensation, is_alone = None, len(own.partitions) >= own.partitions_in_job
+        is_alone &= own.members == 1
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.feature_count)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
@@ -178,7 +179,8 @@ class LearnerFactory:
                 compensation=shared,
                 specs=settings.shards,
             )
-        if settings.staleness == 0:
+        # Workers that take turns already overlap each other's round trips.
+        if settings.staleness == 0 or own.members > 1:
             return BatchLearner(model, client, own.generation, stages, compensation)
         from trilith.worker.learning.pipeline import PipelinedLearner
 

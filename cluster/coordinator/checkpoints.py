@@ -388,6 +388,14 @@ class Checkpoints:
         between_s = (
             heartbeat_interval_s(job.fleet.workers) if is_throttled(job.fleet.workers) else 0.0
         )
+        if awaited and (sharing := job.ownership.taking_turns()):
+            # One worker's offsets do not show that the others have reported their batches.
+            self.state_request = request = self.state_request + 1
+            beats = job.members.last_heartbeat
+            return job.members.wait_for(
+                lambda: all(beat and beat.responded == request for beat in map(beats, sharing)),
+                _COUNTED_S + between_s,
+            )
         if job.members.wait_for_metrics(awaited, 2 * between_s):
             return True
         self.state_request += 1

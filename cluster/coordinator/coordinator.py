@@ -36,6 +36,7 @@ from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.recovery import Recovery, adapt_plan_to_checkpoint, plan_recovery
 from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, Schedule
+from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.store import NoStore
 from trilith.cluster.coordinator.stream_state import (
@@ -163,6 +164,7 @@ class Coordinator:
                 clock,
                 is_fit=compatibility.allows_worker,
                 parallelism=Parallelism(plan.train, fleet.shared_cpu_count),
+                sharing=Sharing(plan.source, plan.train, plan.examples.event_time),
             ),
             barrier=PauseBarrier(store.term * _BARRIERS_PER_TERM),
             compatibility=compatibility,

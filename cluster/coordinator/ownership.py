@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.fleet import Fleet
     from trilith.cluster.coordinator.members import Members
+    from trilith.cluster.coordinator.sharing import Sharing
     from trilith.cluster.coordinator.store import JobStore
     from trilith.ingest.stream.events import Source
     from trilith.ps.store.location import Location
@@ -68,7 +69,6 @@ class Partitions:
 
     stage: "history" or "live" if the source has these two stages, else None.
     is_live: Whether new partitions may appear.
-    needs_one_worker: Whether the partitions are shuffled files that must be interleaved.
     uneven: Partitions that the shards have applied up to different offsets. A worker is assigned these even
         if they were deleted from the source, so that it counts the lost records.
     """
@@ -80,15 +80,13 @@ class Partitions:
         self.stage: Stage | None = None if self.staged is None else "history"
         self.uneven: frozenset[str] = frozenset()
         self.is_live = as_live_source(source) is not None
-        self.needs_one_worker = self._has_reported_shuffle = False
+        self._has_reported_shuffle = False
         self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
         """Return the names of the partitions to train on now. `known` lists the names already in use."""
         found = self.names_in_stage(self.stage, known)
-        orders = [order for name in found if (order := FilePart.from_name(name).order)]
-        self.needs_one_worker = len(orders) > 1 and any(order.mixes_files for order in orders)
-        if orders and not self._has_reported_shuffle:
+        if not self._has_reported_shuffle and any(FilePart.from_name(name).order for name in found):
             self._has_reported_shuffle = True
             self._notify(RoutineMessage(_SHUFFLED))
         gone = sorted(self.uneven.difference(found))
@@ -177,8 +175,9 @@ class PartitionOwnership:
         clock: Clock,
         is_fit: Callable[[int], bool],
         parallelism: Parallelism,
+        sharing: Sharing,
     ) -> None:
-        self._parallelism = parallelism
+        self._parallelism, self._sharing = parallelism, sharing
         self._fleet = fleet
         self._members = members
         self._partitions = partitions
@@ -217,9 +216,13 @@ class PartitionOwnership:
             self._polled_s = None
 
     def partition_owners(self) -> dict[str, int]:
-        """Return the worker that owns each partition."""
+        """Return the worker that owns each partition, or one of those that take turns at it."""
         owners = self._owners
         return {p: w for w, owner in owners.items() for p in owner.assignment.partitions}
+
+    def taking_turns(self) -> list[int]:
+        """Return the workers that take turns at the same partitions, if any do."""
+        return sorted(w for w, owner in self._owners.items() if owner.assignment.members > 1)
 
     @property
     def is_in_history(self) -> bool:
@@ -260,21 +263,17 @@ class PartitionOwnership:
         if names != self._saved_names and isinstance(self._partitions.source, TopicSource):
             self._store.save_partition_names(names)
             self._saved_names = names
-        if self._partitions.needs_one_worker and limit.workers > 1:
-            limit = WorkerLimit(1, "the files differ from each other, so one worker must mix them")
+        limit, takes_turns = self._sharing.choose(names, self._parallelism, self._fleet.workers)
         self.returned = self._retired.intersection(self._known_partitions)
         if must_wait(set(self._known_partitions)):
             return []
         with self._lock:
             if retired_offset_files(self._saved_positions()) != self._retired_files:
                 return []  # a rollback has just replaced them
-            self.returned = self._retired.intersection(
-                self._known_partitions
-            )  # the stage may have changed
-            live, known = self.live_workers(), len(self._known_partitions)
-            changed = self._rebalance_partitions(live, limit.workers)
-        if known <= limit.workers and known < self._fleet.workers:
-            limit = WorkerLimit(known, f"the stream has {known} partition(s)")
+            if self._known_partitions != names:
+                return []  # the stage has just changed
+            live = self.live_workers()
+            changed = self._rebalance_partitions(live, limit.workers, takes_turns=takes_turns)
         is_short = len(live) < limit.workers
         self.active = WorkerLimit(len(live), "the others are down") if is_short else limit
         return changed
@@ -349,7 +348,9 @@ class PartitionOwnership:
         retired = self._retired_offsets if own else {}
         return Assignment(generation, own, self.skips, state, continues, total, retired)
 
-    def _rebalance_partitions(self, live: dict[int, str], limit: int) -> list[int]:
+    def _rebalance_partitions(
+        self, live: dict[int, str], limit: int, *, takes_turns: bool
+    ) -> list[int]:
         before = {
             worker: owner.assignment.partitions
             for worker, owner in self._owners.items()
@@ -357,12 +358,20 @@ class PartitionOwnership:
         }
         active = sorted(live, key=lambda worker: not before.get(worker))[:limit]
         ready = set(self._known_partitions) - self.returned
-        wanted = dict.fromkeys(live, ()) | assign_partitions(ready, active, before)
+        rotation = sorted(active) if takes_turns and ready and len(active) > 1 else []
+        wanted = dict.fromkeys(live, ()) | (
+            dict.fromkeys(rotation, tuple(sorted(ready)))
+            or assign_partitions(ready, active, before)
+        )
+        # The workers of a rotation have one fencing token, so they all change together.
+        earlier = self.taking_turns()
+        regrouped = {*earlier, *rotation} if rotation != earlier or earlier - before.keys() else ()
         changed = sorted(
             worker
             for worker, own in wanted.items()
             # A worker that has read all partitions alone must start to align with the others.
             if before.get(worker) != own
+            or worker in regrouped
             or 0 < self._owners[worker].assignment.partitions_in_job == len(own) < len(ready)
         )
         if not changed and self._owners.keys() <= wanted.keys():
@@ -372,8 +381,13 @@ class PartitionOwnership:
             generation, state = self._store.next_generation(), self._members.merged_state()
             for worker in changed:
                 given = self._build_assignment(
-                    generation, wanted[worker], state, is_fresh=worker not in before
+                    generation,
+                    wanted[worker],
+                    state,
+                    is_fresh=worker not in before and not regrouped,
                 )
+                if worker in rotation:
+                    given = replace(given, member=rotation.index(worker), members=len(rotation))
                 kept[worker] = _Owner(live[worker], given)
         self._owners = kept
         return changed

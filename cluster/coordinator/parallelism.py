@@ -55,8 +55,9 @@ class Parallelism:
             self._samples.append(batches * self._drift_s / elapsed_s if elapsed_s else inf)
             self._density = min(max(self._density, min(self._samples)), max(self._samples))
 
-    def worker_limit(self, workers: int) -> WorkerLimit:
+    def worker_limit(self, workers: int, *, takes_turns: bool = False) -> WorkerLimit:
         """Return how many of the job's workers should own partitions now."""
+        del takes_turns
         limits = [WorkerLimit(workers)]
         if self._train.active_workers == "all":
             return limits[0]

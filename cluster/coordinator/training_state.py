@@ -49,7 +49,7 @@ class TrainingState:
             or not (owned or job.ownership.is_source_empty)
         ):
             return False
-        for worker in set(owned.values()):
+        for worker in {*owned.values(), *job.ownership.taking_turns()}:
             heartbeat = job.members.last_heartbeat(worker)
             given = job.ownership.assignment_for(worker, live.get(worker, ""))
             if (

@@ -9,6 +9,7 @@ OPEN: Final = "Open"
 FENCE: Final = "Fence"
 POSITIONS: Final = "Positions"
 ALIGN: Final = "Align"
+MEET: Final = "Meet"
 READ: Final = "Read"
 BASE: Final = "Base"
 

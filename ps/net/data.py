@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import PulledWeights, Push, PushReceipt
+    from trilith.ps.messages import Arrival, PulledWeights, Push, PushReceipt, Rotation
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
 
@@ -46,6 +46,10 @@ class ShardData(Protocol):
 
     def positions(self) -> Positions:
         """Return the first unapplied offset of each partition."""
+        ...
+
+    def meet(self, arrival: Arrival, wait_s: float) -> Rotation | None:
+        """Ask to take turns with other workers. Return None if some have not asked within `wait_s`."""
         ...
 
     def align(self, report: Report, wait_s: float) -> Window | None:

@@ -10,7 +10,17 @@ from dataclasses import astuple
 from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 
 from trilith.base.errors import CorruptMessageError, ShapeError
-from trilith.ps.messages import Origin, PulledWeights, Push, PushReceipt, RowGradients, StateUpdate
+from trilith.ps.messages import (
+    Arrival,
+    Origin,
+    PulledWeights,
+    Push,
+    PushReceipt,
+    Rotation,
+    RowGradients,
+    StateUpdate,
+    Turn,
+)
 from trilith.ps.net.grpc_errors import deserialize_error, serialize_error
 from trilith.ps.net.selection import Selection
 from trilith.ps.net.wire import Message, MessageKind, encode_message, pack_message
@@ -32,6 +42,7 @@ _MOST_FIELDS = 1 << 16
 _MOST_TICK = 1 << 62
 # A report has one tick for each power of two of its examples.
 _MAX_TICKS = 32
+_LONGEST_TURN_WAIT_MS = 1_000
 
 
 class TargetShard(NamedTuple):
@@ -118,6 +129,7 @@ def encode_push_request(push: Push) -> Packed:
         push.generation,
     ]
     numbers += (origin.versions[0], origin.fields, origin.weight) if origin else (0, 0, 0.0)
+    numbers += push.turn or (0, 0, 0)
     for span in push.spans:
         numbers += span.begin, span.end
     groups = fids, grads, counts, projections, push.dense, state_fids, state
@@ -129,7 +141,8 @@ def encode_push_request(push: Push) -> Packed:
 def decode_push_request(message: ArrayMessage) -> Push:
     """Decode a push. The shard checks the shapes of its arrays."""
     _expect_kind(message, MessageKind.PUSH)
-    event_ts_us, has_ingest, ingest_us, generation, version, fields, weight, *ends = message.numbers
+    event_ts_us, has_ingest, ingest_us, generation, version, fields, weight = message.numbers[:7]
+    after, token, wait_ms, *ends = message.numbers[7:]
     fids, grads, counts, projections, dense, state_fids, state = message.groups
     if generation < 0 or version < 0 or not (0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1):
         raise CorruptMessageError("a push has an invalid fencing token or origin")
@@ -149,19 +162,21 @@ def decode_push_request(message: ArrayMessage) -> Push:
         updates[table] = StateUpdate(ids, state[table])
     origin = Origin((version,), weight, fields) if fields else None
     ingest_us = ingest_us if has_ingest else None
-    return Push(spans, event_ts_us, ingest_us, generation, rows, dense, origin, updates)
+    turn = Turn(after, token, min(wait_ms, _LONGEST_TURN_WAIT_MS)) if wait_ms > 0 else None
+    return Push(spans, event_ts_us, ingest_us, generation, rows, dense, origin, updates, turn)
 
 
 def encode_push_response(receipt: PushReceipt) -> Packed:
     return pack_message(
-        MessageKind.RECEIPT, (receipt.applied, receipt.rows_created, receipt.rows_rejected)
+        MessageKind.RECEIPT,
+        (receipt.applied, receipt.rows_created, receipt.rows_rejected, receipt.is_early),
     )
 
 
 def decode_push_response(message: ArrayMessage) -> PushReceipt:
     _expect_kind(message, MessageKind.RECEIPT)
-    applied, created, rejected = message.numbers
-    return PushReceipt(bool(applied), created, rejected)
+    applied, created, rejected, is_early = message.numbers
+    return PushReceipt(bool(applied), created, rejected, bool(is_early))
 
 
 def pack_error_response(error: PsError) -> Packed:
@@ -271,6 +286,32 @@ def decode_align_response(data: bytes) -> Window | None:
             fields.read_bool(),
             fields.read_bool(),
         )
+
+
+def encode_meet_request(requested: TargetShard, arrival: Arrival, wait_ms: int) -> bytes:
+    counted = sorted(arrival.counted.items())
+    return encode_message(MessageKind.MEET, [*requested, *arrival[:-1], counted, wait_ms])
+
+
+def decode_meet_request(data: bytes) -> tuple[TargetShard, Arrival, int]:
+    with Message(data, MessageKind.MEET).header_reader(10) as head:
+        requested = _target_shard(head)
+        numbers = head.read_int(), head.read_int(), head.read_int(least=1), head.read_int()
+        arrival = Arrival(*numbers, head.read_optional_int(), head.read_ints_by_name("counted"))
+        return requested, arrival, head.read_int()
+
+
+def encode_meet_response(rotation: Rotation | None) -> bytes:
+    fields = rotation and [*rotation[:-1], sorted(rotation.counted.items())]
+    return encode_message(MessageKind.ROTATION, [fields])
+
+
+def decode_meet_response(data: bytes) -> Rotation | None:
+    with _decode_response(data, MessageKind.ROTATION).header_reader(1) as head:
+        if (fields := head.read_optional_nested("rotation")) is None:
+            return None
+        numbers = fields.read_int(), fields.read_int(), fields.read_int(least=1)
+        return Rotation(*numbers, fields.read_bool(), fields.read_ints_by_name("counted"))
 
 
 def encode_read_request(

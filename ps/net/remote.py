@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import PulledWeights, Push, PushReceipt
+    from trilith.ps.messages import Arrival, PulledWeights, Push, PushReceipt, Rotation
     from trilith.ps.net.pushes import PendingRequest
     from trilith.ps.net.selection import Selection
     from trilith.ps.net.wire import ArrayMessage, Packed
@@ -91,6 +91,7 @@ class RemoteShard(ShardHandle):
         self._fence: Any = unary(connection.grpc_method_path(connection.FENCE))
         self._positions: Any = unary(connection.grpc_method_path(connection.POSITIONS))
         self._align: Any = unary(connection.grpc_method_path(connection.ALIGN))
+        self._meet: Any = unary(connection.grpc_method_path(connection.MEET))
         self._read: Any = streamed(connection.grpc_method_path(connection.READ))
         self._base: Any = streamed(connection.grpc_method_path(connection.BASE))
         self._lock = threading.Lock()
@@ -164,6 +165,10 @@ class RemoteShard(ShardHandle):
     def positions(self) -> Positions:
         request = messages.encode_positions_request(self._target_shard)
         return messages.decode_positions_response(self._call_unary(self._positions, request))
+
+    def meet(self, arrival: Arrival, wait_s: float) -> Rotation | None:
+        request = messages.encode_meet_request(self._target_shard, arrival, int(wait_s * 1_000))
+        return messages.decode_meet_response(self._call_unary(self._meet, request))
 
     def align(self, report: Report, wait_s: float) -> Window | None:
         request = messages.encode_align_request(self._target_shard, report, int(wait_s * 1_000))

@@ -55,6 +55,7 @@ class DataService:
                 connection.FENCE: unary("fence", self.fence),
                 connection.POSITIONS: unary("positions", self.positions),
                 connection.ALIGN: unary("align", self.align),
+                connection.MEET: unary("align", self.meet),
                 connection.READ: streamed(self.read),
                 connection.BASE: streamed(self.base),
             },
@@ -159,6 +160,12 @@ class DataService:
         self._check_target_shard(requested, "align")
         wait_s = min(wait_ms / 1_000, _LONGEST_WAIT_S)
         return messages.encode_align_response(self._data.align(report, wait_s))
+
+    def meet(self, request: bytes) -> bytes:
+        requested, arrival, wait_ms = messages.decode_meet_request(request)
+        self._check_target_shard(requested, "align")
+        wait_s = min(wait_ms / 1_000, _LONGEST_WAIT_S)
+        return messages.encode_meet_response(self._data.meet(arrival, wait_s))
 
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         """Stream the model updates after the requested version, waiting up to a timeout for the first."""

@@ -61,6 +61,7 @@ class MessageKind(IntEnum):
     BASE_SELECTED = 8
     ALIGN = 9
     OPEN = 10
+    MEET = 11
     PULLED = 17
     RECEIPT = 18
     FENCED = 19
@@ -68,6 +69,7 @@ class MessageKind(IntEnum):
     BLOCK = 21
     WINDOW = 22
     OPENED = 23
+    ROTATION = 24
     REJECTION = 32
 
 
@@ -91,10 +93,10 @@ _PROJECTIONS, _ROWS = ("projections of table", _F32, 1), ("rows of table", _F32,
 _FORMS: dict[int, _MessageFormat] = {
     MessageKind.PULL: _MessageFormat("q", "", (_FIDS,)),
     MessageKind.PUSH: _MessageFormat(
-        "6qd", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
+        "6qd3q", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
     ),
     MessageKind.PULLED: _MessageFormat("q", "", (_ROWS, _DENSE)),
-    MessageKind.RECEIPT: _MessageFormat("3q"),
+    MessageKind.RECEIPT: _MessageFormat("4q"),
     MessageKind.REJECTION: _MessageFormat(""),
 }
 

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, TypeVar
 from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
 from trilith.ps.block.pieces import make_closing_block, make_opening_block, make_rows_block
-from trilith.ps.messages import WITH_STATE
+from trilith.ps.messages import WITH_STATE, PushReceipt
 from trilith.ps.server.alignment import SharedAligner
 from trilith.ps.server.fair_lock import TwoStageLock
+from trilith.ps.server.turns import Meeting, TurnOrder
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard.example_push import OutputStages
 from trilith.ps.shard.headers import check_weights_finite
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import ExamplePush, PulledWeights, Push, PushReceipt
+    from trilith.ps.messages import ExamplePush, PulledWeights, Push
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.shard.shard import Shard
     from trilith.ps.shard.weights import ShardWeights
@@ -109,6 +110,7 @@ class ConcurrentShard:
         self._seal_lock = threading.Lock()
         self._is_leading = False
         self._aligner = SharedAligner()
+        self._turns, self.meeting = TurnOrder(), Meeting()
         # A shard that has led may hold updates since its last block that no other copy has.
         self._has_led = False
         # The highest epoch number that the current coordinator has used. The shard's own can be higher.
@@ -162,6 +164,13 @@ class ConcurrentShard:
 
     def push(self, push: Push) -> PushReceipt:
         """Apply a worker's gradients. Raises NotLeadingError if this process is not the shard's leader."""
+        if push.turn is None:
+            return self._apply_push(push)
+        return self._turns.apply_in_turn(
+            push.turn, lambda: self._apply_push(push) if push.spans else PushReceipt(applied=False)
+        )
+
+    def _apply_push(self, push: Push) -> PushReceipt:
         with self._lock:
             self._require_leader("a push")
             return self._shard.push(push)
@@ -349,6 +358,7 @@ class ConcurrentShard:
                 self.uncommitted.fill_gap(after)
                 self._initial_cursors.add(after)
                 self._aligner = SharedAligner()
+                self._turns, self.meeting = TurnOrder(), Meeting()
                 self._is_leading = self._has_led = True
 
     def step_down(self) -> None:
@@ -391,6 +401,7 @@ class ConcurrentShard:
                 epoch = max(epoch, shard.cursor.epoch)
                 shard.promote(generation, epoch=epoch, follows=self.uncommitted.newest_cursor)
                 self._aligner = SharedAligner()
+                self._turns, self.meeting = TurnOrder(), Meeting()
                 self._is_leading = self._has_led = True
 
     def replace_positions(

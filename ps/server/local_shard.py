@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import ExamplePush, PulledWeights, Push, PushReceipt
+    from trilith.ps.messages import Arrival, ExamplePush, PulledWeights, Push, PushReceipt, Rotation
     from trilith.ps.net.data import Call
     from trilith.ps.net.selection import Selection
     from trilith.ps.server.shard_server import ShardServer
@@ -59,6 +59,9 @@ class LocalShard(ShardHandle):
 
     def positions(self) -> Positions:
         return self._require_leader("positions").positions()
+
+    def meet(self, arrival: Arrival, wait_s: float) -> Rotation | None:
+        return self._require_leader("align").meet(arrival, wait_s)
 
     def align(self, report: Report, wait_s: float) -> Window | None:
         return self._require_leader("align").align(report, wait_s)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import ExamplePush, PulledWeights, Push, PushReceipt
+    from trilith.ps.messages import Arrival, ExamplePush, PulledWeights, Push, PushReceipt, Rotation
     from trilith.ps.net.data import Call
     from trilith.ps.server.concurrent_shard import ConcurrentShard
     from trilith.ps.shard.alignment import Report, Window
@@ -75,6 +75,9 @@ class ShardAccess:
 
     def positions(self) -> Positions:
         return self._get_shard("its positions").positions()
+
+    def meet(self, arrival: Arrival, wait_s: float) -> Rotation | None:
+        return self._get_shard("a rotation").meeting.arrive(arrival, wait_s)
 
     def align(self, report: Report, wait_s: float) -> Window | None:
         return self._get_shard("an event-time window").align(report, wait_s, self._clock)

@@ -175,7 +175,7 @@ class Aligner:
         if window.has_barrier or size is None:
             return window
         working = sum(reader.state == "working" for reader in self._readers.values())
-        share = max(int(_in_flight_budget(size, records, working)) // max(working, 1), 1)
+        share = batch_size_share(size, records, working)
         return replace(window, batch_size=share if share < size else None)
 
     def _register_worker(
@@ -295,6 +295,12 @@ class Aligner:
             for reader in self._readers.values()
             if not reader.is_skipped
         )
+
+
+def batch_size_share(batch_size: int, records: int, workers: int) -> int:
+    """Return the batch size of each of several workers, if a model has trained on this many records."""
+    share = int(_in_flight_budget(batch_size, records, workers)) // max(workers, 1)
+    return min(max(share, 1), batch_size)
 
 
 def _in_flight_budget(batch_size: int, records: int, workers: int) -> float:

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.messages import ExamplePush, PulledWeights, Push, PushReceipt
+    from trilith.ps.messages import Arrival, ExamplePush, PulledWeights, Push, PushReceipt, Rotation
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
@@ -111,6 +111,10 @@ class BundlingShard(Protocol):
 @runtime_checkable
 class AligningShard(Protocol):
     """A shard server that keeps the workers in step with each other in event time."""
+
+    def meet(self, arrival: Arrival, wait_s: float) -> Rotation | None:
+        """Ask to take turns with other workers. Return None if some have not asked within `wait_s`."""
+        ...
 
     def align(self, report: Report, wait_s: float) -> Window | None:
         """Report a worker's progress, and return its next event-time window, or None on timeout."""

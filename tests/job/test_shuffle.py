@@ -16,6 +16,8 @@ import trilith
 from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.ownership import Partitions
+from trilith.cluster.coordinator.parallelism import Parallelism
+from trilith.cluster.coordinator.sharing import Sharing
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources import shuffled
 from trilith.ingest.sources.parts import FilePart, resume_source
@@ -181,8 +183,14 @@ def test_files_of_one_class_each_are_interleaved_by_one_worker(tmp_path, monkeyp
     assert first + read(plan_of(tmp_path, at=at), at)[0] == read(plan)[0]
     partitions = Partitions(plan.source, (notes := []).append)
     assert partitions.names(()) == partitions.names(())
-    assert partitions.needs_one_worker
+    assert takes_turns(plan)
     assert ["source.shuffle: false" in note for note in notes] == [True]
+
+
+def takes_turns(plan):
+    sharing = Sharing(plan.source, plan.train, plan.examples.event_time)
+    limits = Parallelism(replace(plan.train, active_workers="all"), None)
+    return sharing.choose(plan.source.partitions(), limits, 2)[1]
 
 
 def test_worker_with_its_own_source_reads_the_partition_that_it_was_assigned(tmp_path):
@@ -203,7 +211,7 @@ def test_files_that_are_alike_keep_their_workers(tmp_path):
     partitions = Partitions((plan := plan_of(tmp_path)).source, print)
     assert len(partitions.names(())) == 3
     assert is_shuffled(plan)
-    assert not partitions.needs_one_worker
+    assert not takes_turns(plan)
 
 
 def test_appended_records_and_new_files_are_trained_on_once_in_each_pass(tmp_path):

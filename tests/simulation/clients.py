@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.simulation.network import Call
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Push, PushReceipt
+    from trilith.ps.messages import Arrival, Push, PushReceipt, Rotation
     from trilith.ps.net.data import Call as DataCall
     from trilith.ps.server.shard_server import ShardServer
     from trilith.ps.shard.alignment import Report, Window
@@ -84,6 +84,9 @@ class ShardClient:
 
     def fence(self, owners: Mapping[str, int]) -> None:
         self._send("fence", lambda server: server.fence(owners)).result()
+
+    def meet(self, arrival: Arrival, wait_s: float) -> Rotation | None:
+        return self._send("align", lambda server: server.meet(arrival, wait_s), wait_s).result()
 
     def align(self, report: Report, wait_s: float) -> Window | None:
         return self._send("align", lambda server: server.align(report, wait_s), wait_s).result()

@@ -241,7 +241,7 @@ class Cluster:
             coordinator.job.ownership._parallelism.worker_limit = self._active_limit
         return coordinator
 
-    def _active_limit(self, workers: int) -> WorkerLimit:
+    def _active_limit(self, workers: int, **_: object) -> WorkerLimit:
         limits = self.setup.active_limits
         step = min(int(self.scheduler.monotonic_s() / 2), len(limits) - 1)
         return WorkerLimit(min(workers, limits[step]), "simulated")

@@ -12,6 +12,7 @@ import numpy as np
 from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import COUNTER
 from trilith.model.assembly.assemble import select_rows
+from trilith.ps.stream import max_positions
 from trilith.worker.accounting.state import PassProgress, WorkerState
 from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.counters import TrainingCounters
@@ -154,6 +155,14 @@ class Ledger:
         self.quarantine.restore(
             replace(state.quarantine, records=0, dropped_batches=0, dropped_positions=0, reasons={})
         )
+
+    def mark_counted(self, positions: Positions) -> None:
+        """Ignore later replays of the records before these offsets, which other workers have counted."""
+        self.positions, was = max_positions([self.positions, positions]), self.quarantine.state
+        counted, dropped = (
+            max_positions([own, positions]) for own in (was.counted_upto, was.dropped_upto)
+        )
+        self.quarantine.restore(replace(was, counted_upto=counted, dropped_upto=dropped))
 
     def reset_unusable_counts(self) -> None:
         """Judge the records that follow without those that came before."""

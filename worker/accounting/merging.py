@@ -6,6 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.metrics import sum_records
+from trilith.ps.stream import max_positions
 from trilith.worker.accounting.quarantine import QuarantineState, limit_reasons
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.counters import TrainingCounters
@@ -14,7 +15,7 @@ from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.spec import MetricsSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
 
 def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
@@ -29,7 +30,7 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
     return WorkerState(
         metrics=_merge_metrics([state.metrics for state in states]),
         quarantine=_merge_quarantines([state.quarantine for state in states]),
-        positions=_max_positions(state.positions for state in states),
+        positions=max_positions(state.positions for state in states),
         event_ts_us=max(state.event_ts_us for state in states),
         examples=sum(state.examples for state in states),
         counters=sum_records(TrainingCounters, (state.counters for state in states)),
@@ -59,15 +60,6 @@ def _merge_quarantines(states: Sequence[QuarantineState]) -> QuarantineState:
         dropped_batches=sum(state.dropped_batches for state in states),
         dropped_positions=sum(state.dropped_positions for state in states),
         reasons=limit_reasons(reasons),
-        counted_upto=_max_positions(state.counted_upto for state in states),
-        dropped_upto=_max_positions(state.dropped_upto for state in states),
+        counted_upto=max_positions(state.counted_upto for state in states),
+        dropped_upto=max_positions(state.dropped_upto for state in states),
     )
-
-
-def _max_positions(states: Iterable[Mapping[str, int]]) -> dict[str, int]:
-    furthest: dict[str, int] = {}
-    for positions in states:
-        for partition, position in positions.items():
-            if position > furthest.get(partition, -1):
-                furthest[partition] = position
-    return dict(sorted(furthest.items()))

@@ -153,7 +153,8 @@ class ExampleLearner(SynchronousLearner):
         self, examples: ExamplePush, _: Ready, __: PulledWeights, /
     ) -> tuple[F32 | None, Push | None]:
         """Return the predictions, or None for a repeated batch, and any push that remains to be sent."""
-        return cast("ExampleShard", self._client.shards[0]).train_examples(examples), None
+        with self._client.in_stream_order(examples.spans):
+            return cast("ExampleShard", self._client.shards[0]).train_examples(examples), None
 
     def _output_stage_updates(
         self,
@@ -322,6 +323,7 @@ def create_example_learner(
         is_simple = compensation is None and not any(
             field.uses_attention for field in layout.fields
         )
+        is_simple &= client.workers == 1
         learner = JointLearner if is_simple and can_train_jointly(client, specs) else CopyLearner
         return learner(specs, layout, client, generation, stages, model, compensation)
     # In the shard, only the gradients of layers can be stale.

@@ -43,6 +43,7 @@ class Assignment:
         AUC.
     partitions_in_job: The total number of partitions across all workers.
     retired: The offsets of deleted input files, of which the shards hold only the sums (docs/design/checkpoints.md#retention).
+    member, members: This worker's number among those that take turns at the same partitions, and their count.
     """
 
     generation: int
@@ -52,6 +53,8 @@ class Assignment:
     continues: bool = False
     partitions_in_job: int = 0
     retired: Positions = field(default_factory=dict)
+    member: int = 0
+    members: int = 1
 
     @property
     def is_idle(self) -> bool:

@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 import pyarrow as pa
@@ -71,6 +71,14 @@ _PREVIEWED_PARTITIONS = 4
 LOST = "could not be read again, after a restart or a shard's failure"
 
 
+class Turns(Protocol):
+    """A worker's share of a stream that `workers` workers read and cut into the same batches."""
+
+    workers: int
+
+    def select(self, stream: Iterator[MicroBatch]) -> Iterator[MicroBatch]: ...
+
+
 @dataclass(frozen=True, slots=True)
 class StreamRequest:
     """The part of a stream that a worker opens for training.
@@ -82,6 +90,7 @@ class StreamRequest:
     is_over: Returns whether to end a live stream.
     windows: Aligns the stream with the streams of other workers, if there are any.
     until: The offsets at which to end, by the partitions' names in each pass.
+    turns: Set if other workers read the same partitions.
     """
 
     partitions: Sequence[str]
@@ -92,6 +101,7 @@ class StreamRequest:
     windows: Windows | None = None
     until: Positions | None = None
     deletions: Deletions = NO_DELETIONS
+    turns: Turns | None = None
 
 
 class StreamReader:

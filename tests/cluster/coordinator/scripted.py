@@ -25,6 +25,7 @@ from trilith.cluster.coordinator.leaders import LeaderRegistry, ShardLeader
 from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
+from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.coordinator.store import NoStore
 from trilith.job.schema.train_section import TrainSection
 from trilith.ps.block.block import Cursor
@@ -116,6 +117,7 @@ class Job:
             clock,
             self.compatibility.allows_worker,
             Parallelism(self.plan.train, None),
+            Sharing(self.source, self.plan.train, None),
         )
         for shard in range(shards):
             self.lead(shard)

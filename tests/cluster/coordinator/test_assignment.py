@@ -118,11 +118,31 @@ def test_only_a_new_worker_with_all_partitions_inherits_the_metrics():
 
 
 def test_new_partition_reassigns_its_owner_and_a_formerly_sole_reader():
-    job = Job(ManualClock(), workers=2, names="p")
-    assert (review(job), job.ownership.active) == ([0, 1], (1, "the stream has 1 partition(s)"))
+    job = Job(ManualClock(), workers=2, names="p", is_live=True)
+    reason = "the stream has 1 partition(s); add partitions to the live stream"
+    assert (review(job), job.ownership.active) == ([0, 1], (1, reason))
     for name, changed in (("q", [0, 1]), ("r", [0]), ("s", [1])):
         job.source.names.append(name)
         assert (review(job, 10.0), review(job), job.ownership.active) == (changed, [], (2, ""))
+
+
+def test_workers_that_take_turns_are_reassigned_together():
+    job = Job(ManualClock(), workers=3, names="p")
+
+    def shares():
+        given = [job.ownership.assignment_for(*worker) for worker in job.processes.items()]
+        assert len({own.generation for own in given}) == 1
+        assert not any(own.continues for own in given)
+        return [("".join(own.partitions), own.member, own.members) for own in given]
+
+    assert (review(job), review(job), job.ownership.active) == ([0, 1, 2], [], (3, ""))
+    assert shares() == [("p", 0, 3), ("p", 1, 3), ("p", 2, 3)]
+    job.processes[1] = "second"
+    assert (review(job), shares()) == ([0, 1, 2], [("p", 0, 3), ("p", 1, 3), ("p", 2, 3)])
+    del job.processes[0]
+    assert (review(job), shares()) == ([1, 2], [("p", 0, 2), ("p", 1, 2)])
+    del job.processes[2]
+    assert (review(job), shares()) == ([1], [("p", 0, 1)])
 
 
 def test_dead_worker_loses_its_assignment_even_without_a_replacement():

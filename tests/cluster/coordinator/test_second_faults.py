@@ -276,10 +276,7 @@ def test_old_shards_wait_a_minute_for_a_replica_that_does_not_switch(started):
 def test_a_hanging_worker_keeps_its_partitions_for_ten_seconds(started):
     world = started(workers=2)
     ownership = world.coordinator.job.ownership
-    assert (ownership.active.workers, ownership.active.reason) == (
-        1,
-        "the stream has 1 partition(s)",
-    )
+    assert ownership.taking_turns() == [0, 1]
     owner = ownership.partition_owners()["p"]
     world.suspend(world.cluster.worker_instances[owner])
     for seconds, now in ((8.5, owner), (3.5, 1 - owner)):

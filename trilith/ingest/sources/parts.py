@@ -35,7 +35,7 @@ class RecordOrder:
     """A random order of a file's records (ingest.sources.shuffled).
 
     run: The number of consecutive records that stay together. slate: The column whose equal values do.
-    mixes_files: Whether the source's files differ so much that one worker must interleave them.
+    mixes_files: Whether the source's files differ so much that they must be interleaved.
     """
 
     seed: int

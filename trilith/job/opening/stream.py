@@ -33,6 +33,7 @@ from trilith.job.recipe.training_mode import batch_size_schedule
 from trilith.model.assembly.assemble import concat_batches
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.pipeline import Pipeline
+from trilith.ps.shard.alignment import batch_size_share
 from trilith.ps.stream import min_positions
 from trilith.worker.stream.batching import OffsetSizes, batches_per_read
 from trilith.worker.stream.preparation import prepare_batches
@@ -127,6 +128,7 @@ def iter_passes(
             windows=request.windows,
             stage=stage,
             until=request.until,
+            merges_batches=request.turns is None,
             pass_number=plan.train.passes if is_held_out and not number else number,
         )
         place = _records_in_pass(at, number)
@@ -137,6 +139,8 @@ def iter_passes(
             stop=_record_limit(plan, len(existing), partitions, place),
             only_uneven=request.only_uneven,
         )
+        if request.turns is not None:
+            stream = request.turns.select(stream)
         yield number, _drop_unwanted(stream, plan, request, number)
 
 
@@ -160,6 +164,8 @@ def _records_in_pass(at: Positions, number: int) -> int:
 def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
     """Return a worker's batch size by position. The size grows with the records of all workers."""
     size_at, windows = batch_size_schedule(plan.train, len(request.states)), request.windows
+    if (turns := request.turns) is not None and plan.train.active_workers == "all":
+        return lambda place: batch_size_share(size_at(place), place, turns.workers)
     if windows is None and not _may_have_count_weights(plan):
         return size_at
     first = _records_in_pass(min_positions(request.states), number)
@@ -179,6 +185,7 @@ def _make_stream_reader(
     *,
     stage: Stage | None = None,
     keeps_slates: bool = True,
+    merges_batches: bool = True,
     **options: Any,
 ) -> StreamReader:
     train, explode, features = plan.train, plan.examples.explode, plan.examples.features
@@ -202,7 +209,9 @@ def _make_stream_reader(
         batch_size=batch_size,
         max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
         sizes=sizes,
-        at_once=batches_per_read(batch_size) if _can_merge_batches(plan, stage) else 1,
+        at_once=batches_per_read(batch_size)
+        if merges_batches and _can_merge_batches(plan, stage)
+        else 1,
         is_over=is_over,
         on_broken=None if unread is None else unread.record,
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,

@@ -148,7 +148,8 @@ class ClusterSection:
     )
     staleness: int = key(
         "Maximum number of batches whose gradients may be in flight while a worker pulls the weights "
-        "for its next batch. Per-example updates use 0, so setting a higher value selects batch updates.",
+        "for its next batch. Per-example updates use 0, so setting a higher value selects batch updates. "
+        "Workers that take turns also use 0.",
         0,
         ge=0,
         le=64,

@@ -1,0 +1,95 @@
+"""Decide whether workers divide a stream's partitions, or take turns at all of them (docs/design/parallel-training.md#turns)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from statistics import median_high, median_low
+from typing import TYPE_CHECKING
+
+from trilith.cluster.coordinator.parallelism import WorkerLimit
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.parts import FilePart
+from trilith.ingest.sources.staged import source_for_partitions
+from trilith.ingest.stream.event_times import parsable_event_times
+from trilith.ingest.stream.events import as_live_source, close_stream
+from trilith.model.assembly.event_time import EventTimeSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.cluster.coordinator.parallelism import Parallelism
+    from trilith.ingest.stream.events import Source
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.model.assembly.event_time import OffsetClock
+
+_SAMPLED_PARTITIONS = 5
+
+
+class Sharing:
+    """Chooses the way to share a stream that keeps the most workers busy."""
+
+    def __init__(
+        self, source: Source, train: TrainSection, event_time: EventTimeSpec | OffsetClock | None
+    ) -> None:
+        self._source, self._train, self._event_time = source, train, event_time
+        self._periods: dict[str, tuple[int, int] | None] = {}
+
+    def choose(
+        self, names: Sequence[str], parallelism: Parallelism, workers: int
+    ) -> tuple[WorkerLimit, bool]:
+        """Return how many workers should read these partitions, and whether they take turns."""
+        limit = parallelism.worker_limit(workers)
+        if workers == 1 or not names:
+            return (limit if names else WorkerLimit(0, "the stream has no partitions yet")), False
+        source, _ = source_for_partitions(self._source, names)
+        is_live = as_live_source(source) is not None
+        parallel = len(names) if is_live or self._are_parallel(source, names) else 1
+        if parallel > limit.workers or parallel >= workers:
+            return limit, False
+        if obstacle := "add partitions to the live stream" if is_live else self._obstacle():
+            found = "" if parallel == len(names) else ", which must be read together"
+            reason = f"the stream has {len(names)} partition(s){found}; {obstacle}"
+            return WorkerLimit(parallel, reason), False
+        in_turns = parallelism.worker_limit(workers, takes_turns=True)
+        return in_turns._replace(
+            workers=max(in_turns.workers, parallel)
+        ), in_turns.workers > parallel
+
+    def _obstacle(self) -> str | None:
+        """Return why the workers cannot take turns, and what to change, or None if they can."""
+        train, advice = self._train, "needs one file per worker, so split the log by user"
+        if train.delay is not None:  # an example waits for its label in the worker that read it
+            return f"a label delay {advice}"
+        if train.unique is not None:  # a duplicate often follows in the next batch
+            return f"dropping duplicate events {advice}"
+        if train.early_stopping and train.passes > 1:
+            return f"early stopping {advice}, or set train.early_stopping: false"
+        return None
+
+    def _are_parallel(self, source: Source, names: Sequence[str]) -> bool:
+        """Return whether most partitions begin together, so that separate workers can read them at once."""
+        if not isinstance(self._event_time, EventTimeSpec):
+            orders = (FilePart.from_name(name).order for name in names)
+            return not any(order and order.mixes_files for order in orders)
+        if len(names) == 1 or self._train.max_drift_s is not None:
+            return True
+        last = _SAMPLED_PARTITIONS - 1
+        sample = sorted({names[(len(names) - 1) * at // last] for at in range(last + 1)})
+        for name in sample:
+            if name not in self._periods:
+                self._periods[name] = _first_period(source, name, self._event_time)
+        if not (periods := [period for name in sample if (period := self._periods[name])]):
+            return True
+        begins, ends = zip(*periods, strict=True)
+        together = [b < median_low(ends) and e > median_high(begins) for b, e in periods]
+        return 2 * sum(together) > len(periods)
+
+
+def _first_period(source: Source, name: str, spec: EventTimeSpec) -> tuple[int, int] | None:
+    """Return the range [begin, end) of the event times in a partition's first chunk, if it has any."""
+    with suppress(SourceError):  # the worker that reads the partition reports it
+        chunk = next(chunks := source.read(name, 0), None)
+        close_stream(chunks)
+        if chunk is not None and (times := parsable_event_times(chunk, spec, chunk.span.end)):
+            return min(times), max(*times, min(times) + 1)
+    return None

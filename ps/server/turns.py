@@ -1,0 +1,85 @@
+"""The shard's side of workers that take turns at one stream (docs/design/parallel-training.md#turns).
+
+None of this state is saved. Offsets alone ensure that a record is applied once, and the workers meet again after a failover.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from typing import TYPE_CHECKING
+
+from trilith.ps.messages import PushReceipt, Rotation
+from trilith.ps.stream import max_positions
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.ps.messages import Arrival, Turn
+
+# More than one token is kept, so that a late push of an earlier rotation does not block the current one.
+_RECENT_TOKENS = 64
+
+
+class TurnOrder:
+    """Applies pushes in the order of their turns. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._tokens: deque[int] = deque(maxlen=_RECENT_TOKENS)
+        self._changed = threading.Condition()
+
+    def apply_in_turn(self, turn: Turn, apply: Callable[[], PushReceipt]) -> PushReceipt:
+        """Call `apply` once the previous turn has ended, or return an early receipt after the turn's wait."""
+        with self._changed:
+            if not self._changed.wait_for(
+                lambda: not turn.after or turn.after in self._tokens, turn.wait_ms / 1_000
+            ):
+                return PushReceipt(applied=False, is_early=True)
+        receipt = apply()
+        if turn.token != turn.after:
+            with self._changed:
+                self._tokens.appendleft(turn.token)
+                self._changed.notify_all()
+        return receipt
+
+
+class Meeting:
+    """Starts a rotation once every worker has either arrived since the last one, or finished. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._generation = -1
+        # Each worker's latest arrival, and those with which the latest rotation started.
+        self._latest: dict[int, Arrival] = {}
+        self._agreed: dict[int, Arrival] = {}
+
+    def arrive(self, arrival: Arrival, wait_s: float) -> Rotation | None:
+        """Return the worker's rotation, or None if it has not started. An arrival may be repeated."""
+        with self._changed:
+            if arrival.generation > self._generation:
+                self._generation, self._latest, self._agreed = arrival.generation, {}, {}
+            known = self._latest.get(arrival.member)
+            is_new = known is None or known.attempt < arrival.attempt
+            if is_new and arrival.generation == self._generation:
+                self._latest[arrival.member] = arrival
+                if len(self._latest) == arrival.members and all(
+                    own.start is None or own is not self._agreed.get(member)
+                    for member, own in self._latest.items()
+                ):
+                    self._agreed = dict(sorted(self._latest.items()))
+                    self._changed.notify_all()
+            return self._changed.wait_for(lambda: self._rotation_of(arrival), wait_s)
+
+    def _rotation_of(self, arrival: Arrival) -> Rotation | None:
+        present = [own for own in self._agreed.values() if own.start is not None]
+        if arrival not in present:
+            return None
+        return Rotation(
+            number=sum(own.attempt for own in self._agreed.values()),
+            rank=present.index(arrival),
+            workers=len(present),
+            is_over=any(
+                own.start != arrival.start or own is not self._latest[own.member] for own in present
+            ),
+            counted=max_positions(own.counted for own in self._agreed.values()),
+        )

@@ -1,0 +1,112 @@
+"""Take turns with other workers at the batches of one stream (docs/design/parallel-training.md#turns)."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from xxhash import xxh3_64_intdigest
+
+from trilith.ingest.stream.events import close_stream
+from trilith.ps.client import RoutingClient, collect_results, merge_receipts
+from trilith.ps.messages import Push, Turn
+from trilith.ps.shard.handle import CompletedCall, LendingShard
+from trilith.ps.state.event_order import RANK_BITS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.ps.messages import PushReceipt, Rotation
+    from trilith.ps.shard.handle import ShardHandle
+    from trilith.ps.stream import Spans
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+# How long a shard holds an early push. The worker then checks its instructions, and sends the push again.
+_LOCAL_WAIT_MS, _REMOTE_WAIT_MS = 20, 500
+_RANKS, _RECORDS_PER_RANK = (1 << RANK_BITS) - 1, 64
+
+
+def token_of(*values: object) -> int:
+    """Return a positive 63-bit hash of values, which is the same in every process."""
+    return xxh3_64_intdigest(ascii(values).encode()) >> 1 or 1
+
+
+class TurnTakingClient(RoutingClient):
+    """A client that selects this worker's batches, and pushes each after the batch before it in the stream.
+
+    The reader thread calls select(). Every selected record must then be pushed, in order.
+    on_wait: Called while a push is early, with whether some shard has applied it. It raises to give up.
+    """
+
+    def __init__(
+        self,
+        shards: Sequence[ShardHandle],
+        generation: int,
+        rotation: Rotation,
+        on_wait: Callable[[bool], None],
+    ) -> None:
+        super().__init__(shards)
+        self.workers, self._rank = rotation.workers, rotation.rank
+        self._seed, self._on_wait = (generation, rotation.number), on_wait
+        self._wait_ms = _LOCAL_WAIT_MS if isinstance(shards[0], LendingShard) else _REMOTE_WAIT_MS
+        # The batches that all workers have read, and the token of the last one.
+        self._batches = self._token = 0
+        # This worker's unfinished turns with their numbers of records, and the pushed records of the first.
+        self._turns: deque[tuple[Turn, int]] = deque()
+        self._pushed = 0
+
+    def select(self, stream: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
+        """Yield this worker's batches of the stream that all workers read."""
+        order = 0
+        try:
+            for batch in stream:
+                after, self._token = self._token, token_of(self._token or self._seed, batch.spans)
+                is_own = self._batches % self.workers == self._rank
+                self._batches += 1
+                # Simultaneous events in different batches need different sort keys (ps.state.event_order).
+                order = (order or batch.begin // _RECORDS_PER_RANK) % _RANKS + 1
+                if is_own:
+                    turn = Turn(after, self._token, self._wait_ms)
+                    self._turns.append((turn, batch.end - batch.begin))
+                    yield replace(batch, ranks=dict.fromkeys(batch.partitions, order))
+        finally:
+            close_stream(stream)
+
+    def begin_push(self, push: Push) -> CompletedCall[PushReceipt]:
+        """Wait until every shard has applied the push."""
+        with self._next_turn(push.spans) as turn:
+            return CompletedCall(self._send(push, turn))
+
+    @contextmanager
+    def in_stream_order(self, spans: Spans) -> Iterator[None]:
+        with self._next_turn(spans) as turn:
+            self._send(Push((), 0), turn._replace(token=turn.after))
+            yield
+            self._send(Push((), 0), turn)
+
+    def wait_for_others(self) -> None:
+        """Wait until the shards have applied every batch that was read, including those of other workers."""
+        self._send(Push((), 0), Turn(self._token, self._token, self._wait_ms))
+
+    @contextmanager
+    def _next_turn(self, spans: Spans) -> Iterator[Turn]:
+        """Yield the turn of the next push. If a batch was split, only its last part ends the turn."""
+        turn, records = self._turns[0]
+        pushed = self._pushed + sum(span.end - span.begin for span in spans)
+        yield turn if pushed == records else turn._replace(token=turn.after)
+        self._pushed = pushed % records
+        if not self._pushed:
+            self._turns.popleft()
+
+    def _send(self, push: Push, turn: Turn) -> PushReceipt:
+        left = [(shard, replace(part, turn=turn)) for shard, part in self._checked_parts(push)]
+        done: list[PushReceipt] = []
+        while True:
+            receipts = collect_results([shard.begin_push(part) for shard, part in left])
+            done += [receipt for receipt in receipts if not receipt.is_early]
+            left = [own for own, receipt in zip(left, receipts, strict=True) if receipt.is_early]
+            if not left:
+                return merge_receipts(done)
+            self._on_wait(bool(done))
