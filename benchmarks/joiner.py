@@ -157,7 +157,7 @@ def _in_memory(chunks: int) -> float:
     return events / spent_s
 
 
-def spilled_events_per_s(chunks: int, now_s: Callable[[], float] = time.perf_counter) -> float:
+def spilled_events_per_s(chunks: int) -> float:
     """Return the events a second of the whole process, with all columns on disk and every commit durable."""
     shown = [impressions(number) for number in range(chunks)]
     acted = [actions(number) for number in range(chunks)]
@@ -172,9 +172,9 @@ def spilled_events_per_s(chunks: int, now_s: Callable[[], float] = time.perf_cou
             memory_bytes=0,
         )
         with JoinerProcess(plan) as process:
-            began_s = now_s()
+            began_s = time.perf_counter()
             process.run(threading.Event())
-            spent_s = now_s() - began_s
+            spent_s = time.perf_counter() - began_s
         assert sink.examples == chunks * _ROWS  # noqa: S101
     return sum(batch.num_rows for batch in (*shown, *acted)) / spent_s
 

@@ -42,7 +42,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from benchmarks.harness import check_installed, notify
-from benchmarks.scaling import Row, ray_cluster
 from benchmarks.usage import Usage
 from tests.home import use_temporary_home
 from tests.ports import free_port
@@ -104,6 +103,22 @@ def take_peak_mb(role: str) -> float:
 
 
 @contextmanager
+def ray_cluster() -> Iterator[str]:
+    """Start one Ray node with enough logical CPUs for the job, and yield its address."""
+    from tests.ray_cluster import add_head  # isort: skip  # configures Ray, so it comes first
+    from ray.cluster_utils import Cluster
+
+    # Ray would start an idle process for each logical CPU, which would distort memory and startup time.
+    os.environ |= {"RAY_enable_worker_prestart": "0", "RAY_prestart_worker_first_driver": "0"}
+    cluster = Cluster()
+    try:
+        add_head(cluster, num_cpus=10)
+        yield cluster.address
+    finally:
+        cluster.shutdown()
+
+
+@contextmanager
 def repeating(call: Callable[[], object], pause_s: float) -> Iterator[None]:
     """Call a function repeatedly in another thread. Its exception is raised at the end."""
     ended = threading.Event()
@@ -142,7 +157,7 @@ class ScaleRun:
         self._add_file("first.parquet", self._ids)
         Usage().run([*_TRILITH, "train", self._job_file(follow=False), "--no-report"], _STEP_S)
         # Replicas and store tasks need logical CPUs too.
-        cluster = self._stack.enter_context(ray_cluster([Row("scale", "ray", workers=6, shards=3)]))
+        cluster = self._stack.enter_context(ray_cluster())
         with self._step("start"):
             self._serve(cluster)
         client = self._stack.enter_context(PredictClient(from_admin(self._address), timeout_s=5.0))
@@ -247,7 +262,7 @@ class ScaleRun:
 
     @contextmanager
     def _step(self, name: str, then_expected: F32 | None = None) -> Iterator[None]:
-        usage, began_s = Usage(shared=False), time.monotonic()
+        usage, began_s = Usage(), time.monotonic()
         try:
             with repeating(usage.sample, _POLL_S), repeating(actors, _POLL_S):
                 yield

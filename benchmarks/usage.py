@@ -8,7 +8,6 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import numpy as np
 import psutil
 
 if TYPE_CHECKING:
@@ -16,25 +15,19 @@ if TYPE_CHECKING:
 
 # A process that exits takes at most this much unsampled time with it.
 _INTERVAL_S = 0.4
-# Reading proportional set sizes is slow, so it gets only this share of one core.
-_MEMORY_SHARE = 0.005
 
 
 class Usage:
     """The resources that all descendants, such as those of a Ray cluster, have used since this object was created.
 
-    peak_bytes: The largest sampled sum of proportional set sizes, which counts a shared page once.
-    shared: If False, count only private memory, which is cheap enough to read in every sample.
+    peak_bytes: The largest sampled sum of private memory.
     """
 
-    def __init__(self, *, shared: bool = True) -> None:
-        self._shared = shared
+    def __init__(self) -> None:
         self.peak_bytes = 0
         self._by_process: dict[psutil.Process, float] = {}
-        self._times_s: list[float] = []
-        self._totals_s: list[float] = []
-        self._memory_due_s = 0.0
         self.sample()
+        self._began_s = sum(self._by_process.values())
 
     def run(self, command: Sequence[str], timeout_s: float) -> str:
         """Run a command, and return its output. Raises RuntimeError if it fails or times out."""
@@ -55,30 +48,19 @@ class Usage:
             raise RuntimeError(f"{' '.join(command)} {end}:\n{output[-3_000:]}")
         return output
 
-    def cpu_s(self, begin_s: float = 0.0, end_s: float = np.inf) -> float:
-        """Return the CPU seconds between two Unix times."""
-        before, after = np.interp([begin_s, end_s], self._times_s, self._totals_s)
-        return float(after - before)
+    def cpu_s(self) -> float:
+        """Return the CPU seconds up to the latest sample."""
+        return sum(self._by_process.values()) - self._began_s
 
     def sample(self) -> None:
         """Take a sample. run() does so regularly."""
-        processes = psutil.Process().children(recursive=True)
-        for process in processes:
+        total = 0
+        for process in psutil.Process().children(recursive=True):
             with suppress(psutil.NoSuchProcess):
-                times = process.cpu_times()
+                times, memory = process.cpu_times(), process.memory_info()
                 self._by_process[process] = times.user + times.system
-        self._times_s.append(time.time())
-        self._totals_s.append(sum(self._by_process.values()))
-        if not self._shared or time.monotonic() >= self._memory_due_s:
-            began_s, total = time.thread_time(), 0
-            for process in processes:
-                with suppress(psutil.NoSuchProcess):
-                    if self._shared:
-                        total += process.memory_full_info().pss
-                    else:
-                        total += (info := process.memory_info()).rss - info.shared
-            self.peak_bytes = max(self.peak_bytes, total)
-            self._memory_due_s = time.monotonic() + (time.thread_time() - began_s) / _MEMORY_SHARE
+                total += memory.rss - memory.shared
+        self.peak_bytes = max(self.peak_bytes, total)
 
 
 def _kill_tree(root: psutil.Process) -> None:

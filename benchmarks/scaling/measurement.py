@@ -1,0 +1,92 @@
+"""Measure one job with various numbers of workers and shards."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from benchmarks.scaling.assignments import Progress, assign, scan_log
+from benchmarks.scaling.jobs import LogOptions, write_measured_log
+from benchmarks.scaling.processes import TIMEOUT_S, Run
+from benchmarks.scaling.projection import project, trained_batches, with_even_reading
+from benchmarks.scaling.replay import TraceError, replay
+from trilith.ingest.stream.events import as_live_source
+from trilith.job import load_job
+from trilith.job.model_spec import TrainedModel
+from trilith.job.opening.runtime import ProcessCounts
+from trilith.job.planner import resolve_plan
+from trilith.job.warmup import warm_up
+from trilith.ps.block.block import Cursor
+from trilith.ps.server import warmup as shard_warmup
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.reshard import reshard_bases
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.job.plan import Plan
+
+# A synthetic log stands in for the middle of a long one, where age limits neither batches nor workers.
+_MATURE_EXAMPLES = 100_000_000
+
+
+class Shape(NamedTuple):
+    """The processes of a job."""
+
+    workers: int
+    shards: int
+
+
+@dataclass
+class Subject:
+    """A job whose runs resume from `store`. A default job has `log`, and any other has trained on `age` examples."""
+
+    file: Path
+    store: Path
+    batch_size: int | None
+    log: LogOptions | None = None
+    age: int = 0
+    _progress: Progress | None = None
+
+    def plan(self, shape: Shape) -> Plan:
+        """Resolve the job. Raises TraceError if the hooks do not cover its waits."""
+        changes: dict[Any, Any] = {("train", "max_wait"): f"{TIMEOUT_S}s"}
+        if self.batch_size is not None:
+            changes["train", "batch_size"] = self.batch_size
+        job = load_job(self.file, changes=changes)
+        counts = ProcessCounts(shape.shards, standbys=0, workers=shape.workers, replicas=0)
+        plan = resolve_plan(job, store=str(self.store), spread=counts, only_trains=True)
+        if plan.train.passes > 1 or as_live_source(plan.source):
+            raise TraceError("the job needs a finite log and train.passes: 1")
+        return plan
+
+    def measure(self, shape: Shape, slowdown: float | None) -> dict[str, Any]:
+        """Run the job, and return the metrics of its replay. Raises TraceError."""
+        written = self.log and write_measured_log(self.file.parent, self.log, shape.workers)
+        added_age = _MATURE_EXAMPLES if self.log else 0
+        prepared = open_location(str(self.store))
+        if (manifest := CheckpointCatalog(prepared).newest_intact()) is None:
+            raise TraceError(f"{self.store} has no checkpoint; delete {self.store.parent}")
+        plan = self.plan(shape).with_stored_model(
+            TrainedModel(manifest.description, is_loaded=True)
+        )
+        warm_up(plan, "worker")
+        shard_warmup.warm_up(plan.shards[0])
+        self._progress = self._progress or scan_log(plan, manifest, self.age + added_age)
+        with tempfile.TemporaryDirectory(prefix="trilith-") as folder:
+            store = open_location(folder)
+            at = Cursor(manifest.at.epoch + 1, manifest.at.generation + 1)
+            chains, _ = reshard_bases(
+                store, manifest, shape.shards, at, memory_bytes=1 << 30, source=prepared
+            )
+            manifest = replace(manifest, at=at, shards=chains)
+            assignments, idle_reason = assign(plan, manifest, self._progress)
+            trace, wall_s = Run(plan, store, manifest, added_age, slowdown).record(assignments)
+        if written not in (None, trained := sum(trained_batches(trace))):
+            raise TraceError(f"the trace has {trained:,} examples, but the log has {written:,}")
+        metrics = shape._asdict() | project(with_even_reading(trace))._asdict()
+        if slowdown is not None:
+            metrics["slowed_vs_replay"] = slowdown * replay(trace) / wall_s
+        return metrics | {"idle_reason": idle_reason}
