@@ -40,8 +40,6 @@ NAMES = (
     "snapshot",
     "idle",
     "feed",
-    "round_trip",
-    "dense",
     "coordinator",
     "scaling",
     "compare",
@@ -52,6 +50,7 @@ NAMES = (
     "recommender",
     "feed_requests",
     "feed_loop",
+    "feed_costs",
     "catalog",
 )
 DEADLINE_S = 900.0

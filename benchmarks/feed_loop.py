@@ -51,7 +51,7 @@ def _cpu_s(pids: Iterable[int]) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
-def _write_job(folder: Path) -> Path:
+def write_job(folder: Path) -> Path:
     """Write a feed with a history that has every item, and return its job file."""
     events = events_of(_EVENTS, _USERS, _ITEMS)
     users = np.append(_USERS + np.arange(_ITEMS) // 2, events["user"])
@@ -95,7 +95,7 @@ class FeedJob(ServedJob):
     """A served feed that has trained on its history."""
 
     def __init__(self, folder: Path, stack: ExitStack, tree: Tree) -> None:
-        super().__init__(_write_job(folder), stack, tree)
+        super().__init__(write_job(folder), stack, tree)
         self._ages_s: list[float] = []
         self._examples = _ITEMS + _EVENTS
         self._wait(self._responds, "answer a request")

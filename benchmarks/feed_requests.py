@@ -54,7 +54,7 @@ _ATTRIBUTES = dict.fromkeys(("topic", "author", "language"), "categorical")
 _ATTRIBUTES |= {"tags": "multi_valued", "price": "numeric"}
 
 
-class _Caller:
+class PatientCaller:
     def is_active(self) -> bool:
         return True
 
@@ -121,7 +121,7 @@ def serve_rounds(items: int, users: int, *, is_filtered: bool) -> None:
     clock, feed = SystemClock(), _engine(train_feed(items, users, is_filtered=is_filtered))
     replica = build_replica(feed.spec.shards, clock)
     replica.apply(feed.shards[0].export(clock.now_us()))
-    metrics, caller = ServingMetrics(replica), _Caller()
+    metrics, caller = ServingMetrics(replica), PatientCaller()
     where = {"price": trilith.Between(at_most=50)} if is_filtered else None
     requests = [
         build_recommend_request(_context(user, is_filtered=is_filtered), _K, where, None)

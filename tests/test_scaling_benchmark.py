@@ -1,8 +1,13 @@
-"""The replay of benchmarks.scaling gives the known answers for small traces."""
+"""The replay of benchmarks.scaling gives the known answers for small traces, and its hooks fit the product."""
+
+import inspect
+from unittest import mock
 
 import pytest
 
+from benchmarks.scaling import hooks
 from benchmarks.scaling.projection import project, with_even_reading
+from benchmarks.scaling.recorder import Recorder
 from benchmarks.scaling.replay import COLLECTOR, READER, TRAINER, Step, Thread, TraceError, replay
 from benchmarks.scaling.report import first_bottleneck
 
@@ -59,6 +64,22 @@ def test_reading_ahead_and_skipping_are_charged_to_all_batches():
     reader = Thread("worker", READER)
     steps = with_even_reading({reader: [Step(6, examples=1), Step(0, examples=3), Step(2)]})[reader]
     assert [step.cpu_s for step in steps] == [2, 6, 0]
+
+
+def test_each_hook_matches_the_arguments_of_its_function(monkeypatch):
+    def check_instead_of_wrapping(owner, name=None):
+        def check(hook):
+            signature = inspect.signature(getattr(owner, name or hook.__name__))
+            spec = inspect.getfullargspec(hook)
+            (signature.bind_partial if spec.varargs else signature.bind)(*spec.args[1:])
+
+        return check
+
+    monkeypatch.setattr(hooks, "_wraps", check_instead_of_wrapping)
+    monkeypatch.setattr(hooks, "mock", mock.Mock())
+    hooks.hook_worker(Recorder("worker", None))
+    hooks.hook_shard(Recorder("shard", None))
+    hooks.grow_batches(0)
 
 
 def test_missing_event_is_an_error():

@@ -34,7 +34,7 @@ from benchmarks.harness import check_installed, notify
 from benchmarks.interactions import EVENTS_PER_S
 from benchmarks.scaling import report
 from benchmarks.scaling.jobs import JOBS, LAYOUTS, LogOptions, prepare, run_trilith
-from benchmarks.scaling.measurement import Shape, Subject
+from benchmarks.scaling.measurement import MATURE_EXAMPLES, Shape, Subject
 from benchmarks.scaling.replay import TraceError
 from tests.home import use_temporary_home
 from trilith.base.errors import TrilithError
@@ -100,7 +100,13 @@ def _prepare_subject(name: str, folder: Path, options: argparse.Namespace) -> Su
         folder /= f"{name}-{options.format}"
         prepare(name, options.format, folder)
         log = LogOptions(options.layout, options.format, options.rate, options.length)
-        return Subject(folder / "job.yaml", folder / "store", options.batch_size, log)
+        return Subject(
+            folder / "job.yaml",
+            folder / "store",
+            options.batch_size,
+            log,
+            added_age=MATURE_EXAMPLES,
+        )
     subject = Subject(options.job_file, folder / "store", options.batch_size, age=options.after)
     subject.plan(options.shapes[0])  # rejects an unsuitable job before it trains
     limit = "--max-examples", options.after

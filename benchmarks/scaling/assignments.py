@@ -11,6 +11,7 @@ from benchmarks.scaling.replay import TraceError
 from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
+from trilith.cluster.coordinator.sharing import Sharing
 from trilith.job.opening.stream import open_stream
 from trilith.worker.stream.reader import StreamRequest
 
@@ -30,9 +31,15 @@ class Progress(NamedTuple):
     interval_us: float
 
 
+def _partitions(plan: Plan, manifest: Manifest) -> Partitions:
+    partitions = Partitions(plan.source, lambda _: None)
+    partitions.resume_at(manifest.positions, manifest.event_ts_us, plan.train.passes)
+    return partitions
+
+
 def scan_log(plan: Plan, manifest: Manifest, age: int) -> Progress:
     """Read the records after a checkpoint. This also loads the reader's modules, which forks inherit."""
-    names = Partitions(plan.source, lambda _: None).names(manifest.positions)
+    names = _partitions(plan, manifest).names(manifest.positions)
     request = StreamRequest(tuple(names), [manifest.positions], {})
     _, batches = next(open_stream(plan, SystemClock(), request))
     if not (times := [prepared.batch.event_ts_us for prepared in batches if prepared.batch.size]):
@@ -62,10 +69,10 @@ def assign(plan: Plan, manifest: Manifest, progress: Progress) -> tuple[list[Ass
         newest=manifest,
         next_generation=lambda: manifest.at.generation + 1,
     )
-    partitions = Partitions(plan.source, lambda _: None)
-    partitions.resume_at(manifest.positions, manifest.event_ts_us, plan.train.passes)
+    partitions = _partitions(plan, manifest)
+    sharing = Sharing(plan.source, plan.train, plan.examples.event_time)
     owners = PartitionOwnership(
-        job, job, partitions, job, SystemClock(), lambda _: True, parallelism
+        job, job, partitions, job, SystemClock(), lambda _: True, parallelism, sharing
     )
     owners.record_positions(manifest.positions)
     owners.rebalance()

@@ -21,6 +21,7 @@ from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.net.channel import Channel
 from trilith.ps.net.pushes import RequestStream
 from trilith.ps.server.alignment import SharedAligner
+from trilith.ps.server.turns import TurnOrder
 from trilith.ps.shard.alignment import Aligner
 from trilith.worker import batch_loop
 from trilith.worker.accounting.ledger import Ledger
@@ -33,11 +34,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator
 
     from benchmarks.scaling.recorder import Recorder
+    from trilith.ps.messages import Turn
     from trilith.ps.shard.alignment import Report
     from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.preparation import PreparedBatch
 
     Call = Callable[..., Any]
+
+# The limit on a run, and on any wait in it.
+TIMEOUT_S = 1_800
 
 
 def hook_worker(recorder: Recorder) -> None:
@@ -61,6 +66,15 @@ def hook_shard(recorder: Recorder) -> None:
     """Trace a shard. Each request is one step."""
     _hook_frames(recorder, is_worker=False)
     _hook_windows(recorder)
+
+    @_wraps(TurnOrder)
+    def apply_in_turn(call: Call, order: TurnOrder, turn: Turn, apply: Call) -> Any:
+        """Make a push wait for the previous turn. Only this machine's load would make that wait time out."""
+        if turn.after:
+            recorder.step.awaits.append(("turn", recorder.process, turn.after))
+        if turn.token != turn.after:
+            recorder.step.signals.append(("turn", recorder.process, turn.token))
+        return call(order, turn._replace(wait_ms=1_000 * TIMEOUT_S), apply)
 
 
 def _wraps(owner: object, name: str | None = None) -> Callable[[Call], None]:

@@ -7,8 +7,9 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from benchmarks.scaling.assignments import Progress, assign, scan_log
+from benchmarks.scaling.hooks import TIMEOUT_S
 from benchmarks.scaling.jobs import LogOptions, write_measured_log
-from benchmarks.scaling.processes import TIMEOUT_S, Run
+from benchmarks.scaling.processes import Run
 from benchmarks.scaling.projection import project, trained_batches, with_even_reading
 from benchmarks.scaling.replay import TraceError, replay
 from trilith.ingest.stream.events import as_live_source
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
 
 # A synthetic log stands in for the middle of a long one, where age limits neither batches nor workers.
-_MATURE_EXAMPLES = 100_000_000
+MATURE_EXAMPLES = 100_000_000
 
 
 class Shape(NamedTuple):
@@ -41,13 +42,17 @@ class Shape(NamedTuple):
 
 @dataclass
 class Subject:
-    """A job whose runs resume from `store`. A default job has `log`, and any other has trained on `age` examples."""
+    """A job whose runs resume from `store`.
+
+    log: Set for a default job. age, added_age: The examples that it has trained on, and those that it pretends to have.
+    """
 
     file: Path
     store: Path
     batch_size: int | None
     log: LogOptions | None = None
     age: int = 0
+    added_age: int = 0
     _progress: Progress | None = None
 
     def plan(self, shape: Shape) -> Plan:
@@ -65,7 +70,6 @@ class Subject:
     def measure(self, shape: Shape, slowdown: float | None) -> dict[str, Any]:
         """Run the job, and return the metrics of its replay. Raises TraceError."""
         written = self.log and write_measured_log(self.file.parent, self.log, shape.workers)
-        added_age = _MATURE_EXAMPLES if self.log else 0
         prepared = open_location(str(self.store))
         if (manifest := CheckpointCatalog(prepared).newest_intact()) is None:
             raise TraceError(f"{self.store} has no checkpoint; delete {self.store.parent}")
@@ -74,7 +78,7 @@ class Subject:
         )
         warm_up(plan, "worker")
         shard_warmup.warm_up(plan.shards[0])
-        self._progress = self._progress or scan_log(plan, manifest, self.age + added_age)
+        self._progress = self._progress or scan_log(plan, manifest, self.age + self.added_age)
         with tempfile.TemporaryDirectory(prefix="trilith-") as folder:
             store = open_location(folder)
             at = Cursor(manifest.at.epoch + 1, manifest.at.generation + 1)
@@ -83,10 +87,11 @@ class Subject:
             )
             manifest = replace(manifest, at=at, shards=chains)
             assignments, idle_reason = assign(plan, manifest, self._progress)
-            trace, wall_s = Run(plan, store, manifest, added_age, slowdown).record(assignments)
+            trace, wall_s = Run(plan, store, manifest, self.added_age, slowdown).record(assignments)
         if written not in (None, trained := sum(trained_batches(trace))):
             raise TraceError(f"the trace has {trained:,} examples, but the log has {written:,}")
         metrics = shape._asdict() | project(with_even_reading(trace))._asdict()
+        metrics["takes_turns"] = assignments[0].members > 1
         if slowdown is not None:
             metrics["slowed_vs_replay"] = slowdown * replay(trace) / wall_s
         return metrics | {"idle_reason": idle_reason}

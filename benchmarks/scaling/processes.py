@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import pyarrow as pa
 
-from benchmarks.scaling.hooks import grow_batches, hook_shard, hook_worker
+from benchmarks.scaling.hooks import TIMEOUT_S, grow_batches, hook_shard, hook_worker
 from benchmarks.scaling.recorder import Recorder
 from benchmarks.scaling.replay import TraceError
 from trilith.base.clock import SystemClock
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
-TIMEOUT_S = 1_800
 # Heartbeats are not part of the trace, so they are rare.
 _BEAT_S = 2.0
 # Page faults make the first batches of a fork several times slower.

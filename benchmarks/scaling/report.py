@@ -23,6 +23,8 @@ def describe(row: Row) -> str:
         "{batch:,.0f}; µs per example: workers {workers_us:.1f} (reading {reading_us:.1f}), "
         "shards {shards_us:.1f} (busiest {busiest_shard_us:.1f})"
     ).format_map(row)
+    if row["takes_turns"]:
+        text += "; the workers take turns"
     if "slowed_vs_replay" in row:
         text += f"; the slowed run had {row['slowed_vs_replay']:.2f} of its replay's speed"
     return f"{text}; {row['idle_reason']}" if row["idle_reason"] else text
