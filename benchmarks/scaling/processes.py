@@ -98,6 +98,7 @@ class Run:
         """Warm up on shards that are then discarded, and record the run."""
         grow_batches(self.added_age)
         self._train(number, _gather([parent])[0], _WARM_UP_BATCHES)
+        gc.collect()  # so that the run reuses that worker's memory
         recorder = Recorder(f"worker {number}", self.slowdown)
         hook_worker(recorder)
         parent.send("ready")
