@@ -306,6 +306,9 @@ class RunningJob:
             held=() if job.publishing.hold is None else job.publishing.hold.reasons,
             stall=next((problem.text for problem in found), ""),
             skew=WorkerSkew.from_shards(shards),
+            workers=job.fleet.workers,
+            active_workers=job.ownership.active.workers,
+            idle_workers_reason=job.ownership.active.reason,
             loop={name: value for name, value in summary.items() if name.startswith("loop_")},
             loop_problem=self._diagnose_closed_loop(metrics if ended or stopped else None),
             underperformance=self._compare_with_baseline(

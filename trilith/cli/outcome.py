@@ -52,6 +52,8 @@ def show_run_results(found: dict[str, Any], json_file: Path | None) -> None:
         screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
     for notice in filter(None, map(found.get, ("served_notice", "freshness_verdict"))):
         screen.print(notice, soft_wrap=True, highlight=False, markup=False)
+    if reason := found.get("idle_workers_reason"):
+        screen.print(Text(f"Some workers were idle: {reason}."), soft_wrap=True)
     if json_file is not None:
         write_output(json_file, json.dumps(found, indent=2, allow_nan=False) + "\n")
 
@@ -99,6 +101,8 @@ def outcome_table(found: dict[str, Any]) -> Table:
     table.add_row("records quarantined", f"{found['quarantined']:,}")
     for reason, count in formatting.limit_reason_counts(found["quarantined_by_reason"]):
         table.add_row(f"  {reason}", f"{count:,}")
+    if "workers" in found:
+        table.add_row("active workers at the end", f"{found['active_workers']} of {found['workers']}")
     for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).display_rows():
         table.add_row(*cells)
     for name, spec in declared_metrics(TrainingCounters).items():

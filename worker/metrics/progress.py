@@ -66,6 +66,7 @@ class RunProgress(TrainingCounters):
     held: Why the anomaly guard blocks publishing. stall: Why training is stalled although data is waiting.
     retrieval: The top-k metrics of a job that recommends. has_labels: False if it has no other metrics.
     loop: The metrics of what a closed loop earns, by name. recipe: See job.model_recipe.explained_decisions().
+    active_workers: How many of the job's `workers` train. idle_workers_reason: Why the others do not.
     """
 
     elapsed_s: float = 0.0
@@ -104,6 +105,9 @@ class RunProgress(TrainingCounters):
     loop_problem: LoopProblem | None = None
     recipe: Mapping[str, object] = field(default_factory=dict)
     passes: Mapping[str, object] | None = None
+    workers: int = 1
+    active_workers: int = 1
+    idle_workers_reason: str = ""
 
     def __setstate__(self, state: Any) -> None:
         """Restore a pickle of any release. Fields that it lacks get their defaults."""

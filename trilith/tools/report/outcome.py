@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 _OF_LABELS = (
     *("click_rate", "auc", "log_loss", "base_rate_log_loss", "normalized_entropy", "calibration"),
 )
+_OF_WORKERS = ("workers", "active_workers", "idle_workers_reason")
 
 
 def run_results(
@@ -54,6 +55,7 @@ def run_results(
         "rows": progress.rows,
         "rows_admitted": progress.rows_admitted,
         "rows_expired": progress.rows_expired,
+        **{name: getattr(progress, name) for name in _OF_WORKERS if progress.workers > 1},
         **progress.skew._asdict(),
         **progress.counts(),
         **({"passes": progress.passes} if progress.passes else {}),
