@@ -383,6 +383,7 @@ class Coordinator:
         be saved. The job stops either way.
         """
         job = self.job
+        job.ownership.is_stopping = True
         if self._heartbeats.ending or job.lifecycle.stopped.is_set():
             self._close()
             return job.store.newest

@@ -198,6 +198,7 @@ class PartitionOwnership:
         self.returned: set[str] = set()
         self.skips: Skips = {}
         self.active = WorkerLimit(0)
+        self.is_stopping = False
 
     def assignment_for(self, worker: int, process: str) -> Assignment | None:
         """Return the assignment of a worker process, or None."""
@@ -253,7 +254,10 @@ class PartitionOwnership:
         Nothing changes if this raises FencedError or StoreUnavailableError.
         """
         waited_s = self._clock.monotonic_s() - self._began_s
-        self._parallelism.observe(*self._members.progress())
+        is_live = self._partitions.is_live and not self.is_in_history
+        self._parallelism.observe(*self._members.progress(), waited_s if is_live else None)
+        if self._fleet.workers > 1 and self._parallelism.needs_rate:
+            self._parallelism.estimate_rate(self._members.cached_merged_state())
         limit = self._parallelism.worker_limit(self._fleet.workers)
         if not self._owners and len(self.live_workers()) < limit.workers and waited_s < _SETTLE_S:
             return []
@@ -274,8 +278,9 @@ class PartitionOwnership:
                 return []  # the stage has just changed
             live = self.live_workers()
             changed = self._rebalance_partitions(live, limit.workers, takes_turns=takes_turns)
-        is_short = len(live) < limit.workers
-        self.active = WorkerLimit(len(live), "the others are down") if is_short else limit
+        if not self.is_stopping:  # workers that exit are not down
+            is_short = len(live) < limit.workers
+            self.active = WorkerLimit(len(live), "the others are down") if is_short else limit
         return changed
 
     def revoke(

@@ -1,22 +1,33 @@
-"""Decide how many workers a job can use, so that each one trains on full batches (docs/design/parallel-training.md#workers)."""
+"""Decide how many workers a job can use without harming its model (docs/design/parallel-training.md#workers)."""
 
 from __future__ import annotations
 
 from collections import deque
-from math import inf
+from math import ceil, exp, inf
+from statistics import median_low
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting
-from trilith.worker.learning.alignment import MAX_DRIFT_S
+from trilith.cluster.coordinator.stream_state import restore_metrics
 
 if TYPE_CHECKING:
     from trilith.job.schema.train_section import TrainSection
+    from trilith.worker.accounting.state import WorkerState
 
 # A young model changes too quickly for delayed gradients. It needs this many examples per worker, but within
 # these numbers of batches.
 _EXAMPLES, _FEWEST_BATCHES, _MOST_BATCHES = 1 << 18, 64, 1_024
-# The stream's density counts as changed once this many consecutive samples of this many batches agree.
-_SAMPLES, _SAMPLE_BATCHES = 3, 16
+# The lag is the event time that the other workers' batches cover. On news, this much costs about 1% in log loss.
+_LAG_S = 240.0
+# A recommender needs each user's previous event, which another worker holds if they take turns.
+_RECOMMENDER_LAG_S, _RECOMMENDER_TURNS_LAG_S = 60.0, 15.0
+# Workers that keep up with a live stream would only divide its short batches.
+_LIVE_LAG_S = 40.0
+# Each change interrupts the workers. So the event rate is a mean over day and night, and workers leave
+# only if the lag exceeds its limit by this factor.
+_MEAN_OVER_S, _TOLERANCE = 86_400.0, 1.5
+# Workers report at different moments, so a sample must span several batches of each.
+_SAMPLE_BATCHES = 64
+_OVERRIDE = "or with train.active_workers: all, which can lower quality"
 
 
 class WorkerLimit(NamedTuple):
@@ -35,44 +46,98 @@ class Parallelism:
         self._examples_per_worker = min(
             max(_EXAMPLES, _FEWEST_BATCHES * batch), _MOST_BATCHES * batch
         )
-        self._drift_s = MAX_DRIFT_S if train.max_drift_s is None else train.max_drift_s
         self._examples = 0
-        self._sample_start = 0, 0
-        # Full batches per `_drift_s` of event time.
-        self._samples: deque[float] = deque(maxlen=_SAMPLES)
-        self._density = inf
+        self._sample_start = 0, 0, 0.0
+        self._keeps_up = False
+        # Rates are in examples per second of event time. The limits use `_rate`, which follows the mean loosely.
+        self._sampled_rates: deque[float] = deque(maxlen=3)
+        self._recent_examples = self._recent_s = 0.0
+        self._rate = inf
 
-    def observe(self, examples: int, event_ts_us: int) -> None:
-        """Record the number of examples trained on, and their latest event time, or 0 if it is unknown."""
-        self._examples, (first, first_us) = examples, self._sample_start
-        batches, elapsed_s = (examples - first) / self._batch, (event_ts_us - first_us) / 1e6
-        if first_us and 0 <= batches < _SAMPLE_BATCHES:
+    def observe(self, examples: int, event_ts_us: int, live_s: float | None = None) -> None:
+        """Record the number of examples trained on, and their latest event time, or 0 if it is unknown.
+
+        live_s: The monotonic time, if the stream is live.
+        """
+        self._examples = examples
+        first, first_us, first_s = self._sample_start
+        added, elapsed_s = examples - first, (event_ts_us - first_us) / 1e6
+        if first_us and 0 <= added < _SAMPLE_BATCHES * self._batch:
             return
-        self._sample_start = examples, event_ts_us
+        self._sample_start = examples, event_ts_us, live_s or 0.0
+        self._keeps_up = live_s is not None and (not first_us or elapsed_s < 2 * (live_s - first_s))
         # The latest event time does not advance in later passes, however sparse the stream is.
         is_timed = elapsed_s > 0 or (elapsed_s == 0 and self._train.passes == 1)
-        if first_us and batches > 0 and is_timed:
-            self._samples.append(batches * self._drift_s / elapsed_s if elapsed_s else inf)
-            self._density = min(max(self._density, min(self._samples)), max(self._samples))
+        if first_us and added > 0 and is_timed:
+            self._add_sample(added, elapsed_s)
+
+    @property
+    def needs_rate(self) -> bool:
+        """Whether the model is old enough for several workers, but the event rate is unknown, as after a restart."""
+        return not self._sampled_rates and self._examples >= 2 * self._examples_per_worker
+
+    def estimate_rate(self, state: WorkerState | None) -> None:
+        """Estimate the event rate from the metrics of the last day that was trained on."""
+        metrics = restore_metrics(state, self._train.metrics)
+        counts = [(window.end_us, window.metrics.examples) for window in metrics.windows()]
+        if not counts and metrics.retrieval is not None:
+            counts = [
+                (own.end_us, round(own.summary.events)) for own in metrics.retrieval.windows()
+            ]
+        # The first and the last window are incomplete.
+        examples, elapsed_s = 0, 0.0
+        for at in range(len(counts) - 2, 0, -1):
+            if elapsed_s < _MEAN_OVER_S:
+                examples += counts[at][1]
+                elapsed_s += (counts[at][0] - counts[at - 1][0]) / 1e6
+        if examples:
+            self._add_sample(examples, elapsed_s)
+
+    def _add_sample(self, examples: int, elapsed_s: float) -> None:
+        self._sampled_rates.append(examples / max(elapsed_s, 1e-6))
+        elapsed_s = examples / median_low(self._sampled_rates)  # ignores a single gap in the log
+        kept = exp(-elapsed_s / _MEAN_OVER_S)
+        self._recent_examples = kept * self._recent_examples + examples
+        self._recent_s = kept * self._recent_s + elapsed_s
+        mean = self._recent_examples / self._recent_s
+        self._rate = min(max(self._rate, mean), _TOLERANCE * mean)
 
     def worker_limit(self, workers: int, *, takes_turns: bool = False) -> WorkerLimit:
-        """Return how many of the job's workers should own partitions now."""
-        del takes_turns
+        """Return how many of the job's workers should train now, on their own partitions or in turns."""
         limits = [WorkerLimit(workers)]
         if self._train.active_workers == "all":
             return limits[0]
         if self._cpus is not None:
-            limits.append(WorkerLimit(self._cpus, f"this process can use {self._cpus} CPU(s)"))
-        if self._density < workers:
-            need = f"{self._batch:,} examples per {formatting.format_elapsed(self._drift_s)} of event time"
-            reason = f"the stream is sparse; each worker needs {need}"
-            limits.append(WorkerLimit(_floor_power_of_two(self._density), reason))
+            reason = f"this process can use {self._cpus} CPU(s); add CPUs, or use --cluster"
+            limits.append(WorkerLimit(self._cpus, reason))
+        limits.append(self._limit_by_lag(workers, takes_turns=takes_turns))
         if self._examples < workers * self._examples_per_worker:
             active = _floor_power_of_two(self._examples / self._examples_per_worker)
             due = min(2 * active, workers) * self._examples_per_worker
             reason = f"the model is young; more workers start at {due:,} examples"
             limits.append(WorkerLimit(active, reason))
         return min(limits, key=lambda limit: limit.workers)
+
+    def _limit_by_lag(self, workers: int, *, takes_turns: bool) -> WorkerLimit:
+        train, batch = self._train, self._batch
+        lag_s, cause, remedy = _LAG_S, "the stream is sparse", ""
+        if train.max_drift_s is not None:
+            lag_s, remedy = train.max_drift_s, "with a higher train.max_drift, "
+        elif self._keeps_up:
+            lag_s, cause = _LIVE_LAG_S, "the live stream has little traffic"
+        elif train.metrics.top_k is not None and takes_turns:
+            lag_s, remedy = _RECOMMENDER_TURNS_LAG_S, "sooner if the log is split by user, "
+        elif train.metrics.top_k is not None:
+            lag_s = _RECOMMENDER_LAG_S
+        if train.growth is not None:
+            # A stream that is dense enough for a second worker also lets a recommender's batches grow.
+            batch = train.batch_size << train.growth.most_doublings
+        if (workers - 1) * batch <= lag_s * self._rate:
+            return WorkerLimit(workers)
+        active = _floor_power_of_two(1 + lag_s * self._rate / batch)
+        due = ceil((min(2 * active, workers) - 1) * batch / lag_s)
+        need = f"{due:,} examples per second of event time"
+        return WorkerLimit(active, f"{cause}; more workers start at {need}, {remedy}{_OVERRIDE}")
 
 
 def _floor_power_of_two(workers: float) -> int:

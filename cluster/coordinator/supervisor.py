@@ -82,7 +82,7 @@ class Supervisor:
             if job.ownership.rebalance(must_wait):
                 job.fleet.request_heartbeat()
             (active, reason), workers = job.ownership.active, job.fleet.workers
-            if workers > 1 and active != before.workers and (reason or before.reason):
+            if workers > 1 and (active, reason) != before and (reason or before.reason):
                 job.notify(
                     RoutineMessage(
                         f"active workers: {active} of {workers}{reason and f' ({reason})'}"

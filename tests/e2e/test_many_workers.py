@@ -14,6 +14,7 @@ from tests.e2e.jobs import job_text, write_job
 from tests.e2e.logged_statistics import write_logged
 from tests.worker.counted import FIRST_S, Page, Stream
 from trilith.base.clock import SystemClock
+from trilith.cli.outcome import show_run_results
 from trilith.cluster.coordinator import parallelism
 from trilith.cluster.fleet.local import local_fleet
 from trilith.cluster.fleet.local.run import LocalRun
@@ -113,9 +114,9 @@ def test_statistics_and_histories_are_fresh_and_never_from_the_future(paging, sh
 
 
 @pytest.mark.system
-def test_workers_ramp_up_and_train_on_each_example_once(monkeypatch):
+def test_workers_ramp_up_and_train_on_each_example_once(monkeypatch, capsys):
     monkeypatch.setattr(parallelism, "_MOST_BATCHES", 4)
-    monkeypatch.setattr(parallelism, "MAX_DRIFT_S", 3_600.0)
+    monkeypatch.setattr(parallelism, "_LAG_S", 3_600.0)
     monkeypatch.setattr(local_fleet, "available_cpus", lambda: 2)
     stream, seconds = shared_user([600, 600, 600], "impression")
     plan = stream.plan(64, workers=4, shards=2, active_workers="auto")
@@ -132,16 +133,18 @@ def test_workers_ramp_up_and_train_on_each_example_once(monkeypatch):
         plan, clock=SystemClock(), serve=False, on_batch=on_batch, notify=notes.append
     ) as run:
         progress, status = run.run(), run.job.snapshot().status
+        results = run_results("ramp", progress, run.metrics, None)
     assert progress.examples == len(inputs.counts) == 2 * len(seconds)
     inputs.check_none_is_from_the_future(seconds)
     assert (len(set(trainers[:8])), len(set(trainers))) == (1, 2)
     assert (
         "active workers: 1 of 4 (the model is young; more workers start at 512 examples)" in notes
     )
-    assert (status.active_workers, status.idle_workers_reason) == (
-        2,
-        "this process can use 2 CPU(s)",
-    )
+    reason = "this process can use 2 CPU(s); add CPUs, or use --cluster"
+    assert (status.active_workers, status.idle_workers_reason) == (2, reason)
+    show_run_results(results, None)
+    assert (results["workers"], results["active_workers"]) == (4, 2)
+    assert f"Some workers were idle: {reason}." in capsys.readouterr().out
 
 
 @pytest.mark.system

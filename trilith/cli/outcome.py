@@ -102,7 +102,9 @@ def outcome_table(found: dict[str, Any]) -> Table:
     for reason, count in formatting.limit_reason_counts(found["quarantined_by_reason"]):
         table.add_row(f"  {reason}", f"{count:,}")
     if "workers" in found:
-        table.add_row("active workers at the end", f"{found['active_workers']} of {found['workers']}")
+        table.add_row(
+            "active workers at the end", f"{found['active_workers']} of {found['workers']}"
+        )
     for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).display_rows():
         table.add_row(*cells)
     for name, spec in declared_metrics(TrainingCounters).items():

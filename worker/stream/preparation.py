@@ -238,7 +238,11 @@ def _prepare_unsampled(
     for raw in stream:
         if delay is not None:
             yield raw, _prepare_batch(raw, examples, clock, unique, Arrivals.from_batch(raw, delay))
-        elif size_at is None or raw.is_grown or raw.end - raw.begin <= (batch_size := size_at(raw.begin)):
+        elif (
+            size_at is None
+            or raw.is_grown
+            or raw.end - raw.begin <= (batch_size := size_at(raw.begin))
+        ):
             yield raw, _prepare_batch(raw, examples, clock, unique)
         elif (whole := _prepare_as_one_batch(raw, examples, clock, unique)) is None:
             for _, part in raw.split_every(batch_size):

@@ -273,7 +273,9 @@ class StreamReader:
         try:
             size_at, sizes = self._size_at, self._sizes
             if self._slate_keys is not None or self._cut_at is not None or density is not None:
-                yield from iter_slate_batches(pieces, size_at, stop, sizes, self._cut_at, density, self._at_once)
+                yield from iter_slate_batches(
+                    pieces, size_at, stop, sizes, self._cut_at, density, self._at_once
+                )
                 return
             yield from iter_batches(pieces, place, size_at, stop, sizes, self._at_once)
         except SourceError as error:

@@ -77,6 +77,15 @@ def test_partitions_are_assigned_in_order_with_extras_to_the_first_workers():
     assert assign_partitions("edcba", [1, 0], {}) == {0: ("a", "b", "c"), 1: ("d", "e")}
 
 
+def test_workers_that_exit_with_the_job_still_count_as_active():
+    job = Job(ManualClock(), workers=2)
+    review(job)
+    job.ownership.is_stopping = True
+    del job.processes[1]
+    review(job)
+    assert job.ownership.active == (2, "")
+
+
 def test_the_first_assignment_waits_three_seconds_for_missing_workers():
     job = Job(ManualClock(5_000_000), workers=2)
     assert job.ownership.active.workers == 0

@@ -303,7 +303,7 @@ def test_old_shards_stop_as_soon_as_all_replicas_have_switched(scheduler):
         assert job.fleet.retire.call_count == calls
 
 
-def test_active_worker_count_is_reported_when_it_changes_with_a_reason(scheduler):
+def test_active_worker_count_is_reported_when_it_or_its_reason_changes(scheduler):
     job = Job(scheduler, workers=2)
     limits = [(2, ""), (1, "young"), (1, "sparse"), (2, ""), (2, "")]
 
@@ -318,7 +318,9 @@ def test_active_worker_count_is_reported_when_it_changes_with_a_reason(scheduler
         virtual_duration_s(scheduler, lambda: make_supervisor(job)[0].run_assignment_loop(None))
         == 5
     )
-    assert job.messages == ["active workers: 1 of 2 (young)", "active workers: 2 of 2"]
+    assert job.messages == [
+        f"active workers: {end}" for end in ("1 of 2 (young)", "1 of 2 (sparse)", "2 of 2")
+    ]
     job.fleet.request_heartbeat.assert_called_once()
 
 

@@ -2,28 +2,39 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.job.schema.train_section import TrainSection
+from trilith.worker.accounting.state import WorkerState
+from trilith.worker.metrics.heads import new_metrics
+from trilith.worker.metrics.retrieval import RetrievalSample
+from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
 
 BATCH, AGE = 1_024, 262_144
+SAMPLE = 64 * BATCH
+TOP_K = MetricsSpec(top_k=1, has_labels=False)
 
 
 class Training:
-    def __init__(self, examples=100 * AGE, cpus=None, **train):
+    def __init__(self, examples=100 * AGE, cpus=None, live_s=None, **train):
         self.parallelism = Parallelism(TrainSection(**{"batch_size": BATCH, **train}), cpus)
-        self.examples, self.time_us = examples, 10**15
-        self.parallelism.observe(self.examples, self.time_us)
+        self.examples, self.time_us, self.live_s = examples, 10**15, live_s
+        self.parallelism.observe(self.examples, self.time_us, live_s)
 
-    def active_after(self, *batches_per_minute):
-        found = []
-        for density in batches_per_minute:
-            self.examples += 20 * BATCH
-            self.time_us += round(20 * 60e6 / density)
-            self.parallelism.observe(self.examples, self.time_us)
-            found.append(self.parallelism.worker_limit(8).workers)
-        return found
+    def active_after(self, *rates, speed=1):
+        """Train on one sample at each event rate, `speed` times as fast as event time passes."""
+        active = []
+        for rate in rates:
+            self.examples += SAMPLE
+            self.time_us += round(1e6 * SAMPLE / rate)
+            if self.live_s is not None:
+                self.live_s += SAMPLE / rate / speed
+            self.parallelism.observe(self.examples, self.time_us, self.live_s)
+            active.append(self.parallelism.worker_limit(8).workers)
+        return active
 
 
 @pytest.mark.parametrize(("batch_size", "age"), [(8, 8_192), (BATCH, AGE), (65_536, 1 << 22)])
@@ -37,20 +48,76 @@ def test_active_workers_double_as_training_progresses(batch_size, age):
     assert not limits[-1].reason
 
 
-def test_low_rate_stream_gets_one_worker_per_batch_per_minute():
+def test_sparse_stream_gets_more_workers_at_the_rate_that_its_reason_gives():
     training = Training()
-    assert training.active_after(2.5) == [2]
-    assert "sparse" in training.parallelism.worker_limit(8).reason
-    assert Training(max_drift_s=600.0).active_after(2.5) == [8]
+    assert training.active_after(5) == [2]
+    reason = training.parallelism.worker_limit(8).reason
+    assert reason.startswith("the stream is sparse; more workers start at 13 examples per second")
+    assert training.active_after(*[12] * 200)[-1] == 2
+    assert training.active_after(*[13] * 200)[-1] == 4
+    assert training.active_after(*[9] * 200)[-1] == 4
+    assert training.active_after(*[8] * 200)[-1] == 2
 
 
-def test_only_a_lasting_change_in_event_rate_changes_the_worker_count():
-    assert Training().active_after(50, 1, 1, 50, 1, 1, 1, 50, 50, 50) == [8] * 6 + [1] * 3 + [8]
+def test_max_drift_replaces_the_limit_on_the_lag():
+    assert Training(max_drift_s=3_600.0).active_after(5) == [8]
+    assert Training(max_drift_s=10.0).active_after(50) == [1]
+
+
+@pytest.mark.parametrize("mean", [3, 4, 8, 10, 13, 20, 25, 30])
+def test_day_and_night_do_not_change_the_worker_count(mean):
+    training, active = Training(), []
+    seconds = np.arange(0, 12 * 86_400, 60)
+    totals = np.cumsum(60 * mean * (1 + 0.8 * np.sin(2 * np.pi * seconds / 86_400)))
+    for elapsed_s in np.diff(np.interp(np.arange(0, totals[-1], SAMPLE), totals, seconds)):
+        active += training.active_after(SAMPLE / elapsed_s)
+    assert len(set(active[len(active) // 3 :])) == 1
+
+
+def test_single_gap_in_a_log_does_not_change_the_worker_count():
+    assert Training().active_after(50, 50, 0.01, 50, 50, 0.01, 0.01) == [8] * 6 + [1]
+
+
+def test_live_stream_gets_more_workers_only_while_it_catches_up():
+    training = Training(live_s=0.0)
+    assert training.active_after(25, speed=100) == [8]
+    assert training.active_after(25) == [2]
+    assert "little traffic" in training.parallelism.worker_limit(8).reason
+    assert Training(live_s=0.0).active_after(1_000, speed=0.5) == [8]
+
+
+@pytest.mark.parametrize(("rate", "divided", "in_turns"), [(5, 1, 1), (100, 8, 2), (1_000, 8, 8)])
+def test_recommender_needs_a_denser_log_to_take_turns(rate, divided, in_turns):
+    growth = BatchSizeGrowth(18, 2, density=DensityLimit(256, 30_000_000))
+    training = Training(batch_size=256, growth=growth, metrics=TOP_K)
+    assert training.active_after(rate) == [divided]
+    limit = training.parallelism.worker_limit(8, takes_turns=True)
+    assert (limit.workers, "split by user" in limit.reason) == (in_turns, in_turns < 8)
+
+
+@pytest.mark.parametrize("spec", [MetricsSpec(), TOP_K])
+@pytest.mark.parametrize(
+    ("hourly", "active"), [([1, 1], 8), ([1, 100, 1], 4), ([5_000] * 3 + [40] * 25, 2)]
+)
+def test_restarted_job_takes_the_event_rate_from_the_last_day_of_its_metrics(spec, hourly, active):
+    metrics = new_metrics(spec)
+    for hour, count in enumerate(hourly, 1_000):
+        times_us, ones = np.full(count, hour * 3_600_000_000), np.ones(count, np.float32)
+        items = np.ones((count, 1), np.uint64)
+        if spec.has_labels:
+            metrics.update(ones / 2, ones, times_us)
+        else:
+            sample = RetrievalSample(np.arange(count), items[:, 0], items, items, 1.0, items[:, 0])
+            metrics.retrieval.update(sample, times_us)
+    parallelism = Training(batch_size=1, metrics=spec, max_drift_s=100.0).parallelism
+    assert parallelism.needs_rate
+    parallelism.estimate_rate(WorkerState(metrics.to_dict()))
+    assert (parallelism.worker_limit(8).workers, parallelism.needs_rate) == (active, active == 8)
 
 
 @pytest.mark.parametrize(("passes", "active"), [(1, 8), (2, 1)])
 def test_constant_event_time_counts_as_a_high_rate_only_with_a_single_pass(passes, active):
-    assert Training(passes=passes).active_after(1, *[float("inf")] * 3)[-1] == active
+    assert Training(passes=passes).active_after(1, *[float("inf")] * 60)[-1] == active
 
 
 def test_rollback_resets_the_worker_ramp_up():
@@ -60,26 +127,29 @@ def test_rollback_resets_the_worker_ramp_up():
 
 
 def test_threads_are_limited_to_the_cpus():
-    assert Training(cpus=3).parallelism.worker_limit(8) == (3, "this process can use 3 CPU(s)")
+    reason = "this process can use 3 CPU(s); add CPUs, or use --cluster"
+    assert Training(cpus=3).parallelism.worker_limit(8) == (3, reason)
 
 
 def test_active_workers_all_setting_activates_every_worker():
     assert Training(0, cpus=1, active_workers="all").active_after(0.1) == [8]
 
 
-@pytest.mark.parametrize(("batches", "active"), [(15.99, 8), (16, 1)])
-def test_event_rate_is_sampled_over_at_least_sixteen_batches(batches, active):
+@pytest.mark.parametrize(("batches", "active"), [(63.99, 8), (64, 1)])
+def test_event_rate_is_sampled_over_at_least_64_batches(batches, active):
     training = Training()
     training.parallelism.observe(
-        training.examples + int(batches * BATCH), training.time_us + 10**10
+        training.examples + int(batches * BATCH), training.time_us + 10**11
     )
     assert training.parallelism.worker_limit(8).workers == active
 
 
 @pytest.mark.parametrize(
-    ("density", "workers", "active"), [(6, 6, 6), (6, 7, 4), (6, 5, 5), (0.5, 2, 1)]
+    ("density", "workers", "active"), [(15, 6, 6), (15, 7, 4), (14, 6, 4), (2.8, 2, 1)]
 )
-def test_all_workers_are_active_if_each_gets_a_batch_in_a_minute(density, workers, active):
+def test_all_workers_are_active_if_the_other_batches_cover_at_most_six_minutes(
+    density, workers, active
+):
     training = Training()
     training.active_after(density)
     assert training.parallelism.worker_limit(workers).workers == active
