@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.model.recommender.exposure import Exposure
     from trilith.model.recommender.retrieval import Retrieval
     from trilith.ps.messages import StateUpdate
+    from trilith.worker.learning.batch_reads import BatchReads
     from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
@@ -108,7 +109,7 @@ def click_model_step(
     users: U64,
     items: U64,
     dense: Mapping[str, F32],
-    pull: Pull,
+    reads: BatchReads,
 ) -> tuple[F32, dict[str, F32]]:
     """Predict a batch's impressions, and return the predictions with the push that trains the click model.
 
@@ -127,7 +128,7 @@ def click_model_step(
             is_lacking if seen.learned is None else is_lacking & (seen.learned >= 0)
         )
         if len(rows):
-            current = _recompute_inputs(retrieval, prepared, rows, users, items, dense, pull)
+            current = _recompute_inputs(retrieval, prepared, rows, users, items, dense, reads)
             of_sources[rows] = current[:, : clicks.scorer_inputs.start]
     rows = np.flatnonzero(~np.isnan(labels) & ~np.isnan(of_sources).all(axis=1))
     predictions = np.full(batch.size, np.nan, np.float32)
@@ -146,7 +147,7 @@ def _recompute_inputs(
     users: U64,
     items: U64,
     dense: Mapping[str, F32],
-    pull: Pull,
+    reads: BatchReads,
 ) -> F32:
     """Retrieve for the slates of some impressions, and return their inputs, or NaN where there are none."""
     users, wanted, times_us = (
@@ -160,9 +161,10 @@ def _recompute_inputs(
     places = np.arange(len(rows)) - firsts[owners]
     extra = np.full((len(firsts), places.max() + 1), -1)
     extra[owners, places] = wanted
-    own = users[firsts]
+    own, pull = users[firsts], reads.pull
     requests = Requests.from_rows(own, times_us[firsts] / _US, pull({USERS: own})[USERS])
     contexts = context_fids(retrieval.state, prepared.batch)[rows[firsts]]
+    reads.prefetch(retrieval.request_keys(requests, pull))
     requests = retrieval.with_feed_inputs(requests, contexts, pull)
     found = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
     inputs = retrieval.click_inputs(found, retrieval.ranker.scores(dense[RANKER], found.x))

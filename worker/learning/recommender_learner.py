@@ -16,7 +16,7 @@ from trilith.model.loss import LOGISTIC
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.contexts import context_fids
 from trilith.model.recommender.guests import event_owners, login_changes
-from trilith.model.recommender.impressions import CLICK
+from trilith.model.recommender.impressions import CLICK, INPUTS
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
 from trilith.model.recommender.updates import (
@@ -25,7 +25,9 @@ from trilith.model.recommender.updates import (
     hidden_item_changes,
 )
 from trilith.ps.messages import Origin, RowGradients, StateUpdate
+from trilith.ps.shard.handle import BundlingShard
 from trilith.ps.state.names import untruncated_name_mask
+from trilith.worker.learning.batch_reads import BatchReads
 from trilith.worker.learning.feed import click_model_step, feed_updates
 from trilith.worker.learning.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
 from trilith.worker.learning.step import BatchState, empty_step, id_string_updates
@@ -89,6 +91,7 @@ class RecommenderLearner(SynchronousLearner):
 
             self._scorer = ScorerTraining(model.scorer, model.retrieval.clicks, client, enrichers)
         self._client, self._k = client, k
+        self._is_remote = any(isinstance(shard, BundlingShard) for shard in client.shards)
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
         self._planned: deque[_PlannedStep] = deque()
         self._unlisted: set[bytes] = set()
@@ -170,16 +173,28 @@ class RecommenderLearner(SynchronousLearner):
             if (mask := np.isin(slots, held)).any():
                 yield table, mask
 
+    def _known_keys(self, prepared: PreparedBatch) -> Iterator[tuple[str, U64]]:
+        """Yield the tables and keys that follow from a batch's records alone."""
+        batch = prepared.batch
+        counted = batch if prepared.seen is None else prepared.seen.batch
+        users, items = self._owner_and_item_ids(counted)
+        users = users[np.asarray(counted.labels) > 0]
+        if self._retrieval.clicks is not None and batch.impressions is not None:
+            lacks_inputs = np.isnan(batch.impressions[:, INPUTS])
+            users = np.append(users, self._owner_and_item_ids(batch)[0][lacks_inputs])
+        yield from self._retrieval.batch_keys(users, items)
+
     def _plan_step(self, prepared: PreparedBatch) -> _PlannedStep:
         batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval
-        pulled = self._client.begin_pull({}, dense=True).result()
+        reads = BatchReads(self._client, is_remote=self._is_remote)
+        pulled = reads.prefetch(self._known_keys(prepared), dense=True)
         step = replace(
             empty_step(batch),
             probabilities=np.zeros(batch.size, np.float32),
             names=id_string_updates(batch),
         )
         if retrieval.clicks is None:
-            return self._count_and_train_ranker(step, batch, seen=None, pulled=pulled)
+            return self._count_and_train_ranker(step, batch, seen=None, pulled=pulled, reads=reads)
         users, items = self._owner_and_item_ids(batch)
         if self._scorer is not None:
             step = self._scorer.train(step, prepared)
@@ -187,7 +202,7 @@ class RecommenderLearner(SynchronousLearner):
         if histogram:
             prepared = replace(prepared, batch=batch)
             step = replace(step, dense={**step.dense, **histogram}, metrics_unit=unit)
-        found = click_model_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
+        found = click_model_step(retrieval, prepared, users, items, pulled.dense, reads)
         step = replace(step, probabilities=found[0], dense={**step.dense, **found[1]})
         updates: dict[str, StateUpdate] = {}
         if seen is not None and seen.batch.size:
@@ -201,12 +216,12 @@ class RecommenderLearner(SynchronousLearner):
                 if guests is not None:
                     users, _, _ = event_owners(users, guests)
                 samples, updates, seen = label_step(
-                    retrieval, seen, users, items, found[0], pulled.dense, self._client.pull
+                    retrieval, seen, users, items, found[0], pulled.dense, reads.pull
                 )
                 step = replace(step, dense={**step.dense, **samples})
         if seen is None or not seen.batch.size:
             return _PlannedStep(step, updates, sample=None)
-        planned = self._count_and_train_ranker(step, seen.batch, seen, pulled)
+        planned = self._count_and_train_ranker(step, seen.batch, seen, pulled, reads)
         return planned._replace(updates=concat_updates(planned.updates, updates))
 
     def _owner_and_item_ids(self, batch: Batch) -> tuple[U64, U64]:
@@ -221,14 +236,14 @@ class RecommenderLearner(SynchronousLearner):
         return columns[options.user].fids, guests, columns[options.item].fids
 
     def _count_and_train_ranker(
-        self, step: TrainingStep, batch: Batch, seen: CountedExamples | None, pulled: PulledWeights
+        self, step: TrainingStep, batch: Batch, seen: CountedExamples | None, pulled: PulledWeights, reads: BatchReads
     ) -> _PlannedStep:
         """Add the counts of a batch to a step, and train the ranker on its events. A feed counts `seen`."""
         users, guests, items = self._user_guest_item_ids(batch)
-        trained = self._retrieval.total_event_weight(self._client.pull)
+        trained = self._retrieval.total_event_weight(reads.pull)
         sampled = max(_LEAST_REQUESTS, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
         state = self._retrieval.state
-        pull: Pull = self._client.pull
+        pull: Pull = reads.pull
         others = (
             [hidden_item_changes(state, batch, users, guests, items, pull)] if state.hides else []
         )
@@ -240,7 +255,7 @@ class RecommenderLearner(SynchronousLearner):
         for other in others:
             updates = other.prepend_to(updates)
         if seen is not None:
-            updates |= feed_updates(self._retrieval, seen, users, guests, items, self._client.pull)
+            updates |= feed_updates(self._retrieval, seen, users, guests, items, reads.pull)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         if self._scorer is None:
             counted = {
@@ -256,7 +271,8 @@ class RecommenderLearner(SynchronousLearner):
             return _PlannedStep(step, updates, sample=None)
         before = pulled.dense[RANKER]
         after = before.copy()
-        sample = self._train_ranker({**pulled.dense, RANKER: after}, batch, changes, items)
+        reads.prefetch(self._retrieval.request_keys(changes.requests, reads.pull))
+        sample = self._train_ranker({**pulled.dense, RANKER: after}, batch, changes, items, reads.pull)
         if seen is not None and seen.learned is not None:
             rows = np.flatnonzero(seen.learned >= 0)
             rows = rows[np.argsort(seen.learned[rows])]
@@ -269,11 +285,11 @@ class RecommenderLearner(SynchronousLearner):
         return _PlannedStep(step, updates, sample)
 
     def _train_ranker(
-        self, dense: Mapping[str, F32], batch: Batch, changes: BatchChanges, items: U64
+        self, dense: Mapping[str, F32], batch: Batch, changes: BatchChanges, items: U64, pull: Pull
     ) -> RetrievalSample:
         """Train the ranker in place on the batch's requests, and return what the model would have recommended."""
         assert batch.labels is not None  # noqa: S101  # it is a training batch
-        retrieval, wanted, pull = self._retrieval, changes.wanted, self._client.pull
+        retrieval, wanted = self._retrieval, changes.wanted
         contexts = context_fids(retrieval.state, batch)[changes.rows]
         requests = retrieval.with_feed_inputs(changes.requests, contexts, pull)
         found = retrieval.retrieve(requests, self._k, pull)

@@ -14,9 +14,9 @@ from trilith.model.recommender.kernels.candidates import add_candidates, number_
 from trilith.model.recommender.requests import matching_key_indices
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
-    from trilith.base.arrays import F32, F64, I64
+    from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.exposure import Outcomes
@@ -182,6 +182,15 @@ class CandidateSource(ABC):
         """Return the entries that a batch of events adds to the rows that only this source reads."""
         del events, pull
         return {}
+
+    def global_keys(self) -> Iterable[tuple[str, U64]]:
+        """Return the tables and keys that the source reads for every batch, so that a worker can prefetch them."""
+        return ()
+
+    def request_keys(self, requests: Requests, pull: Pull) -> Iterable[tuple[str, U64]]:
+        """Return the tables and keys that propose() reads first. Pull only those of global_keys() here."""
+        del requests, pull
+        return ()
 
     @abstractmethod
     def max_candidates(self, requests: Requests, k: int) -> int:

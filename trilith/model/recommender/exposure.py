@@ -243,22 +243,27 @@ class Exposure:
 
     def sample_new_items(self, seeds: U64, count: int, pull: Pull) -> I64:
         """Return a sample of the `count` arrivals for each seed, as identities or -1. It favors new items."""
+        return self._read_pages(self.sampled_page_keys(seeds, count), pull).reshape(len(seeds), -1)
+
+    def sampled_page_keys(self, seeds: U64, count: int) -> U64:
+        """Return the keys of the pages that sample_new_items() reads."""
         last, keys = max(count - 1, 0) // PAGE_ITEMS, []
         for seed in seeds.tolist():
             keys.append(last)
             for power in _POWERS:
                 draw = xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64
                 keys.append(int(last * (1 - draw**power)))
-        return self._read_pages(np.array(keys), pull).reshape(len(seeds), -1)
+        return self._new_item_block_keys(np.array(keys))
 
     def arrivals_at_ages(self, ages: F64, count: int, pull: Pull) -> I64:
         """Return the identities in some pages of the `count` arrivals. An age is 0 for the newest, and 1 for the oldest."""
         last = max(count - 1, 0) // PAGE_ITEMS
-        items = self._read_pages(np.unique((last * (1 - ages)).astype(np.int64)), pull)
+        pages = np.unique((last * (1 - ages)).astype(np.int64))
+        items = self._read_pages(self._new_item_block_keys(pages), pull)
         return items[items >= 0]
 
-    def _read_pages(self, pages: I64, pull: Pull) -> I64:
-        rows = as_float64(pull({ARRIVALS: self._new_item_block_keys(pages)})[ARRIVALS])
+    def _read_pages(self, keys: U64, pull: Pull) -> I64:
+        rows = as_float64(pull({ARRIVALS: keys})[ARRIVALS])
         return rows[:, ::2].astype(np.int64) - 1
 
     def _new_item_block_keys(self, pages: I64) -> U64:

@@ -10,6 +10,7 @@ from trilith.model.recommender.attribute_source import AttributeReader
 from trilith.model.recommender.candidates import CandidatePool, Candidates, distinct_ids
 from trilith.model.recommender.clicks import ClickModel
 from trilith.model.recommender.exposure import (
+    ARRIVALS,
     OUTCOMES,
     VIEWS,
     Exposure,
@@ -27,6 +28,7 @@ from trilith.model.recommender.tables import (
     ITEMS,
     PROMISING,
     SEEN,
+    USERS,
     as_float64,
     hash_id_pairs,
     hidden_item_fids,
@@ -34,7 +36,7 @@ from trilith.model.recommender.tables import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.features.enricher import Pull
@@ -100,6 +102,24 @@ class Retrieval:
         """Return the total weight of all events so far."""
         return float(as_float64(pull({ITEMS: self._totals_key})[ITEMS])[0, -1])
 
+    def batch_keys(self, users: U64, items: U64) -> Iterator[tuple[str, U64]]:
+        """Yield the tables and keys that a batch with these users and items is known to read."""
+        yield from ((USERS, users), (ITEMS, items), (ITEMS, self._totals_key))
+        for source in self.sources:
+            yield from source.global_keys()
+        if self.exposure is not None:
+            yield OUTCOMES, np.append(items, self.exposure.global_counter_keys)
+            yield PROMISING, self.state.high_ctr_list_keys
+
+    def request_keys(self, requests: Requests, pull: Pull) -> Iterator[tuple[str, U64]]:
+        """Yield the tables and keys that a batch's requests are known to read, given the rows of batch_keys()."""
+        for source in self.sources:
+            yield from source.request_keys(requests, pull)
+        if (exposure := self.exposure) is not None:
+            count = item_arrival_count(pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES])
+            yield ARRIVALS, exposure.sampled_page_keys(_seeds(requests.users, requests), count)
+            yield VIEWS, requests.users
+
     def with_feed_inputs(
         self,
         requests: Requests,
@@ -129,7 +149,7 @@ class Retrieval:
             self._shared = requests.version, promising, arrivals
         views = merge_histories(rows[VIEWS]) if has_guests else rows[VIEWS]
         if seeds is None:
-            seeds = hash_id_pairs(users, requests.now_s.astype(np.int64))
+            seeds = _seeds(users, requests)
         requests.feed = FeedRequests(views, contexts, seeds, promising, arrivals)
         return requests
 
@@ -220,3 +240,7 @@ class Retrieval:
             *(counts[:-1], counts[-1], events[:n], self.attributes.read(distinct, pull)),
             None if exposure is None else Outcomes.from_rows(pulled[OUTCOMES]),
         )
+
+
+def _seeds(users: U64, requests: Requests) -> U64:
+    return hash_id_pairs(users, requests.now_s.astype(np.int64))

@@ -36,7 +36,7 @@ from trilith.ps.merge_rules import as_uint32
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from trilith.base.arrays import F32, F64, I32, I64, U64
     from trilith.model.features.enricher import Pull
@@ -102,6 +102,14 @@ class Popular(CandidateSource):
         items, lists = np.nonzero(scores > lowest)
         entries = pack_entries(events.distinct[items] + 1, scores[items, lists])
         return {BEST: StateUpdate(self._keys[lists], entries)}
+
+    def global_keys(self) -> Iterable[tuple[str, U64]]:
+        return [(BEST, self._keys)]
+
+    def request_keys(self, requests: Requests, pull: Pull) -> Iterable[tuple[str, U64]]:
+        del requests
+        items = _distinct_top_items(pull({BEST: self._keys})[BEST].tobytes())
+        return (ITEMS, self.state.item_fids(items)), (ITEMS, self._totals_key)
 
     def max_candidates(self, requests: Requests, k: int) -> int:
         spare = 0 if self.state.repeats else min(max(requests.forgotten.tolist()), 2 * self._LIMIT)
@@ -203,6 +211,11 @@ class Neighbors(CandidateSource):
             *(np.empty(most * SUMS, np.float32), np.empty(most, np.int32)),
             np.empty(most, np.float32),
         )
+
+    def request_keys(self, requests: Requests, pull: Pull) -> Iterable[tuple[str, U64]]:
+        del pull
+        items = requests.items[:, : self._LATEST_ITEMS]
+        return [(NEIGHBORS, items[items >= 0].view(np.uint64) ^ mask) for mask in self._key_masks]
 
     def max_candidates(self, requests: Requests, k: int) -> int:
         return max(self._candidate_limits(requests, k))

@@ -1,0 +1,61 @@
+"""Read the state that one batch needs in few round trips (docs/design/retrieval.md#recommender)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from trilith.base.arrays import F32, U64
+    from trilith.ps.messages import PulledWeights
+    from trilith.ps.shard.handle import ShardHandle
+
+
+class BatchReads:
+    """Pulls rows whose keys are known in advance together, and answers later pulls from them.
+
+    It never sees a push, so each batch needs its own. Unless `is_remote`, nothing is prefetched, because a pull
+    within the process is faster than a lookup here.
+    """
+
+    def __init__(self, client: ShardHandle, *, is_remote: bool) -> None:
+        self._client = client
+        self._is_remote = is_remote
+        # For each table, the sorted keys and the rows of each prefetch, latest first.
+        self._held: dict[str, list[tuple[U64, F32]]] = {}
+
+    def prefetch(self, keys: Iterable[tuple[str, U64]], *, dense: bool = False) -> PulledWeights:
+        """Pull the rows of pairs of a table and its keys in one round trip, and keep them."""
+        if not self._is_remote:
+            return self._client.begin_pull({}, dense=dense).result()
+        parts: dict[str, list[U64]] = {}
+        for table, fids in keys:
+            parts.setdefault(table, []).append(fids)
+        wanted = {table: _sorted_distinct(np.concatenate(fids)) for table, fids in parts.items()}
+        pulled = self._client.begin_pull(wanted, dense=dense).result()
+        for table, fids in wanted.items():
+            self._held.setdefault(table, []).insert(0, (fids, pulled.rows[table]))
+        return pulled
+
+    def pull(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
+        """Return copies of rows. The shards are called for each table whose keys no single prefetch covers."""
+        if not self._held:
+            return self._client.pull(wanted)
+        found = {}
+        for table, fids in wanted.items():
+            for keys, rows in self._held.get(table, ()):
+                at = keys.searchsorted(fids)
+                if at.max(initial=-1) < len(keys) and (keys[at] == fids).all():
+                    found[table] = rows.take(at, axis=0)
+                    break
+        missing = {table: fids for table, fids in wanted.items() if table not in found}
+        return found | self._client.pull(missing) if missing else found
+
+
+def _sorted_distinct(fids: U64) -> U64:
+    """Return np.unique(fids), which is several times slower."""
+    fids = np.sort(fids)
+    return np.concatenate([fids[:1], fids[1:][fids[1:] != fids[:-1]]])
