@@ -1,4 +1,4 @@
-"""Read the state that one batch needs in few round trips (docs/design/retrieval.md#recommender)."""
+"""Read the state that one batch needs in few round trips (docs/design/parallel-training.md#recommenders)."""
 
 from __future__ import annotations
 

@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 # A request costs as much as counting ten events. The share of events that become requests is 1 for this many
 # events, and then falls in inverse proportion, down to the first _LEAST_REQUESTS events of each batch.
 _ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
+# A large batch keeps this share. With half of it, batches of 1,024 lose 1% of the hits on news.
+_LEAST_SHARE = 1 / 32
 # Concurrent changes of the ranker add up to this many steps, and are averaged beyond that.
 _ADDED_STEPS = 16
 # A worker warns about this many items that are not in the catalog.
@@ -236,12 +238,18 @@ class RecommenderLearner(SynchronousLearner):
         return columns[options.user].fids, guests, columns[options.item].fids
 
     def _count_and_train_ranker(
-        self, step: TrainingStep, batch: Batch, seen: CountedExamples | None, pulled: PulledWeights, reads: BatchReads
+        self,
+        step: TrainingStep,
+        batch: Batch,
+        seen: CountedExamples | None,
+        pulled: PulledWeights,
+        reads: BatchReads,
     ) -> _PlannedStep:
         """Add the counts of a batch to a step, and train the ranker on its events. A feed counts `seen`."""
         users, guests, items = self._user_guest_item_ids(batch)
         trained = self._retrieval.total_event_weight(reads.pull)
-        sampled = max(_LEAST_REQUESTS, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
+        least = max(_LEAST_REQUESTS, int(batch.size * _LEAST_SHARE))
+        sampled = max(least, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
         state = self._retrieval.state
         pull: Pull = reads.pull
         others = (
@@ -272,7 +280,9 @@ class RecommenderLearner(SynchronousLearner):
         before = pulled.dense[RANKER]
         after = before.copy()
         reads.prefetch(self._retrieval.request_keys(changes.requests, reads.pull))
-        sample = self._train_ranker({**pulled.dense, RANKER: after}, batch, changes, items, reads.pull)
+        sample = self._train_ranker(
+            {**pulled.dense, RANKER: after}, batch, changes, items, reads.pull
+        )
         if seen is not None and seen.learned is not None:
             rows = np.flatnonzero(seen.learned >= 0)
             rows = rows[np.argsort(seen.learned[rows])]

@@ -52,7 +52,8 @@ class DensityLimit(NamedTuple):
         """
         size = self.least
         while size < most:
-            ends = before.searchsorted((before[0] + self.least, before[0] + 2 * size), "right") - 1
+            larger = min(2 * size, most)
+            ends = before.searchsorted((before[0] + self.least, before[0] + larger), "right") - 1
             first, small, last = records.places.searchsorted((cuts[0], *cuts[ends]))
             times_us = records.event_ts_us[first:last]
             since_us = times_us.max(initial=0) - self.span_us
@@ -62,7 +63,7 @@ class DensityLimit(NamedTuple):
             # A joiner's examples are older than the views between them. In an unsorted log, most records are old.
             if 4 * np.count_nonzero(times_us >= since_us) < len(times_us):
                 break
-            size *= 2
+            size = larger
         return min(size, most)
 
 
@@ -192,13 +193,13 @@ def iter_slate_batches(
             while at < len(cuts) - 1:
                 size = size_at(held.begin)
                 full = int(np.searchsorted(before, before[at] + size, "right")) - 1
-                if cut_at is not None:
-                    full = min(full, int(np.searchsorted(cuts, cut_at(held, size), "right")) - 1)
                 if piece is not None and full == len(cuts) - 1 and held.end < limit:
                     break  # The next piece may add to this batch.
+                if cut_at is not None:
+                    full = min(full, int(np.searchsorted(cuts, cut_at(held, size), "right")) - 1)
                 is_grown = False
-                if density is not None:
-                    size = density.limit_size(size, held, cuts[at:], before[at:])
+                if density is not None and at < last:
+                    size = density.limit_size(size, held, cuts[at:], before[at : last + 1])
                     full = min(full, int(np.searchsorted(before, before[at] + size, "right")) - 1)
                     is_grown = size > density.least
                     while not (is_grown or sizes) and size <= full - at < at_once * size:

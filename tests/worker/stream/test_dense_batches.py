@@ -26,11 +26,11 @@ def source_of(times, chunks=None, bad=frozenset()):
     return timed_source({"p": [START_US + int(time) for time in times]}, chunks, bad)
 
 
-def iter_sizes(source, begin=0, clock=TIMED, size_at=lambda _: 16, **options):
+def iter_sizes(source, begin=0, clock=TIMED, size_at=lambda _: 16, stop=None, **options):
     reader = StreamReader(
         source, clock, columns=("value",), batch_size=4, size_at=size_at, density=DENSITY, **options
     )
-    for batch in reader.read(["p"], [{"p": begin}], place=begin):
+    for batch in reader.read(["p"], [{"p": begin}], place=begin, stop=stop):
         assert_batch_consistent(batch)
         is_single = batch.is_grown or "at_once" not in options
         parts = [batch] if is_single else [part for _, part in batch.split_every(4)]
@@ -74,6 +74,13 @@ def test_an_idle_stream_does_not_wait_for_a_batch_to_grow():
     pieces = iter([piece, None, "unread"])
     assert next(iter_slate_batches(pieces, lambda _: 16, None, density=DENSITY)).end == 6
     assert [*pieces] == ["unread"]
+
+
+@pytest.mark.parametrize("options", [{"stop": 10}, {"size_at": lambda _: 10}], ids=["stop", "size"])
+@pytest.mark.parametrize("chunk", [1, 99])
+def test_records_beyond_a_batchs_limit_do_not_affect_it(options, chunk):
+    source = source_of([*range(12), *range(1_000, 1_009)], [chunk])
+    assert next(iter_sizes(source, **options)) == 10
 
 
 @given(
