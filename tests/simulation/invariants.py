@@ -272,7 +272,8 @@ class Checker:
 def checked(cluster: Cluster) -> Iterator[Checker]:
     """Check the invariants of a cluster for as long as the context lasts."""
     checker = Checker(cluster)
-    served, push, switch_to = checker.served, ConcurrentShard.push, rollback.switch_to_checkpoint
+    served, switch_to = checker.served, rollback.switch_to_checkpoint
+    push = ConcurrentShard._apply_push
 
     def checked_push(shard: ConcurrentShard, sent: Push) -> Any:
         is_fenced = checker.is_fenced(shard, sent)
@@ -291,7 +292,7 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rollback, "switch_to_checkpoint", checked_switch)
-        patch.setattr(ConcurrentShard, "push", checked_push)
+        patch.setattr(ConcurrentShard, "_apply_push", checked_push)
         _observe(patch, ConcurrentShard, "lead", checker.on_lead)
         _observe(patch, ConcurrentShard, "roll_back", checker.on_lead)
         _observe(patch, ConcurrentShard, "fence", checker.on_fence)

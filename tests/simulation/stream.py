@@ -107,7 +107,8 @@ class Stream:
         if partition not in self._replaced:
             yield EventChunk(span, offsets, _columns(partition, end).slice(begin))
             return
-        names, learned = self._replaced[partition], self._learned[self._scheduler.current.process]
+        names = self._replaced[partition]
+        learned = self._learned.get(self._scheduler.current.process, {})
         is_new = np.array(
             [row >= learned.get(name, 0) for name in names for row in range(self.lengths[name])]
         )[begin:]
