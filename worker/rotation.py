@@ -1,4 +1,4 @@
-"""Join and leave the rotation of workers that share one stream (docs/design/parallel-training.md#turns)."""
+"""Join and leave the rotation of workers that share one stream (docs/design/turns.md)."""
 
 from __future__ import annotations
 

@@ -246,7 +246,7 @@ class ScaleReport:
     def __str__(self) -> str:
         text = f"the job has {self.workers} worker(s) and {self.replicas} replica(s)"
         if 0 < self.partitions < self.workers:
-            text += f"; at most {self.partitions} worker(s) can train, unless the stream gets more partitions"
+            text += f"; at most {self.partitions} worker(s) can train on a live stream, unless it gets more partitions"
         return text
 
 

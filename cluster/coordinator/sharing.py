@@ -1,4 +1,4 @@
-"""Decide whether workers divide a stream's partitions, or take turns at all of them (docs/design/parallel-training.md#turns)."""
+"""Decide whether workers divide a stream's partitions, or take turns at all of them (docs/design/turns.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shard's side of workers that take turns at one stream (docs/design/parallel-training.md#turns).
+"""The shard's side of workers that take turns at one stream (docs/design/turns.md).
 
 None of this state is saved. Offsets alone ensure that a record is applied once, and the workers meet again after a failover.
 """

@@ -1,4 +1,4 @@
-"""Take turns with other workers at the batches of one stream (docs/design/parallel-training.md#turns)."""
+"""Take turns with other workers at the batches of one stream (docs/design/turns.md)."""
 
 from __future__ import annotations
 

@@ -132,7 +132,7 @@ class ClusterSection:
         default=None,
     )
     workers: int = key(
-        "Number of training processes. Each stream partition is read by one worker at a time.",
+        "Number of training processes. In a live stream, each needs its own partition.",
         4,
         ge=1,
         le=MAX_WORKERS,
