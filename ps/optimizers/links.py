@@ -17,14 +17,28 @@ Link = Literal["logit", "identity", "log"]
 _LARGEST_MOVE = 5.0
 
 
+def _effective_scale(weights: F64) -> float:
+    return float(weights.sum() / (weights @ weights or 1.0))
+
+
 class LinkLoss:
     """The loss of a generalized linear model on some labels, as a function of their logits (float32[n])."""
 
     def __init__(self, link: Link, labels: F32, weights: F32) -> None:
-        """Scale the weights to sum to the effective sample size, so that their unit does not matter."""
+        """Scale the weights to sum to the effective sample size, so that their unit does not matter.
+
+        A negative weight marks a sampled example, and is minus the number of examples that it stands for.
+        """
         self._link, self._labels = link, labels.astype(np.float64)
-        self._weights = weights.astype(np.float64)
-        self._weights *= self._weights.sum() / (self._weights @ self._weights or 1.0)
+        self.weights = weights.astype(np.float64)
+        # The number of examples of the stream, and the factor that makes a sample's total() as noisy as any other.
+        self.count, self._evidence = float(len(labels)), 1.0
+        if (is_sampled := weights < 0).any():
+            self.weights *= np.where(is_sampled, -1, _effective_scale(self.weights[~is_sampled]))
+            self.count = float(np.where(is_sampled, self.weights, 1).sum())
+            self._evidence = _effective_scale(self.weights)
+        else:
+            self.weights *= _effective_scale(self.weights)
 
     def _predictions(self, logits: F32 | F64) -> F64:
         values = logits.astype(np.float64)
@@ -45,11 +59,11 @@ class LinkLoss:
             losses = labels * np.log(np.maximum(labels, 1e-30) / means) - labels + means
         else:
             losses = 0.5 * (labels - logits) ** 2
-        return float(self._weights @ losses)
+        return self._evidence * float(self.weights @ losses)
 
     def derivatives(self, logits: F32) -> tuple[F32, F32, float]:
         """Return each example's weighted error (label minus prediction) and curvature, and the dispersion."""
-        predictions, weights = self._predictions(logits), self._weights
+        predictions, weights = self._predictions(logits), self.weights
         errors, curvatures = self._labels - predictions, np.ones_like(predictions)
         if self._link != "identity":
             curvatures = predictions * (1 if self._link == "log" else 1 - predictions)
@@ -64,9 +78,9 @@ class LinkLoss:
     def best_offset(self, logits: F32) -> float:
         """Return the constant that, added to the logits, fits numeric labels best."""
         labels, predictions = (
-            self._weights @ self._labels,
-            self._weights @ self._predictions(logits),
+            self.weights @ self._labels,
+            self.weights @ self._predictions(logits),
         )
         if self._link == "log":
             return math.log((labels + 1e-30) / (predictions + 1e-30))
-        return float((labels - predictions) / (self._weights.sum() or 1))
+        return float((labels - predictions) / (self.weights.sum() or 1))

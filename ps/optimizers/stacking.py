@@ -74,6 +74,9 @@ _NOISE, _LEAST_NOISE = (INTERCEPT, THRESHOLD), 0.01
 # releases), the recent loss against the input in nats, the previous step's best offset, and the failed solves.
 INFLUENCE, _DEFICIT = (LOGIT, THRESHOLD), (LOGIT, INPUT)
 _OFFSET, _FAILURES = (INTERCEPT, MEAN), (INTERCEPT, INPUT)
+# The row of each input holds the number of examples in its full buffers. A sample keeps at least _UNSAMPLED divided
+# by this age, and at least _LEAST_SHARE, of a batch's examples.
+_AGE, _UNSAMPLED, _LEAST_SHARE = THRESHOLD, 8 * BUFFERED, 1 / 16
 # A loss of up to this many nats, which is odds of 20 to 1, may be due to chance.
 _CHANCE_LOSS = math.log(20)
 # The deficit covers about the last five steps.
@@ -144,6 +147,7 @@ class StackedRegression(SampleMerger):
             fit.add(buffer, begin, end, step // _STEPS[0] | 1)
             fit.solve()
             if end == BUFFERED:
+                fit.ages += np.where(buffer[_IMPORTANCE] < 0, -buffer[_IMPORTANCE], 1).sum()
                 # The count cycles, because float32 cannot count forever.
                 state[_ROUNDS] = rounds + 1 if rounds + 1 < 2 * _RENEWAL else _RENEWAL
                 if rounds * _ADDED < self.stumps or (rounds + 1) % _RENEWAL == 0:
@@ -170,12 +174,26 @@ def _examples_per_step(state: F32, link: Link, *, is_eager: bool) -> int:
 
 
 def pack_examples(values: F32, columns: I64, logits: F32, labels: F32, weights: F32 | None) -> F32:
-    """Return a non-empty batch as float32[3 + k, n]. Its inputs are the k `columns` of `values` (float32[n, any])."""
+    """Return a non-empty batch as float32[3 + k, n]. Its inputs are the k `columns` of `values` (float32[n, any]).
+
+    The weights of a sample are negative, as LinkLoss describes.
+    """
     samples = np.empty((1 + INPUTS + len(columns), len(values)), np.float32)
     write_samples(np.ascontiguousarray(values), np.arange(len(values)), columns, samples[_LOGIT:])
     samples[_LABEL], samples[_IMPORTANCE] = labels, 1 if weights is None else weights
-    samples[_LOGIT] = np.fmax(np.fmin(logits, LARGEST_LOGIT), -LARGEST_LOGIT)
+    samples[_LOGIT] = bound_logits(logits)
     return samples
+
+
+def bound_logits(logits: F32) -> F32:
+    """Return the logits within the regression's bounds, even those that are NaN."""
+    return np.fmax(np.fmin(logits, LARGEST_LOGIT), -LARGEST_LOGIT)
+
+
+def least_sample_share(terms: F32, inputs: int) -> float:
+    """Return the smallest share of the examples that a regression with this variable should fit at its age."""
+    age = float(terms[INPUTS : INPUTS + inputs, _AGE].min(initial=_UNSAMPLED / _LEAST_SHARE))
+    return _UNSAMPLED / max(age, _UNSAMPLED)
 
 
 def add_terms_to_logits(values: F32, columns: I64, terms: F32, logits: F32) -> None:
@@ -193,6 +211,7 @@ class _RegressionFit:
     def __init__(self, spec: StackedRegression, weights: F32, state: F32) -> None:
         self._variable, self._state, self._link = weights, state, spec.link
         self._is_eager = spec.is_eager
+        self.ages = weights[INPUTS : INPUTS + spec.inputs, _AGE]
         self._stumps = weights[INPUTS + spec.inputs :]
         self._linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
         self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
@@ -221,7 +240,8 @@ class _RegressionFit:
         """
         unit, variable = self._noise_variance, self._variable
         plain, corrected = loss.total(logits) / unit, loss.total(logits + corrections) / unit
-        deficit = _DEFICIT_DECAY * variable[_DEFICIT] + corrected - plain
+        steps = loss.count / len(logits)  # a sample stands for several steps
+        deficit = _DEFICIT_DECAY**steps * variable[_DEFICIT] + corrected - plain
         variable[_DEFICIT] = min(deficit, 2 * _CHANCE_LOSS)  # so that one good step can end it
         if variable[_DEFICIT] > _CHANCE_LOSS:
             losses = [loss.total(logits + share * corrections) for share in _SHARES]
@@ -235,14 +255,16 @@ class _RegressionFit:
                 simple, simple_loss = offsets, shifted
         if corrected <= simple_loss + _CHANCE_LOSS:
             return 1.0, corrections
-        return (simple_loss + _CHANCE_LOSS) / corrected, simple
+        # The stream has changed, so larger samples follow.
+        self.ages[:] = np.minimum(self.ages, _UNSAMPLED / _LEAST_SHARE) / 2
+        return ((simple_loss + _CHANCE_LOSS) / corrected) ** steps, simple
 
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
         """Test the weights on some examples, linearize their loss, and add it to the sums."""
         samples, state = buffer[:, begin:end], self._state
         loss, logits = self._loss(samples), samples[_LOGIT]
         x, corrections = self._centered_terms(buffer, begin, end)
-        kept = np.float32(1 - samples.shape[1] / _HORIZON)
+        kept = np.float32(max(1 - loss.count / _HORIZON, 0))
         if state[_MASS]:
             share, corrections = self._test(loss, logits, corrections)
             kept *= np.float32(share)

@@ -129,6 +129,11 @@ class Pipeline:
         shapes = {name: shape for part in parts for name, shape in part.dense_shapes().items()}
         return shapes | extremes_variable_shapes(self.loss)
 
+    def set_stream_share(self, share: float) -> None:
+        """Set the share of the job's examples that this worker trains on."""
+        for stage in self.outputs:
+            stage.set_stream_share(share)
+
     def prepare(
         self, numbers: F32, dense: Mapping[str, F32], updates: dict[str, F32] | None = None
     ) -> F32:

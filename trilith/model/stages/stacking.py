@@ -21,10 +21,13 @@ from trilith.model.model import DenseShape
 from trilith.model.stages.normalized import Normaliser
 from trilith.model.stages.stage import InputStage, OutputStage, PipelineSpec
 from trilith.ps.optimizers.kernels import stacking as terms
+from trilith.ps.optimizers.links import LinkLoss
 from trilith.ps.optimizers.stacking import (
     INFLUENCE,
     StackedRegression,
     add_terms_to_logits,
+    bound_logits,
+    least_sample_share,
     pack_examples,
 )
 
@@ -45,6 +48,10 @@ STACKING = "stacking"
 _MOST_LINEAR = 384
 # The number of stumps per linear term, and its bounds.
 _PER_TERM, _FEWEST_STUMPS, _MOST_STUMPS = 4 / 3, 32, 128
+# Fitting this many examples per second of event time takes a few percent of a core.
+_FITTED_PER_S = 25_000
+# A batch of this size costs a shard little beyond its fixed cost, so a slow stream is not sampled.
+_SMALLEST_SAMPLE = 64
 
 
 @dataclass(frozen=True)
@@ -187,9 +194,30 @@ class StackingStage(OutputStage):
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
-        numbers = self._prepare_inputs(batch.dense, dense)
-        examples = pack_examples(numbers, self._columns, logits, batch.labels, batch.weights)
-        return {self.variable: examples}
+        numbers, labels, weights = batch.dense, batch.labels, batch.weights
+        if (share := self._sample_share(batch, dense[self.variable])) < 1:
+            from trilith.ps.optimizers.sampling import sample_by_error
+
+            loss = LinkLoss(
+                self._link, labels, np.ones_like(labels) if weights is None else weights
+            )
+            key = np.array([batch.event_ts_us[0], *(span.end for span in batch.spans)], np.int64)
+            rows, counts = sample_by_error(loss, bound_logits(logits), share, key.tobytes())
+            if not len(rows):  # all weights are 0
+                return {}
+            numbers, logits, labels, weights = numbers[rows], logits[rows], labels[rows], -counts
+        numbers = self._prepare_inputs(numbers, dense)
+        return {self.variable: pack_examples(numbers, self._columns, logits, labels, weights)}
+
+    def _sample_share(self, batch: Batch, variable: F32) -> float:
+        """Return the share of a batch to fit (docs/design/optimizers.md#sampling)."""
+        if batch.size <= _SMALLEST_SAMPLE:
+            return 1.0
+        share = self.stream_share
+        if span_us := int(np.ptp(batch.event_ts_us)):  # equal times may be coarse or missing
+            share *= min(_FITTED_PER_S * span_us / 1e6 / batch.size, 1)
+        least = least_sample_share(variable, len(self._columns))
+        return max(share, least, _SMALLEST_SAMPLE / batch.size)
 
     def _prepare_inputs(self, numbers: F32, dense: Mapping[str, F32]) -> F32:  # noqa: ARG002
         return numbers

@@ -104,6 +104,11 @@ class OutputStage(Stage, ABC):
     # Whether the stage, if it is the first, fits delayed labels to the logits from before the batch. The logits
     # of per-example training reflect the batch's earlier labels, which served logits did not.
     prefers_batch_logits = False
+    stream_share = 1.0
+
+    def set_stream_share(self, share: float) -> None:
+        """Set the share of the job's examples that this worker trains on."""
+        self.stream_share = share
 
     @abstractmethod
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
@@ -128,6 +133,9 @@ class LabelStage(OutputStage):
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         return self._stage.dense_shapes()
+
+    def set_stream_share(self, share: float) -> None:
+        self._stage.set_stream_share(share)
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         found = logits.copy()
