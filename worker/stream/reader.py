@@ -17,6 +17,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.clock import SystemClock
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.event_times import (
     BEFORE_ALL,
@@ -30,6 +31,7 @@ from trilith.ingest.stream.events import (
     as_live_source,
     close_stream,
     preview,
+    read_or_skim,
     replace_bad_times,
 )
 from trilith.model.assembly.event_time import OffsetClock
@@ -55,6 +57,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ingest.stream.event_times import TimedChunk
     from trilith.ingest.stream.events import EventChunk, LiveSource, Source
+    from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.ps.deletions import Deletions
     from trilith.ps.store.manifest import Skips
@@ -68,6 +71,8 @@ _QUIET_S, _IDLE_S, _IDLE_WAITS = 0.02, 0.1, 50
 # The attempts to reread records that a shard lacks, which take at least two and a half minutes.
 _MOST_ATTEMPTS = 256
 _PREVIEWED_PARTITIONS = 4
+# A parser's call costs as much as hundreds of records, so small batches of text are completed together.
+_PARSED_AT_ONCE = 4_096
 LOST = "could not be read again, after a restart or a shard's failure"
 
 
@@ -113,6 +118,7 @@ class StreamReader:
     is_over: Returns whether to end a live stream. It is polled while the stream is idle.
     slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
     windows: Keeps the stream aligned with other workers in event time. until: Offsets at which partitions end.
+    skim: Lets the source defer columns, which complete_batches() then adds.
     """
 
     _most_open = MOST_OPEN
@@ -138,7 +144,9 @@ class StreamReader:
         pass_number: int = 0,
         clock: Clock | None = None,
         until: Positions | None = None,
+        skim: Skim | None = None,
     ) -> None:
+        self._skim = skim
         self._source, self._until = source, until or {}
         self._event_time = event_time
         self._columns = tuple(columns)
@@ -298,14 +306,15 @@ class StreamReader:
         self, partition: str, begin: int, *, limit: int | None
     ) -> Iterator[TimedChunk]:
         def read_from(offset: int) -> Iterator[EventChunk]:
-            return _check_no_gaps(self._source.read(partition, offset), partition, offset)
+            chunks = read_or_skim(self._source, partition, offset, self._skim)
+            return _check_no_gaps(chunks, partition, offset)
 
         patient: Callable[[int], Iterator[EventChunk]] = read_from
         if as_live_source(self._source) is not None:
             most_attempts = None if limit is None else _MOST_ATTEMPTS
             patient = partial(read_with_retries, read_from, partition, most_attempts=most_attempts)
         for chunk in iter_timed_chunks(
-            patient, begin, self._event_time, self._max_jump_us, self._context
+            patient, begin, self._event_time, self._max_jump_us, self._context, self._skim
         ):
             if limit is not None and chunk.chunk.is_idle_marker:
                 source = as_live_source(self._source)
@@ -395,6 +404,33 @@ class StreamReader:
             event_ts_us=nothing,
             invalid_records=invalid_records,
         )
+
+
+def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[MicroBatch]:
+    """Yield batches of a finite, skimmed stream with all their columns."""
+    held: list[MicroBatch] = []
+
+    def release() -> Iterator[MicroBatch]:
+        if held:
+            rows = skim.complete(concat_batches([batch.columns for batch in held]))
+        while held:
+            count = len(held[0].places)
+            yield replace(held.pop(0), columns=rows.slice(0, count))
+            rows = rows.slice(count)
+
+    try:
+        for batch in batches:
+            held.append(batch)
+            if not skim.parsers:
+                yield held.pop()
+            elif sum(own.end - own.begin for own in held) >= _PARSED_AT_ONCE:
+                yield from release()
+    except SourceError:
+        yield from release()
+        raise
+    finally:
+        close_stream(batches)
+    yield from release()
 
 
 def catch_up_offsets(

@@ -7,7 +7,7 @@ from llvmlite import ir
 from numba.core import types
 
 from trilith.base.arrays import I32, I64, U8, U64, Int
-from trilith.base.jit.decorators import kernel, with_signature
+from trilith.base.jit.decorators import inlined, kernel, with_signature
 from trilith.model.kernels.fids import fid_of_text
 from trilith.ps.kernels.intrinsics import address_of, intrinsic, load, lowest_bit, store
 
@@ -32,20 +32,44 @@ def _match_byte_mask(typingctx: Any, text: Any, index: Any, byte: Any) -> Any:  
     return types.int64(text, types.int64, types.uint8), codegen
 
 
+@inlined
+def _find_byte(text: U8, begin: int, byte: np.uint8) -> Any:
+    if begin + LANES <= len(text):
+        return _match_byte_mask(text, begin, byte)
+    mask = np.int64(0)
+    for at in range(begin, len(text)):
+        mask |= np.int64(text[at] == byte) << (at - begin)
+    return mask
+
+
 @with_signature(read_only="text")
 @kernel
-def find_field_ends(text: U8, delimiter: Int, out: I32) -> Int:
-    """Write the positions of delimiters and newlines to `out`. Return their number, or -1 without LANES to spare."""
+def find_field_ends(text: U8, delimiter: Int, quote: Int, out: I32) -> Int:
+    """Write the positions of delimiters and newlines to `out`. Return their number, or -1 without LANES to spare.
+
+    quote: Unless it is 0, quoted values are skipped, and a quote or carriage return that violates RFC 4180 gives -1.
+    """
+    inside, closing, returns, may_open = np.int64(0), np.int64(0), np.int64(0), np.int64(-1)
     count, sign, newline = np.int64(0), np.uint8(delimiter), np.uint8(10)
     for begin in range(0, len(text), LANES):
         if count + LANES > len(out):
             return -1
-        mask = np.int64(0)
-        if begin + LANES <= len(text):
-            mask = _match_byte_mask(text, begin, sign) | _match_byte_mask(text, begin, newline)
-        else:
-            for at in range(begin, len(text)):
-                mask |= np.int64((text[at] == sign) | (text[at] == newline)) << (at - begin)
+        newlines = _find_byte(text, begin, newline)
+        mask = _find_byte(text, begin, sign) | newlines
+        if quote:
+            # The sign of each earlier mask describes the byte before this block.
+            could_open, was_closing, was_return = may_open < 0, closing < 0, returns < 0
+            quotes = _find_byte(text, begin, np.uint8(quote))
+            inside = quotes ^ (inside < 0)
+            for step in range(6):  # a prefix XOR, as in simdjson
+                inside ^= inside << (1 << step)
+            mask, closing = mask & ~inside, quotes & ~inside
+            returns = _find_byte(text, begin, np.uint8(13)) & ~inside
+            may_open = mask | closing
+            stray = quotes & inside & ~(may_open << 1 | could_open)
+            stray |= (closing << 1 | was_closing) & ~(mask | quotes | returns)
+            if stray or (returns << 1 | was_return) & ~newlines:
+                return -1
         while mask:
             store(out, count, np.int32(begin + lowest_bit(mask)))
             count, mask = count + 1, mask & (mask - 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -13,6 +14,7 @@ from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.delimited_text import RecordParser
 from trilith.ingest.sources.headers import MOST_LINES, find_header, header_names, split_fields
 from trilith.ingest.sources.last_line import LastLinePolicy
+from trilith.ingest.sources.localized_numbers import CHECKED_RECORDS
 from trilith.ingest.sources.records import PREVIEW_BYTES, RecordScanner
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
@@ -23,11 +25,13 @@ from trilith.ingest.stream.events import (
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
+    from trilith.ingest.arrow import ArrowArray
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.id_fields import IdColumns
     from trilith.ingest.sources.localized_numbers import NumberNormalizer
+    from trilith.ingest.sources.records import RecordText
 
 
 class DelimitedReader:
@@ -97,22 +101,32 @@ class DelimitedReader:
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         with self._open_records(file) as records:
             names, file_format = self._read_header(file, records)
-            parser: RecordParser | None = None
+            parse: Callable[[RecordText], EventChunk] | None = None
             for text in records.read(begin, self._chunk_rows):
                 if text.is_idle_marker:
                     yield idle_marker_chunk(file.partition, text.end)
                     continue
-                if parser is None:  # the encoding is known now
+                if parse is None:  # the encoding is known now
                     parser = self._parser_for(file, file_format, records.encoding, names)
-                    chunk = parser.parse(file.partition, text)
+                    parse = partial(parser.parse, file.partition)
+                    # Without a selection, the caller derives its own columns from all fields.
+                    if file.skim is not None and self._select and not file_format.is_spaced:
+                        layout = (repr(file_format), *names)
+                        lines = file.skim.add_parser(layout, partial(self._parse_lines, parser))
+                        parse = partial(parse, needed=file.skim.needed, lines=lines)
+                    chunk = parse(text)
                     if self._numbers is not None:
-                        self._numbers.check(file, chunk.columns)
+                        self._numbers.check(file, file.complete(chunk.columns[:CHECKED_RECORDS]))
                 else:
-                    chunk = parser.parse(file.partition, text)
+                    chunk = parse(text)
                 if self._numbers is not None:
                     chunk = self._numbers.normalize(chunk)
                 if self._last_lines.is_complete_chunk(file, text, chunk):
                     yield chunk
+
+    def _parse_lines(self, parser: RecordParser, lines: ArrowArray) -> pa.RecordBatch:
+        rows = parser.parse_lines(lines)
+        return rows if self._numbers is None else self._numbers.normalize_rows(rows)
 
     def _open_records(self, file: DataFile, block_bytes: int = BLOCK_BYTES) -> RecordScanner:
         return RecordScanner(file, self._format.framing, self._format.encoding, block_bytes)

@@ -22,7 +22,7 @@ from trilith.ingest.stream.events import EventChunk, RejectedRecord
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from trilith.base.arrays import I64
     from trilith.ingest.sources.id_fields import IdColumns
@@ -61,6 +61,7 @@ class RecordParser:
         self._encoding = encoding
         self._is_utf8 = codecs.lookup(encoding).name == "utf-8"
         self._all_names = list(names)
+        self._syntax = _char_delimiter(file_format.delimiter), file_format.quote, self._all_names
         # Arrow requires unique names, even for columns that are not read.
         self._names = [name if name in select else f"\0{i}" for i, name in enumerate(names)]
         self._quote = file_format.quote.encode() if file_format.quote is not None else None
@@ -89,20 +90,24 @@ class RecordParser:
             include_columns=self._found_columns,
         )
 
-    def parse(self, partition: str, text: RecordText) -> EventChunk:
-        """Parse records into a chunk. Invalid records are rejected instead of raising an error."""
+    def parse(
+        self,
+        partition: str,
+        text: RecordText,
+        needed: Collection[str] = (),
+        lines: str | None = None,
+    ) -> EventChunk:
+        """Parse records into a chunk. Invalid records are rejected instead of raising an error.
+
+        lines: If set, the chunk may have only the columns `needed`, and one of this name for parse_lines().
+        """
         bad: list[_Bad] = []
         data, kept = self._filter_parsable(text.data, len(text.offsets), bad)
-        columns = None
-        # A file's first chunk keeps its strings, which the checks before training inspect.
-        if self._ids is not None and text.begin and len(kept) >= _LEAST_FOR_IDS:
-            syntax = _char_delimiter(self._format.delimiter), self._format.quote, self._all_names
-            columns = self._ids.parse(data, len(kept), *syntax, self._found_columns)
-        batch = (
-            self._parse_string_columns(data, kept, bad)
-            if columns is None
-            else self._select_columns(columns, len(kept))
-        )
+        batch = None if lines is None or not data else self._skim(data, kept, bad, needed, lines)
+        if batch is None:
+            # A file's first chunk keeps its strings, which the checks before training inspect.
+            parse = self._parse_columns if text.begin else self._parse_string_columns
+            batch = parse(data, kept, bad)
         offsets, rejected = text.offsets, text.rejected
         if bad:
             good = np.ones(len(offsets), np.bool_)
@@ -113,6 +118,33 @@ class RecordParser:
         span = Span(partition, text.begin, text.end)
         chunk = EventChunk(span, offsets, batch, rejected)
         return self._drop_repeated_headers(chunk, text)
+
+    def parse_lines(self, lines: Any) -> pa.RecordBatch:
+        """Return all columns of the records that parse() has left in an array of lines."""
+        return self._parse_columns(_join_lines(lines), np.arange(len(lines)), [])
+
+    def _parse_columns(self, data: bytes, indices: I64, bad: list[_Bad]) -> pa.RecordBatch:
+        if self._ids is not None and len(indices) >= _LEAST_FOR_IDS:
+            columns = self._ids.parse(data, len(indices), *self._syntax, self._found_columns)
+            if columns is not None:
+                return self._select_columns(columns, len(indices))
+        return self._parse_string_columns(data, indices, bad)
+
+    def _skim(
+        self, data: bytes, indices: I64, bad: list[_Bad], needed: Collection[str], lines: str
+    ) -> pa.RecordBatch | None:
+        """Return the valid records' needed columns and lines, or None if only Arrow can tell which are valid."""
+        from trilith.ingest.sources.id_fields import skim_fields
+
+        # Repeated headers are found by the last column.
+        names = [name for name in self._select if name in needed or name == self._found_columns[-1]]
+        if (skimmed := skim_fields(data, len(indices), *self._syntax, names)) is None:
+            return None
+        columns, texts, is_valid = skimmed
+        if not is_valid.all():
+            self._parse(_join_lines(texts.filter(~is_valid)), indices[~is_valid], bad)
+            texts = texts.filter(is_valid)
+        return pa.RecordBatch.from_pydict(columns | {lines: texts})
 
     def _drop_repeated_headers(self, chunk: EventChunk, text: RecordText) -> EventChunk:
         """Skip records that repeat the header, as in concatenated files."""
@@ -302,6 +334,12 @@ def arrow_parse_options(
         ignore_empty_lines=False,
         invalid_row_handler=on_invalid,
     )
+
+
+def _join_lines(lines: Any) -> bytes:
+    _, starts, text = lines.buffers()
+    begin, end = np.frombuffer(starts, np.int32)[[lines.offset, lines.offset + len(lines)]]
+    return bytes(text[begin:end])
 
 
 def _trim_spaces(columns: pa.RecordBatch) -> pa.RecordBatch:

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.reader import Reader
     from trilith.ingest.sources.shuffled import ShuffleRule
     from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.skimming import Skim
 
 logger = logging.getLogger(__name__)
 
@@ -122,10 +123,13 @@ class FileSource:
         return self._read_across_renames(partition, 0, preview)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        return self.skim(partition, begin, None)
+
+    def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
         """Yield chunks from record `begin`. Warns once if the file was truncated below that record."""
         try:
             if (plain := in_file_order(partition)) == partition:
-                yield from self._read_in_order(partition, begin)
+                yield from self._read_in_order(partition, begin, skim)
             else:
                 yield from self._shuffler.read(
                     partition, begin, partial(self._read_unsorted, plain)
@@ -135,9 +139,11 @@ class FileSource:
                 self._truncated.add(partition)
                 logger.warning("%s", error)
 
-    def _read_in_order(self, partition: str, begin: int) -> Iterator[EventChunk]:
+    def _read_in_order(
+        self, partition: str, begin: int, skim: Skim | None = None
+    ) -> Iterator[EventChunk]:
         return self._read_across_renames(
-            partition, begin, lambda file: self.reader.read(file, begin)
+            partition, begin, lambda file: self.reader.read(replace(file, skim=skim), begin)
         )
 
     def _read_unsorted(self, partition: str) -> Iterator[EventChunk]:

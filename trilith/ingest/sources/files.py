@@ -22,6 +22,8 @@ from trilith.ingest.sources.table_logs import find_enclosing_tables, find_tables
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.ingest.stream.skimming import Skim
+
     Codec = Literal["gzip", "zstd"]
 
 _MOST_BOOKMARKS = 64
@@ -68,15 +70,21 @@ class DataFile:
     partition: The name relative to the opened folder, so that saved offsets stay valid when the data moves.
     path: The path within its file system.
     bookmarks: Known byte positions of records. Set only if readers wait for new records, as in `tail -f`.
+    skim: Lets the reader defer columns. A wrapper that needs their values must clear it.
     """
 
     partition: str
     path: str
     filesystem: Any
     bookmarks: Bookmarks | None = field(default=None, kw_only=True, compare=False)
+    skim: Skim | None = field(default=None, kw_only=True, compare=False)
 
     def __str__(self) -> str:
         return _escape_surrogates(self.path)
+
+    def complete(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        """Return rows of this file with any deferred columns."""
+        return rows if self.skim is None else self.skim.complete(rows)
 
     @property
     def suffixes(self) -> list[str]:

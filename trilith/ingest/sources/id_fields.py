@@ -1,4 +1,4 @@
-"""Read the ID columns of plain delimited text as integers, without building strings first (docs/design/sources.md#values)."""
+"""Read plain delimited text without building every string: IDs as integers, or only a few fields (docs/design/sources.md#values)."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.kernels.fields import LANES, compute_field_ids, find_field_ends
@@ -41,7 +42,7 @@ class IdColumns(NamedTuple):
             return None
         text, size = np.frombuffer(data, np.uint8), n * len(fields)
         cuts = np.empty(1 + size + LANES, np.int32)
-        if find_field_ends(text, ord(delimiter), cuts[1:]) != size:
+        if find_field_ends(text, ord(delimiter), 0, cuts[1:]) != size:
             return None
         cuts[0], cuts = -1, cuts[: size + 1]
         lines = cuts[:: len(fields)] + 1
@@ -60,10 +61,39 @@ class IdColumns(NamedTuple):
             return None
         columns = dict(zip(ids, map(arrow_array, out.view(np.int64)), strict=True))
         for name, at in ((name, fields.index(name)) for name in select if name not in ids):
-            # Every second string is the text between two values.
-            starts = np.stack([before[:, at] + 1, ends[:, at]], axis=1, dtype=np.int32).ravel()
-            columns[name] = _string_array(starts, data).take(np.arange(0, 2 * n, 2))
+            columns[name] = _substrings(data, before[:, at] + 1, ends[:, at])
         return columns | {line_column_name(delimiter, quote, ids): _string_array(lines, data)}
+
+
+def skim_fields(
+    data: bytes, n: int, delimiter: str, quote: str | None, fields: list[str], select: list[str]
+) -> tuple[dict[str, Any], Any, Any] | None:
+    """Split n records of UTF-8, or return None if none is valid, or if a quote or line end violates RFC 4180.
+
+    Returns the valid records' selected columns, all records' lines, and a mask of the valid ones, which have all fields.
+    """
+    mark = quote or "\xff"  # a byte that UTF-8 never has
+    # Arrow drops a byte order mark from the first record that it is given.
+    if not (delimiter + (quote or "")).isascii() or (b"\xef" in data and codecs.BOM_UTF8 in data):
+        return None
+    text, width = np.frombuffer(data, np.uint8), len(fields)
+    cuts = np.empty(n * (width + 1) + 2 * LANES, np.int32)
+    count = find_field_ends(text, ord(delimiter), ord(mark), cuts[1:])
+    cuts[0], lasts = -1, np.arange(n + 1) * width
+    if count != n * width or (text[cuts[lasts]] != ord("\n")).any():
+        lasts = np.flatnonzero(text[cuts[: count + 1]] == ord("\n"))
+    is_valid = np.diff(lasts) == width
+    if len(is_valid) != n or not is_valid.any() or cuts[lasts[-1]] != len(text) - 1:
+        return None
+    columns = dict[str, Any].fromkeys(select, pa.nulls(int(is_valid.sum())))
+    for name in filter(fields.__contains__, select):
+        at = lasts[:-1][is_valid] + fields.index(name)
+        begins, ends = cuts[at] + 1, cuts[at + 1]
+        ends -= text.take(ends - 1) == ord("\r")
+        is_quoted = text.take(begins) == ord(mark)
+        values = _substrings(data, begins + is_quoted, ends - is_quoted)
+        columns[name] = pc.replace_substring(values, 2 * mark, mark) if is_quoted.any() else values
+    return columns, _string_array(cuts[lasts] + 1, data), is_valid
 
 
 def warm_up_id_fields() -> None:
@@ -73,6 +103,12 @@ def warm_up_id_fields() -> None:
         data=b"1,2\n", n=1, delimiter=",", quote=None, fields=names, select=names
     )
     column_fids(np.uint64(0), columns["a"])
+
+
+def _substrings(text: bytes, begins: Any, ends: Any) -> Any:
+    # Every second string is the text between two values.
+    starts = np.stack([begins, ends], axis=1, dtype=np.int32).ravel()
+    return _string_array(starts, text).take(np.arange(0, len(starts), 2))
 
 
 def _string_array(starts: Any, text: bytes) -> Any:

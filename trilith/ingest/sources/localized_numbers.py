@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _ALIKE = {" ": "[ \u00a0\u2009\u202f]", "'": "['\u2019]"}
 _PLAIN = r"^\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*$"
 # The number of records sampled to detect a file's number format.
-_LOOKED_AT = 1_000
+CHECKED_RECORDS = 1_000
 # Classifies a number by its commas and dots. The first match applies.
 _KINDS = re.compile(
     r"\s*[-+]?(?:(?P<comma>\d{1,3}(?:\.\d{3})+,\d*|\d+,(?:\d{1,2}|\d{4,}))|(?P<groups>[1-9]\d{0,2}(?:\.\d{3})+)"
@@ -75,13 +75,16 @@ class NumberNormalizer:
 
     def normalize(self, chunk: EventChunk) -> EventChunk:
         """Return the chunk with normalized numbers."""
+        return replace(chunk, columns=self.normalize_rows(chunk.columns))
+
+    def normalize_rows(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         if self._is_plain:
-            return chunk
+            return rows
         columns = {
             name: self._normalize_column(column) if name in self._columns else column
-            for name, column in zip(chunk.columns.schema.names, chunk.columns.columns, strict=True)
+            for name, column in zip(rows.schema.names, rows.columns, strict=True)
         }
-        return replace(chunk, columns=pa.RecordBatch.from_pydict(columns))
+        return pa.RecordBatch.from_pydict(columns)
 
     def check(self, file: DataFile, columns: pa.RecordBatch) -> None:
         """Check a file's first records. Raises SourceError if its numbers would be misread."""
@@ -89,7 +92,7 @@ class NumberNormalizer:
             return
         for name in columns.schema.names:
             if name in self._columns and pa.types.is_string(columns[name].type):
-                texts = columns[name].slice(0, _LOOKED_AT).to_pylist()
+                texts = columns[name].slice(0, CHECKED_RECORDS).to_pylist()
                 advice = _separator_advice([text for text in texts if text])
                 if advice:
                     raise SourceError(file.partition, 0, f"{name} {advice}")

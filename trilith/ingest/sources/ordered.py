@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import threading
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 import numpy as np
 import pyarrow as pa
@@ -37,6 +39,16 @@ _NEAR_US = 30 * 86_400_000_000
 _NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
 
 
+@dataclass(frozen=True)
+class _SortedFile:
+    """The sorted rows, the rejected records, the earlier offsets of both, and the number of all records."""
+
+    columns: pa.RecordBatch
+    rejected: list[RejectedRecord]
+    order: I64
+    records: int
+
+
 class OrderedReader:
     """A reader wrapper that sorts each partition by one column, with a stable sort.
 
@@ -46,8 +58,8 @@ class OrderedReader:
     The event time column is sorted by its parsed time. Another column is sorted as numbers, or as times, if
     at least half of its values are, and the other values are rejected. Otherwise it is sorted as strings.
 
-    Every read() sorts again and holds the whole file in memory, twice while sorting. A MovieLens rating takes
-    about 45 bytes.
+    Reads that overlap in time share one sort, which holds the whole file in memory, twice while sorting. A
+    MovieLens rating takes about 45 bytes. Thread-safe.
     """
 
     def __init__(
@@ -63,6 +75,8 @@ class OrderedReader:
         self._by = by
         self._event_time = event_time
         self._chunk_rows = chunk_rows
+        self._in_use: WeakValueDictionary[str, _SortedFile] = WeakValueDictionary()
+        self._partition_locks: dict[str, threading.Lock] = {}
 
     def head(self, file: DataFile) -> EventChunk | None:
         return next(self.read(file, 0), None)
@@ -72,26 +86,29 @@ class OrderedReader:
 
         Yields nothing if the file cannot be read to its end, because a partial file cannot be sorted.
         """
-        chunks = list(self._reader.read(file, 0))
-        if not chunks and not begin:
+        with self._partition_locks.setdefault(file.partition, threading.Lock()):
+            whole = self._in_use.get(file.partition)
+            if whole is None and (chunks := list(self._reader.read(replace(file, skim=None), 0))):
+                whole = self._in_use[file.partition] = self._sort_records(file, chunks)
+                del chunks
+        if whole is None and not begin:
             return
-        if not chunks:
+        if whole is None:
             raise CutShortError(file.partition, begin, str(file), 0)
-        columns, rejected, order = self._sort_records(file, chunks)
-        n, total = columns.num_rows, chunks[-1].span.end
+        n, total = whole.columns.num_rows, whole.records
         if begin > total:
             raise CutShortError(file.partition, begin, str(file), total)
         for at in range(begin, total, self._chunk_rows):
             end = min(at + self._chunk_rows, total)
-            rows = columns.slice(min(at, n), max(min(end, n) - at, 0))
-            bad = rejected[max(at - n, 0) : max(end - n, 0)]
+            rows = whole.columns.slice(min(at, n), max(min(end, n) - at, 0))
+            bad = whole.rejected[max(at - n, 0) : max(end - n, 0)]
             yield EventChunk(
                 Span(file.partition, at, end),
                 np.arange(at, at + rows.num_rows),
                 rows,
                 bad,
                 skipped=end - at - rows.num_rows - len(bad),
-                order=order,
+                order=whole.order,
             )
 
     def count_records(self, file: DataFile) -> int:
@@ -110,10 +127,7 @@ class OrderedReader:
                 break
         return True
 
-    def _sort_records(
-        self, file: DataFile, chunks: list[EventChunk]
-    ) -> tuple[pa.RecordBatch, list[RejectedRecord], I64]:
-        """Return the sorted rows, the rejected records, and the earlier offsets of both."""
+    def _sort_records(self, file: DataFile, chunks: list[EventChunk]) -> _SortedFile:
         whole = EventChunk(
             Span(file.partition, 0, chunks[-1].span.end),
             np.concatenate([chunk.offsets for chunk in chunks]),
@@ -143,7 +157,7 @@ class OrderedReader:
         rejected = [replace(record, offset=n + i) for i, record in enumerate(usable_only.rejected)]
         last = np.array([record.offset for record in usable_only.rejected], np.int64)
         before = np.append(usable_only.offsets[order.to_numpy()], last)
-        return usable_only.columns.take(order), rejected, before
+        return _SortedFile(usable_only.columns.take(order), rejected, before, whole.span.end)
 
     def _sort_keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:
         if self._event_time is None:

@@ -9,13 +9,14 @@ import re
 from itertools import count
 from typing import TYPE_CHECKING
 
-from trilith.ingest.stream.events import preview
+from trilith.ingest.stream.events import preview, read_or_skim
 from trilith.ingest.stream.offset_ranges import union_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.skimming import Skim
     from trilith.ps.store.manifest import Skips
 
 
@@ -87,5 +88,8 @@ class SourcePass:
         return preview(self._source, partition.removesuffix(self._suffix))
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        for chunk in self._source.read(partition.removesuffix(self._suffix), begin):
+        return self.skim(partition, begin, None)
+
+    def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
+        for chunk in read_or_skim(self._source, partition.removesuffix(self._suffix), begin, skim):
             yield chunk.with_partition_name(partition)

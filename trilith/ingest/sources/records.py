@@ -270,7 +270,7 @@ class _PendingRecords:
     def _reset(self) -> None:
         self.count = 0
         self.n_bytes = 0
-        self._pieces: list[bytes] = []
+        self._pieces: list[bytes | memoryview] = []
         self._offsets: list[I64] = []
         self._rejected: list[RejectedRecord] = []
 
@@ -283,7 +283,7 @@ class _PendingRecords:
             return
         starts, ends = cut.starts[at:until], cut.ends[at:until]
         if np.array_equal(starts[1:], ends[:-1] + 1):
-            piece = cut.data[starts[0] : ends[-1] + 1]
+            piece: bytes | memoryview = memoryview(cut.data)[starts[0] : ends[-1] + 1]
         else:  # blank lines in between
             piece = b"".join(cut.data[s : e + 1] for s, e in zip(starts, ends, strict=True))
         self._pieces.append(piece)

@@ -83,6 +83,7 @@ class Shuffler:
         self._findings: dict[tuple[str, ...], OrderFindings] = {}
         self._buckets: dict[str, list[list[_Bucket]]] = {}
         self._lock = threading.Lock()
+        self._partition_locks: dict[str, threading.Lock] = {}
         self._file = SpooledTemporaryFile(_SPOOLED_BYTES)  # noqa: SIM115  # it lives as long as the source
         weakref.finalize(self, self._file.close)
 
@@ -117,8 +118,11 @@ class Shuffler:
         if begin == size:
             return
         try:
-            if partition not in self._buckets:
-                self._buckets[partition] = self._write_buckets(part, size, begin, in_file_order())
+            with self._partition_locks.setdefault(partition, threading.Lock()):
+                if partition not in self._buckets:
+                    self._buckets[partition] = self._write_buckets(
+                        part, size, begin, in_file_order()
+                    )
             for bucket in self._buckets[partition]:
                 first, at = at, at + sum(piece.records for piece in bucket)
                 if at > max(begin, first):

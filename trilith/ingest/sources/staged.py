@@ -25,6 +25,7 @@ from trilith.ingest.stream.events import (
     match_partitions,
     outage_reason,
     preview,
+    read_or_skim,
 )
 from trilith.model.features.rows import InputRows
 from trilith.ps.stream import parse_stage_partition, stage_partition_name
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.ps.stream import Stage
 
@@ -200,7 +202,10 @@ class StageSource:
             yield chunk.with_partition_name(partition)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        for chunk in self._source.read(_strip_stage_prefix(partition), begin):
+        return self.skim(partition, begin, None)
+
+    def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
+        for chunk in read_or_skim(self._source, _strip_stage_prefix(partition), begin, skim):
             yield self._filter_by_event_time(chunk.with_partition_name(partition))
 
     def count_records(self, partition: str) -> int:

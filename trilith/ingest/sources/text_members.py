@@ -50,7 +50,7 @@ class TextMembersReader:
         return None if head is None else self._select_columns(head)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        return map(self._select_columns, self._reader.read(file, begin))
+        return map(self._select_columns, self._reader.read(replace(file, skim=None), begin))
 
     def _select_columns(self, chunk: EventChunk) -> EventChunk:
         if chunk.is_idle_marker:

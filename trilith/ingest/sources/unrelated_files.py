@@ -81,7 +81,7 @@ class RelatedFilesReader:
             raise
         if chunk is None or chunk.is_idle_marker:
             return chunk
-        absent = self._absent_columns(chunk)
+        absent = self._absent_columns(file, chunk)
         if not absent:
             return chunk
         if self._may_be_unrelated(chunk, absent) and self._is_unrelated(file):
@@ -118,7 +118,11 @@ class RelatedFilesReader:
                 raise
             self._skip_file(file, begin)
             return None
-        if first is None or first.is_idle_marker or not (absent := self._absent_columns(first)):
+        if (
+            first is None
+            or first.is_idle_marker
+            or not (absent := self._absent_columns(file, first))
+        ):
             return first
         if self._may_be_unrelated(first, absent) and self._is_unrelated(file):
             self._skip_file(file, begin)
@@ -129,8 +133,8 @@ class RelatedFilesReader:
             logger.warning("%s", note)
         return first
 
-    def _absent_columns(self, chunk: EventChunk) -> tuple[str, ...]:
-        schema = chunk.columns.schema
+    def _absent_columns(self, file: DataFile, chunk: EventChunk) -> tuple[str, ...]:
+        schema = file.complete(chunk.columns.slice(0, 0)).schema
         present = {
             name
             for name, kind in zip(schema.names, schema.types, strict=True)

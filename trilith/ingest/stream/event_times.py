@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, Bool
     from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
 
     # A chunk, and int64[3, n] with its rows' offsets, event times, and a flag for examples that waited for labels.
@@ -131,6 +132,7 @@ def iter_timed_chunks(
     spec: EventTimeSpec | OffsetClock,
     max_jump_us: int | None,
     context: TimeContext | None = None,
+    skim: Skim | None = None,
 ) -> Iterator[TimedChunk]:
     """Yield a partition's chunks from record `begin` with event times, rejecting unreadable times.
 
@@ -140,6 +142,7 @@ def iter_timed_chunks(
     everywhere and keeps its order, or that of its shuffle. A SourceError is raised after the records read before it.
 
     read: Yields the partition's chunks from an offset, which may precede `begin` to provide context.
+    skim: Completes skimmed chunks with an unreadable time, so that a rejected record has all its columns.
     """
     if isinstance(spec, OffsetClock):
         for chunk in read(begin):
@@ -154,7 +157,8 @@ def iter_timed_chunks(
     context = context or TimeContext()
     first_times = None if max_jump_us is None else context.first_times
     chunks = (
-        _extract_times(chunk, spec, first_times) for chunk in read_with_context(read, begin, reach)
+        _extract_times(chunk, spec, first_times, skim)
+        for chunk in read_with_context(read, begin, reach)
     )
 
     def are_times_consistent(held: Iterable[Read]) -> bool:
@@ -319,7 +323,10 @@ def parsable_event_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> l
 
 
 def _extract_times(
-    chunk: EventChunk, spec: EventTimeSpec, first_times: Callable[[], I64] | None = None
+    chunk: EventChunk,
+    spec: EventTimeSpec,
+    first_times: Callable[[], I64] | None = None,
+    skim: Skim | None = None,
 ) -> Read:
     """Return the rows with a readable time. Time units are checked only if `first_times` is given."""
     if chunk.is_idle_marker:
@@ -330,6 +337,8 @@ def _extract_times(
     if first_times is not None:
         reasons |= find_wrong_time_units(times, spec, first_times)
     if reasons:
+        if skim is not None:
+            chunk = replace(chunk, columns=skim.complete(chunk.columns))
         values = {row: format_scalar(chunk.columns[spec.column][row]) for row in reasons}
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
     is_tallied = count_only_mask(chunk.columns) is not None

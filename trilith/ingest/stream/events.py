@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64, Bool
+    from trilith.ingest.stream.skimming import Skim
 
 # More records than any partition has.
 BEYOND = 1 << 60
@@ -258,6 +259,22 @@ def preview(source: Source, partition: str) -> Iterator[EventChunk]:
     if isinstance(source, PreviewableSource):
         return source.preview(partition)
     return source.read(partition, 0)
+
+
+@runtime_checkable
+class SkimmableSource(Protocol):
+    """A source that can defer the parsing of columns. Otherwise skim() is like read()."""
+
+    def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]: ...
+
+
+def read_or_skim(
+    source: Source, partition: str, begin: int, skim: Skim | None
+) -> Iterator[EventChunk]:
+    """Yield a partition's chunks from `begin`, skimmed if that is requested and the source supports it."""
+    if skim is not None and isinstance(source, SkimmableSource):
+        return source.skim(partition, begin, skim)
+    return source.read(partition, begin)
 
 
 @runtime_checkable

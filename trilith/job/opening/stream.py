@@ -22,7 +22,9 @@ from trilith.ingest.sources.passes import (
 )
 from trilith.ingest.sources.staged import source_for_partitions
 from trilith.ingest.stream.events import (
+    COUNTER,
     DEFAULT_CHUNK_ROWS,
+    FINAL_LABEL,
     LiveSource,
     count_only_mask,
     match_partitions,
@@ -37,7 +39,7 @@ from trilith.ps.shard.alignment import batch_size_share
 from trilith.ps.stream import min_positions
 from trilith.worker.stream.batching import OffsetSizes, batches_per_read
 from trilith.worker.stream.preparation import prepare_batches
-from trilith.worker.stream.reader import StreamReader, StreamRequest
+from trilith.worker.stream.reader import StreamReader, StreamRequest, complete_batches
 from trilith.worker.stream.replay import with_replays
 from trilith.worker.stream.skip_ranges import drop_skipped_records
 
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.ingest.stream.events import ReadFailures, Source
+    from trilith.ingest.stream.skimming import Skim
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
     from trilith.ps.stream import Positions, Span, Stage
@@ -117,6 +120,7 @@ def iter_passes(
         at.get(partition_name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions
     )
     for number in range(1 if stage == "live" else plan.train.passes):
+        skim = _make_skim(plan) if request.turns is not None and plan.train.delay is None else None
         reader = _make_stream_reader(
             plan,
             source,
@@ -128,6 +132,7 @@ def iter_passes(
             windows=request.windows,
             stage=stage,
             until=request.until,
+            skim=skim,
             merges_batches=request.turns is None,
             pass_number=plan.train.passes if is_held_out and not number else number,
         )
@@ -141,7 +146,18 @@ def iter_passes(
         )
         if request.turns is not None:
             stream = request.turns.select(stream)
+            stream = stream if skim is None else complete_batches(stream, skim)
         yield number, _drop_unwanted(stream, plan, request, number)
+
+
+def _make_skim(plan: Plan) -> Skim:
+    """Return a request for only the columns that decide where batches end."""
+    from trilith.ingest.stream.skimming import Skim
+
+    clock, explode = plan.examples.event_time, plan.examples.explode
+    times = [] if isinstance(clock, OffsetClock) else [clock.column]
+    items = [] if explode is None else explode.columns[:1]
+    return Skim({*times, *items, *plan.examples.features.slate_columns, COUNTER, FINAL_LABEL})
 
 
 def _drop_unwanted(
