@@ -18,8 +18,10 @@ if TYPE_CHECKING:
 _EXAMPLES, _FEWEST_BATCHES, _MOST_BATCHES = 1 << 18, 64, 1_024
 # The lag is the event time that the other workers' batches cover. On news, this much costs about 1% in log loss.
 _LAG_S = 240.0
-# A recommender needs each user's previous event, which another worker holds if they take turns.
-_RECOMMENDER_LAG_S, _RECOMMENDER_TURNS_LAG_S = 60.0, 15.0
+# Transitions between items need each user's previous event, which another worker holds if they take turns.
+_TRANSITIONS_LAG_S = 20.0
+# A recommender consists mostly of transitions, and its partitions may not be split by user.
+_RECOMMENDER_LAG_S = 60.0
 # Workers that keep up with a live stream would only divide its short batches.
 _LIVE_LAG_S = 40.0
 # Each change interrupts the workers. So the event rate is a mean over day and night, and workers leave
@@ -120,14 +122,15 @@ class Parallelism:
 
     def _limit_by_lag(self, workers: int, *, takes_turns: bool) -> WorkerLimit:
         train, batch = self._train, self._batch
+        recommends = train.metrics.top_k is not None
         lag_s, cause, remedy = _LAG_S, "the stream is sparse", ""
         if train.max_drift_s is not None:
             lag_s, remedy = train.max_drift_s, "with a higher train.max_drift, "
         elif self._keeps_up:
             lag_s, cause = _LIVE_LAG_S, "the live stream has little traffic"
-        elif train.metrics.top_k is not None and takes_turns:
-            lag_s, remedy = _RECOMMENDER_TURNS_LAG_S, "sooner if the log is split by user, "
-        elif train.metrics.top_k is not None:
+        elif takes_turns and (recommends or train.counts_transitions):
+            lag_s, remedy = _TRANSITIONS_LAG_S, "sooner if the log is split by user, "
+        elif recommends:
             lag_s = _RECOMMENDER_LAG_S
         if train.growth is not None:
             # A stream that is dense enough for a second worker also lets a recommender's batches grow.

@@ -101,10 +101,15 @@ class TrainingMode:
     grain: Grain
     growth: BatchSizeGrowth | None
     precision: Decision[str]
+    counts_transitions: bool
 
     def apply_to(self, train: TrainSection) -> TrainSection:
         return replace(
-            train, grain=self.grain, batch_size=self.batch_size.value, growth=self.growth
+            train,
+            grain=self.grain,
+            batch_size=self.batch_size.value,
+            growth=self.growth,
+            counts_transitions=self.counts_transitions,
         )
 
 

@@ -5,7 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from tests.cluster.coordinator.scripted import Job
+from tests.e2e.jobs import job_text
+from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.parallelism import Parallelism
+from trilith.job import parse_job
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.train_section import TrainSection
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.heads import new_metrics
@@ -93,6 +98,32 @@ def test_recommender_needs_a_denser_log_to_take_turns(rate, divided, in_turns):
     assert training.active_after(rate) == [divided]
     limit = training.parallelism.worker_limit(8, takes_turns=True)
     assert (limit.workers, "split by user" in limit.reason) == (in_turns, in_turns < 8)
+
+
+@pytest.mark.parametrize(
+    ("slates", "rate", "in_turns"), [(False, 100, 8), (True, 100, 1), (True, 1_000, 8)]
+)
+def test_statistics_of_slates_need_a_denser_log_to_take_turns(slates, rate, in_turns):
+    keys = {"slates": {"column": "user_id", "items": ["item"]}} if slates else {}
+    text = job_text(model={"kind": "deepfm"}, statistics="auto", train=None, **keys)
+    parallelism = Parallelism(resolve_plan(parse_job(text)).train, None)
+    for examples in (100 * AGE, 101 * AGE):
+        parallelism.observe(examples, 10**6 * examples // rate)
+    assert parallelism.worker_limit(8).workers == 8
+    assert parallelism.worker_limit(8, takes_turns=True).workers == in_turns
+
+
+def test_first_assignment_after_a_restart_knows_that_the_stream_is_sparse():
+    job = Job(ManualClock(), workers=2)
+    job.ownership._parallelism = Parallelism(TrainSection(batch_size=BATCH), None)
+    metrics, ones = new_metrics(MetricsSpec()), np.ones(3, np.float32)
+    metrics.update(ones / 2, ones, np.arange(1_000, 1_003) * 3_600_000_000)
+    job.members.reset(WorkerState(metrics.to_dict(), examples=100 * AGE), 0)
+    for worker, process in job.processes.items():
+        job.send_heartbeat(worker, process=process)
+    job.ownership.rebalance()
+    assert len(set(job.ownership.partition_owners().values())) == 1
+    assert "sparse" in job.ownership.active.reason
 
 
 @pytest.mark.parametrize("spec", [MetricsSpec(), TOP_K])

@@ -83,7 +83,9 @@ def decide_training_mode(
         here = "bfloat16" if bfloat16.is_bfloat16_selected(wanted) else "float32"
         reason = f"bfloat16 on {'AMD ' if wanted == 'auto' else ''}CPUs with AVX-512 BF16"
         precision = Decision(here if is_local else "per worker", reason, precision.key)
-    return TrainingMode(updates, size, grain.value, growth, precision)
+    counted = () if features.statistics is None else features.statistics.counted
+    counts_transitions = any(key.after for key in counted)
+    return TrainingMode(updates, size, grain.value, growth, precision, counts_transitions)
 
 
 def _decide_grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Grain]:

@@ -21,6 +21,8 @@ class TrainSection:
     lateness_s: float | None = None
     # How the batch size grows with the stream. None means that it is fixed.
     growth: BatchSizeGrowth | None = None
+    # Whether statistics count which item follows which for a user.
+    counts_transitions: bool = False
     # The stages ("history", "live") whose source reserves a range of offsets for each message.
     padded: tuple[str, ...] = ()
     # Whether shards correct stale gradients (docs/design/parallel-training.md#delay).
