@@ -29,6 +29,7 @@ def train(examples, share, variable=None, *, size=2_048, gap_us=0, spec=SPEC):
     for rows in np.arange(len(x)).reshape(-1, size):
         spans = (Span("log", rows[0], rows[-1] + 1),)
         batch = Batch(size, {}, x[rows], gap_us * rows, labels[rows], spans)
+        batch.event_ts_us[0] -= 10**8  # a late event
         samples = stage.update(logits[rows], batch, {STACKING: variable[0]})[STACKING]
         merged(spec, samples, variable)
         fitted += samples.shape[1]
@@ -46,6 +47,7 @@ def mature():
         (1, 2_048, 0, 1),
         (1, 2_048, 100, 1),
         (1, 2_048, 10, 1 / 4),
+        (1, 512, 10, 1),
         (1 / 8, 2_048, 10**6, 1 / 8),
         (1 / 100, 2_048, 0, 1 / 16),
         (1 / 8, 64, 0, 1),

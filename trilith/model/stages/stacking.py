@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import pairwise
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
@@ -50,6 +51,8 @@ _MOST_LINEAR = 384
 _PER_TERM, _FEWEST_STUMPS, _MOST_STUMPS = 4 / 3, 32, 128
 # Fitting this many examples per second of event time takes a few percent of a core.
 _FITTED_PER_S = 25_000
+# A batch of up to this size may be one slate, and so does not show the stream's rate.
+_LARGEST_BURST = 512
 # A batch of this size costs a shard little beyond its fixed cost, so a slow stream is not sampled.
 _SMALLEST_SAMPLE = 64
 
@@ -214,8 +217,15 @@ class StackingStage(OutputStage):
         if batch.size <= _SMALLEST_SAMPLE:
             return 1.0
         share = self.stream_share
-        if span_us := int(np.ptp(batch.event_ts_us)):  # equal times may be coarse or missing
-            share *= min(_FITTED_PER_S * span_us / 1e6 / batch.size, 1)
+        if batch.size > _LARGEST_BURST:
+            # The median duration of a seventh of the batch ignores late events and pauses.
+            step = (batch.size - 1) // 7
+            times_us = sorted(batch.event_ts_us[::step].tolist())
+            span_us = sorted(end - begin for begin, end in pairwise(times_us))[3]
+            if span_us:  # equal times may be coarse or missing
+                share *= min(_FITTED_PER_S * span_us / 1e6 / step, 1)
+        if share == 1:
+            return share
         least = least_sample_share(variable, len(self._columns))
         return max(share, least, _SMALLEST_SAMPLE / batch.size)
 
