@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from benchmarks.scaling.replay import COLLECTOR, READER, TRAINER, Step
+from trilith.ingest.stream import shared_decoding
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.net.channel import Channel
 from trilith.ps.net.pushes import RequestStream
@@ -32,6 +33,7 @@ from trilith.worker.stream.batching import BatchSizeGrowth
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator
+    from pathlib import Path
 
     from benchmarks.scaling.recorder import Recorder
     from trilith.ps.messages import Turn
@@ -52,6 +54,7 @@ def hook_worker(recorder: Recorder) -> None:
     _hook_pipeline(recorder)
     _hook_batches(recorder)
     _hook_reports(recorder)
+    _hook_decoding(recorder)
 
 
 def grow_batches(added_age: int) -> None:
@@ -211,6 +214,24 @@ def _hook_batches(recorder: Recorder) -> None:
         trained = call(ledger, prepared, result)
         recorder.end_step(TRAINER, examples=prepared.batch.size)
         return trained
+
+
+def _hook_decoding(recorder: Recorder) -> None:
+    """Make a reader wait for the Parquet columns that another worker decodes."""
+
+    @_wraps(shared_decoding)
+    def _try_to_write(call: Call, file: Path, decode: Call) -> Any:
+        def traced() -> Iterator[object]:
+            yield from decode()
+            recorder.end_step(READER, ("decoded", str(file)))
+
+        return call(file, traced)
+
+    @_wraps(shared_decoding)
+    def _join_columns(call: Call, files: list[Path]) -> Any:
+        recorder.end_step(READER)
+        recorder.step.awaits += [("decoded", str(file)) for file in files]
+        return call(files)
 
 
 class _Reports:

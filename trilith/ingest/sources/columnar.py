@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import numpy as np
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 _ARROW_FILE = b"ARROW1"
 _BATCH_ROWS = 65_536
 _BATCH_BYTES = 64 << 20
+# Workers divide a row group's columns into at most this many parts. Sharing smaller groups would cost more than it saves.
+_MOST_PARTS, _LEAST_SHARED_ROWS = 16, 16_384
 
 
 class StoredTable(Protocol):
@@ -93,7 +96,8 @@ class ColumnarReader:
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        at = begin
+        # A worker that skims discards most records, so the fixed cost of a chunk matters more.
+        at, size = begin, self._chunk_rows * (1 if file.skim is None else 4)
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
                 stored = self._open_table(file, raw)
@@ -104,9 +108,10 @@ class ColumnarReader:
                 paths = self._column_paths(file, stored.schema)
                 present = None if paths is None else [path for path in paths if path is not None]
                 for first, batch in stored.batches(present, begin):
-                    for start in range(max(begin - first, 0), batch.num_rows, self._chunk_rows):
-                        rows = batch.slice(start, self._chunk_rows)
-                        undecodable = undecodable_rows(rows)
+                    for start in range(max(begin - first, 0), batch.num_rows, size):
+                        rows = batch.slice(start, size)
+                        is_valid = isinstance(stored, ParquetTable) and stored.is_validated
+                        undecodable = {} if is_valid else undecodable_rows(rows)
                         if paths is not None and self._select is not None:
                             rows = project_columns(rows, paths, self._select)
                         raw.check_unchanged()
@@ -174,7 +179,12 @@ class ArrowReader(ColumnarReader):
 
 
 class ParquetTable:
-    def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
+    # Whether the strings of the latest batch are known to be UTF-8.
+    is_validated = False
+
+    def __init__(self, file: DataFile, raw: IOBase) -> None:
+        self._decoding = None if file.skim is None else file.skim.decoding
+        self._version = self._decoding and (file.partition, file.filesystem.ukey(file.path))
         self._file = pq.ParquetFile(cast("IO[bytes]", raw))
         self.schema = self._file.schema_arrow
         self.n_rows = self._file.metadata.num_rows
@@ -194,9 +204,39 @@ class ParquetTable:
         columns = parquet_columns(self.schema, paths)
         for number, first, group in self.row_groups(begin):
             n = rows_per_batch(group.num_rows, group.total_byte_size)
-            for batch in self._file.iter_batches(n, row_groups=[number], columns=columns):
+            decode = partial(self._file.iter_batches, n, [number])
+            shared = self._read_shared(decode, number, group.num_rows, columns or self.schema.names)
+            self.is_validated = shared is not None
+            for batch in decode(columns) if shared is None else shared.to_batches():
                 yield first, batch
                 first += batch.num_rows
+
+    def _read_shared(
+        self,
+        decode: Callable[..., Iterator[pa.RecordBatch]],
+        group: int,
+        rows: int,
+        columns: list[str],
+    ) -> pa.Table | None:
+        """Return a row group that the workers on this machine have decoded together, if they can."""
+        if self._decoding is None or rows < _LEAST_SHARED_ROWS:
+            return None
+
+        def decode_fields(fields: Sequence[str]) -> Iterator[pa.RecordBatch]:
+            own = [name for name in columns if name.partition(".")[0] in fields]
+            try:
+                for batch in decode(own, use_threads=False):
+                    batch.validate(full=True)
+                    yield batch
+            except OSError as error:  # the input has failed, not the temporary folder
+                raise pa.ArrowInvalid(str(error)) from error
+
+        fields = list(dict.fromkeys(name.partition(".")[0] for name in columns))
+        step = -(-len(fields) // _MOST_PARTS)
+        parts = [
+            partial(decode_fields, fields[at : at + step]) for at in range(0, len(fields), step)
+        ]
+        return self._decoding.read((self._version, group, columns), rows, parts)
 
 
 def rows_per_batch(rows: int, size_bytes: int) -> int:

@@ -181,8 +181,8 @@ def iter_timed_chunks(
                 is_live = any(later.is_idle_marker for later, _ in following)
                 if _has_stray_future_times(around, context, is_live=is_live):
                     judged = np.where(judged > context.now_us() + LEAST_JUMP_US, NO_TIME, judged)
-            behind = np.concatenate([behind, marks], axis=1)
-            behind = behind[:, behind[0] >= chunk.span.end - _REACH]
+            behind = np.concatenate([behind, marks[:, -_REACH:]], axis=1)
+            behind = behind[:, behind[0].searchsorted(chunk.span.end - _REACH) :]
             marks = np.stack([marks[0], judged])
         end = chunk.span.end
         if end <= max(begin, chunk.span.begin):

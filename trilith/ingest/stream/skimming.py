@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array, concat_batches, filter_rows
+from trilith.ingest.stream.shared_decoding import SharedDecoding
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Hashable
@@ -22,10 +23,12 @@ class Skim:
     """One stream's request to parse only the columns `needed` at first. Not thread-safe.
 
     A skimmed chunk has the rows and the rejected records of a parsed one, and complete() restores its columns.
+    Parquet cannot be parsed by record, so its reader uses `decoding` instead.
     """
 
     def __init__(self, needed: Collection[str]) -> None:
         self.needed = needed
+        self.decoding = SharedDecoding()
         self.parsers: dict[Hashable, tuple[str, ParseLines]] = {}
 
     def add_parser(self, layout: Hashable, parse: ParseLines) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -147,7 +147,8 @@ def iter_passes(
         if request.turns is not None:
             stream = request.turns.select(stream)
             stream = stream if skim is None else complete_batches(stream, skim)
-        yield number, _drop_unwanted(stream, plan, request, number)
+        with nullcontext() if skim is None else closing(skim.decoding):
+            yield number, _drop_unwanted(stream, plan, request, number)
 
 
 def _make_skim(plan: Plan) -> Skim:

@@ -51,7 +51,9 @@ class MappedTable:
     def __init__(self, columns: Sequence[Column], opener: Opener, file: Any, raw: IOBase) -> None:
         self._file: TableFile = file
         # The opener may send the file to other processes.
-        self._stored = opener(DataFile(file.partition, file.path, file.filesystem), raw)
+        self._stored = opener(
+            DataFile(file.partition, file.path, file.filesystem, skim=file.skim), raw
+        )
         self._columns = {column.name: column for column in columns}
         self.schema = pa.schema([(column.name, column.type) for column in columns])
         self.n_rows = self._stored.n_rows

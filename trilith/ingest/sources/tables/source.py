@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import threading
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
     from trilith.ingest.sources.tables.rewrites import Mask
     from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
 
 # A partition with this suffix skips the rows of its file up to an event time, in microseconds.
@@ -110,11 +112,16 @@ class TableSource:
             yield head
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        return self.skim(partition, begin, None)
+
+    def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
         if in_file_order(partition) == partition:
-            return self._read_in_order(partition, begin)
+            return self._read_in_order(partition, begin, skim)
         return self._shuffler.read(partition, begin, lambda: self._read_in_order(partition, 0))
 
-    def _read_in_order(self, partition: str, begin: int) -> Iterator[EventChunk]:
+    def _read_in_order(
+        self, partition: str, begin: int, skim: Skim | None = None
+    ) -> Iterator[EventChunk]:
         with self._lock:
             file, removed_at = self._resolve_file(partition, begin)
             is_read = file.records is not None and begin >= file.records
@@ -129,7 +136,9 @@ class TableSource:
             return
         if mask is not False:
             skipped = np.union1d(skipped, np.flatnonzero(mask))
-        masked = MaskedFile(file.partition, file.path, file.filesystem, file, skipped)
+        masked = MaskedFile(
+            file.partition, file.path, file.filesystem, replace(file, skim=skim), skipped
+        )
         chunks = self.reader.read(masked, begin)
         try:
             for chunk in map(drop_skipped_rows, chunks):

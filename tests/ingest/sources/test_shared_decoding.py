@@ -1,0 +1,102 @@
+"""Workers on one machine decode each Parquet column once, and read what a single worker reads."""
+
+import fcntl
+import os
+import tempfile
+from dataclasses import replace
+
+import fsspec
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources import columnar
+from trilith.ingest.sources.files import DataFile
+from trilith.ingest.stream import shared_decoding
+from trilith.ingest.stream.skimming import Skim
+
+ROWS = range(100)
+TABLE = pa.table(
+    {
+        "id": ROWS,
+        "user": [{"name": f"u{row}", "age": row} for row in ROWS],
+        "page.url": [f"/{row}" if row % 7 else None for row in ROWS],
+        "kind": pa.array([str(row // 30) for row in ROWS]).dictionary_encode(),
+        "items": [[row] * (row % 3) for row in ROWS],
+    }
+)
+
+
+@pytest.fixture(autouse=True)
+def root(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(columnar, "_LEAST_SHARED_ROWS", 20)
+    monkeypatch.setattr(columnar, "_BATCH_ROWS", 16)
+    return tmp_path / f"trilith-decoded-{os.getuid()}"
+
+
+def write(folder, table=TABLE):
+    pq.write_table(table, path := folder / "log.parquet", row_group_size=40)
+    return DataFile("log", str(path), fsspec.filesystem("file"))
+
+
+def read(file, skim=None, select=None, begin=0):
+    found = []
+    try:
+        for chunk in columnar.ParquetReader(select=select).read(replace(file, skim=skim), begin):
+            found += chunk.span, chunk.columns, chunk.rejected
+    except SourceError as error:
+        found.append(str(error))
+    return found
+
+
+@pytest.mark.parametrize("select", [None, ["user.age", "items", "absent", "page.url", "user.name"]])
+def test_second_worker_decodes_nothing_and_the_last_deletes_the_files(
+    tmp_path, root, monkeypatch, select
+):
+    file, first, second = write(tmp_path), Skim(()), Skim(())
+    rest = read(file, None, select, 55)
+    assert read(file, first, select) == read(file, None, select)
+    monkeypatch.setattr(pq.ParquetFile, "iter_batches", pytest.fail)
+    assert read(file, second, select, 55) == rest
+    for skim, left in ((first, 2), (second, 0)):
+        skim.decoding.close()
+        assert len(list(root.iterdir())) == left
+
+
+def test_old_row_groups_and_those_of_killed_workers_are_deleted(tmp_path, root, monkeypatch):
+    monkeypatch.setattr(shared_decoding, "_KEPT_ROWS", 40)
+    root.mkdir(0o700)
+    (root / "abandoned").mkdir()
+    read(write(tmp_path), skim := Skim(()))
+    assert len(list(root.iterdir())) == 2
+    skim.decoding.close()
+
+
+def test_invalid_text_and_damaged_pages_have_their_usual_effect(tmp_path):
+    texts = pa.array([b"\xff" if row == 5 else b"a" for row in ROWS]).view(pa.string())
+    file = write(tmp_path, TABLE.append_column("text", texts))
+    with (tmp_path / "log.parquet").open("r+b") as damaged:
+        damaged.seek(pq.read_metadata(file.path).row_group(2).column(0).data_page_offset)
+        damaged.write(b"\xff" * 20)
+    assert (found := read(file, Skim(()))) == read(file)
+    assert ([record.offset for record in found[2]], "damaged" in found[-1]) == ([5], True)
+
+
+@pytest.mark.system
+def test_worker_decodes_by_itself_if_another_one_hangs(tmp_path, root, monkeypatch):
+    monkeypatch.setattr(shared_decoding, "_POLLS", 1)
+    expected = read(file := write(tmp_path), hanging := Skim(()))
+    (part := next(root.glob("*/0"))).unlink()
+    with part.with_suffix(".lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert (read(file, Skim(())), part.exists()) == (expected, False)
+    hanging.decoding.close()
+
+
+def test_folder_that_others_can_read_is_not_used(tmp_path, root, caplog):
+    root.mkdir()
+    root.chmod(0o755)
+    assert read(file := write(tmp_path), Skim(())) == read(file)
+    assert caplog.text.count("decodes all columns itself") == 1

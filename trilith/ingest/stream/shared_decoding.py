@@ -1,0 +1,127 @@
+"""Let the workers on one machine divide the decoding of a row group by columns (docs/design/sources.md#skimming).
+
+A row group has a temporary folder, with one Arrow file for each part of its columns. The worker that locks a
+part decodes it, and all workers map it into memory. The last one to release the folder deletes it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import shutil
+import tempfile
+import threading
+import weakref
+from collections import deque
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+from xxhash import xxh3_128_hexdigest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    # Yields a row group's batches with some of its columns.
+    Decode = Callable[[], Iterator[pa.RecordBatch]]
+
+logger = logging.getLogger(__name__)
+
+# Workers read ahead by different amounts, so each keeps the row groups of this many rows for the others.
+_KEPT_ROWS = 1 << 20
+# A worker waits up to ten seconds for the parts that others are decoding.
+_POLL_S, _POLLS = 0.01, 1_000
+
+
+class _Lease:
+    """A shared lock that keeps a folder until this object is freed."""
+
+    def __init__(self, folder: Path, rows: int) -> None:
+        folder.mkdir(exist_ok=True)
+        self.rows, handle = rows, os.open(folder, os.O_RDONLY)
+        weakref.finalize(self, _release, folder, handle)
+        fcntl.flock(handle, fcntl.LOCK_SH)
+
+
+def _release(folder: Path, handle: int) -> None:
+    fcntl.flock(handle, fcntl.LOCK_UN)
+    with suppress(OSError):
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        shutil.rmtree(folder)
+    os.close(handle)
+
+
+class SharedDecoding:
+    """One worker's access to the decoded row groups on its machine. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._leases: deque[_Lease] = deque()
+        self._has_failed = False
+
+    def read(self, key: object, rows: int, parts: Sequence[Decode]) -> pa.Table | None:
+        """Return the columns of all parts, or None if the caller must decode them. `key` identifies their content."""
+        if self._has_failed:
+            return None
+        try:
+            folder = self._lease_folder(xxh3_128_hexdigest(ascii(key).encode()), rows)
+            files = {folder / str(number): part for number, part in enumerate(parts)}
+            left = list(files)
+            for _ in range(_POLLS):
+                if not (left := [file for file in left if not _try_to_write(file, files[file])]):
+                    return _join_columns(list(files))
+                threading.Event().wait(_POLL_S)
+        except (FileNotFoundError, pa.ArrowException):
+            pass  # the folder was just released, or the data has a fault that the caller will report
+        except OSError as error:
+            self._has_failed = True
+            self.close()
+            logger.warning("this worker decodes all columns itself; check TMPDIR: %s", error)
+        return None
+
+    def close(self) -> None:
+        """Release the row groups. Tables that were returned stay valid."""
+        self._leases = deque()
+
+    def _lease_folder(self, name: str, rows: int) -> Path:
+        root = Path(tempfile.gettempdir(), f"trilith-decoded-{os.getuid()}")
+        root.mkdir(0o700, exist_ok=True)
+        if (status := root.lstat()).st_uid != os.getuid() or status.st_mode & 0o077:
+            raise PermissionError(f"other users have access to {root}")
+        for left_over in () if self._leases else root.iterdir():  # killed workers release nothing
+            with suppress(FileNotFoundError):
+                _release(left_over, os.open(left_over, os.O_RDONLY))
+        while sum(lease.rows for lease in list(self._leases)[1:]) >= _KEPT_ROWS:
+            self._leases.popleft()
+        self._leases.append(_Lease(root / name, rows))
+        return root / name
+
+
+def _try_to_write(file: Path, decode: Decode) -> bool:
+    """Decode a part unless another worker is doing so. Return whether its file exists."""
+    if file.exists():
+        return True
+    with file.with_suffix(".lock").open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        if not file.exists():
+            first = next(batches := decode())
+            handle, partial = tempfile.mkstemp(dir=file.parent)
+            with os.fdopen(handle, "wb") as sink, pa.ipc.new_stream(sink, first.schema) as writer:
+                for batch in chain([first], batches):
+                    writer.write_batch(batch)
+            Path(partial).rename(file)
+    return True
+
+
+def _join_columns(files: Sequence[Path]) -> pa.Table:
+    tables = []
+    for file in files:
+        with pa.memory_map(str(file)) as mapped:
+            tables.append(pa.ipc.open_stream(mapped).read_all())
+    schema = pa.schema([table.field(at) for table in tables for at in range(table.num_columns)])
+    return pa.Table.from_arrays([own for table in tables for own in table.columns], schema=schema)
