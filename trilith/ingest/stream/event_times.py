@@ -170,8 +170,8 @@ def iter_timed_chunks(
         if chunk.is_idle_marker:
             yield TimedChunk(chunk, marks[1], marks[1])
             continue
+        judged = marks[1]
         if max_jump_us is not None:
-            judged = marks[1]
             if not are_times_consistent([(chunk, marks), *following]):
                 ahead = [later[:, :_REACH] for _, later in following]
                 around = np.concatenate([behind, marks, *ahead], axis=1)
@@ -183,17 +183,19 @@ def iter_timed_chunks(
                     judged = np.where(judged > context.now_us() + LEAST_JUMP_US, NO_TIME, judged)
             behind = np.concatenate([behind, marks[:, -_REACH:]], axis=1)
             behind = behind[:, behind[0].searchsorted(chunk.span.end - _REACH) :]
-            marks = np.stack([marks[0], judged])
         end = chunk.span.end
         if end <= max(begin, chunk.span.begin):
             continue
         keys = np.full(chunk.span.end - chunk.span.begin, largest)
-        keys[marks[0] - chunk.span.begin] = np.where(marks[1] < 0, BEFORE_ALL, marks[1])
+        rows = slice(None) if len(keys) == marks.shape[1] else marks[0] - chunk.span.begin
+        keys[rows] = judged
+        keys[keys < 0] = BEFORE_ALL
         # Records before `begin` must not affect the order of later ones.
         keys[: max(0, begin - chunk.span.begin)] = BEFORE_ALL
-        keys = np.maximum.accumulate(np.maximum(keys, largest))
+        if keys[0] < largest or (keys[1:] < keys[:-1]).any():
+            keys = np.maximum.accumulate(np.maximum(keys, largest))
         largest = int(keys[-1])
-        yield TimedChunk(chunk, marks[1], keys).slice_offsets(begin, None)
+        yield TimedChunk(chunk, judged, keys).slice_offsets(begin, None)
     if end < begin:
         next(read(begin), None)  # lets the source raise its own error for ending early
 
@@ -279,7 +281,7 @@ def _is_long_without_jumps(parts: Sequence[I64], max_jump_us: int) -> bool:
     """Return whether these records cover at least _REACH offsets and their event times have no large jump."""
     if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
         return False
-    _, times, has_waited = np.concatenate(parts, axis=1)
+    times, has_waited = np.concatenate([part[1:] for part in parts], axis=1)
     jump_us = min(max_jump_us, LEAST_JUMP_US)
     return int(times.max() - times.min()) <= max_jump_us and not any(
         has_time_jump(times[rows], jump_us) for rows in _joined_and_other_rows(has_waited)

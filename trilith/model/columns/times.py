@@ -218,6 +218,10 @@ def _apply_yyyymmdd_dates(words: I64, times: I64, zone: Zone | None) -> I64:
 def _parse_float_times(column: Column, unit: str, zone: Zone | None = None) -> I64:
     wide: Any = column.cast(pa.float64())
     values: F64 = wide.to_numpy(zero_copy_only=False)
+    many, few = UNITS.get(unit, (1, 1))
+    # In this range, the products of whole numbers are exact too.
+    if many > few and values.min(initial=0) >= 0 and values.max(initial=0) < LIMIT_US // many:
+        return np.rint(values * many).astype(np.int64)
     valid = (values >= 0) & (values < 2.0**63)  # False for NaN
     values = np.where(valid, values, NO_TIME)
     whole = np.trunc(values)
