@@ -10,6 +10,7 @@ import numpy as np
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.labeling.outliers import clip_outliers
+from trilith.model.pipeline import Pipeline
 from trilith.worker.learning.alignment import MAX_DRIFT_S, MAX_WAIT_S, AlignedLearner, Alignment
 from trilith.worker.learning.enrichment import EnrichingLearner
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
@@ -166,6 +167,8 @@ class LearnerFactory:
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.feature_count)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
+        share = len(own.partitions) / own.partitions_in_job if own.partitions_in_job else 1
+        Pipeline.from_model(model).set_stream_share(share / own.members)
         shards, is_local = len(client.shards), has_local_shard(client)
         self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
         if self._is_by_example:
