@@ -31,8 +31,9 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, I64, U16, U64
+    from trilith.ps.messages import ExamplePush
     from trilith.ps.shard.handle import PendingCall
-    from trilith.ps.stream import Positions, Spans
+    from trilith.ps.stream import Positions
 
 T = TypeVar("T")
 
@@ -156,10 +157,9 @@ class RoutingClient(ShardHandle):
             [shard.begin_push(part) for shard, part in self._checked_parts(push)]
         )
 
-    def in_stream_order(self, spans: Spans) -> AbstractContextManager[None]:
-        """Return a context in which a batch may train a local shard without a push."""
-        del spans
-        return nullcontext()
+    def in_stream_order(self, examples: ExamplePush) -> AbstractContextManager[ExamplePush]:
+        """Return a context in which the examples that it yields may train a local shard without a push."""
+        return nullcontext(examples)
 
     def _checked_parts(self, push: Push) -> Iterable[tuple[ShardHandle, Push]]:
         if len(self.shards) == 1:

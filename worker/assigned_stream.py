@@ -207,8 +207,12 @@ class AssignedStream:
         reached, uneven = dict(self.reached), dict(self.uneven)
         self._resolve_unacknowledged(counted)
         self.reached, self.uneven = reached, uneven  # some shards may lack those pushes
-        self._uncertain_pushes.clear()
+        self.forget_uncertain_pushes()
         self.ledger.mark_counted(counted)
+
+    def forget_uncertain_pushes(self) -> None:
+        """Never count the unacknowledged pushes, even if the shards' offsets pass them."""
+        self._uncertain_pushes.clear()
 
     def close_learner(self, learner: Learner) -> None:
         """Close a learner, record its completed batches, and remember the pushes that were not acknowledged."""

@@ -8,6 +8,7 @@ from trilith.model.recommender.exposure import Exposure
 from trilith.model.recommender.retrieval_logs import retrieval_logs, retrieval_updates
 from trilith.worker.learner_factory import LearnerFactory
 from trilith.worker.learning.alignment import AlignedLearner
+from trilith.worker.learning.arrivals import number_arrivals_in_turn
 from trilith.worker.learning.learners import ForwardingLearner, batches_with_lookups
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ class RetrievalLearners(LearnerFactory):
             from trilith.worker.learning.feed import ExposureLearner
 
             learner = ExposureLearner(learner, client, exposure, str(self._features.recommended))
+            number_arrivals_in_turn(client, exposure)
         logs = retrieval_logs(self._features)
         return _LoggingLearner(learner, logs) if logs else learner
 
@@ -79,6 +81,7 @@ class RecommenderLearners(LearnerFactory):
         from trilith.worker.learning.recommender_learner import RecommenderLearner
 
         model = cast("RecommenderCore", self._model)
+        number_arrivals_in_turn(client, model.retrieval.exposure)
         k = self._settings.metrics.ndcg_at
         inner = RecommenderLearner(
             model, client, own.generation, self._stages, k, self._settings.enrichers

@@ -23,6 +23,10 @@ class RotationOverError(WorkerError, OperationalError):
     """The worker has stopped waiting for its turn. It must read the shards' offsets again."""
 
 
+class TurnMissedError(RotationOverError):
+    """The worker has stopped waiting, and no shard has applied its push."""
+
+
 class RotationMember:
     """A worker's part in the rotations of one assignment."""
 
@@ -52,11 +56,12 @@ class RotationMember:
 
         def on_wait(is_partly_applied: bool) -> None:
             self._stages.record_progress()  # the stalled worker is another one
+            error = RotationOverError if is_partly_applied else TurnMissedError
             # A checkpoint may pause the worker in interruption(), and needs all shards at the same offsets.
             if (not is_partly_applied and interruption()) or self._is_overdue():
-                raise RotationOverError
+                raise error
             if (current := meet(arrival, 0.0)) is None or current.is_over:
-                raise RotationOverError
+                raise error
 
         client = TurnTakingClient(shards, arrival.generation, rotation, on_wait)
         try:
@@ -67,6 +72,9 @@ class RotationMember:
                 client.wait_for_others()  # the error ends the job, so the readable records come first
                 raise
             client.wait_for_others()
+        except TurnMissedError:
+            stream.forget_uncertain_pushes()  # another worker may push and count the batch
+            return False
         except RotationOverError:
             return False
         meet(self._next_arrival(None), 0.0)

@@ -177,7 +177,10 @@ class Checkpoints:
         with self._commit_lock:
             newest, state = self._store.newest, self._job.members.merged_state()
             known = None if newest is None else read_worker_state(newest)
-            if known is not None and state is not None and known.positions != state.positions:
+            if known is None or state is None:
+                return
+            # If workers take turns, a late report adds examples but may not move the offsets.
+            if known.positions != state.positions or known.examples < state.examples:
                 self.commit_chains()
 
     def _seal_and_save(self, *, whole: bool, requested: WaitReporter) -> _SavedBlocks:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import pairwise
 from statistics import median_high, median_low
 from typing import TYPE_CHECKING
 
@@ -67,19 +68,22 @@ class Sharing:
         return None
 
     def _are_parallel(self, source: Source, names: Sequence[str]) -> bool:
-        """Return whether most partitions begin together, so that separate workers can read them at once."""
+        """Return whether enough partitions overlap in time for separate workers to read them at once."""
         if not isinstance(self._event_time, EventTimeSpec):
             orders = (FilePart.from_name(name).order for name in names)
             return not any(order and order.mixes_files for order in orders)
         if len(names) == 1 or self._train.max_drift_s is not None:
             return True
         last = _SAMPLED_PARTITIONS - 1
-        sample = sorted({names[(len(names) - 1) * at // last] for at in range(last + 1)})
+        spread = {names[(len(names) - 1) * at // last] for at in range(last + 1)}
+        sample = sorted(spread | {names[1]} if self._obstacle() else spread)
         for name in sample:
             if name not in self._periods:
                 self._periods[name] = _first_period(source, name, self._event_time)
         if not (periods := [period for name in sample if (period := self._periods[name])]):
             return True
+        if self._obstacle():  # without turns, several files per day are better than one worker
+            return any(begin < end for (_, end), (begin, _) in pairwise(periods))
         begins, ends = zip(*periods, strict=True)
         together = [b < median_low(ends) and e > median_high(begins) for b, e in periods]
         return 2 * sum(together) > len(periods)

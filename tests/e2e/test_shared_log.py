@@ -9,6 +9,7 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
+from tests.cluster.fleet.counting import newest, restored_client
 from tests.e2e.jobs import write_job
 from tests.e2e.test_many_workers import HISTORY, Inputs, shared_user, trained
 from tests.worker.counted import Page, Stream
@@ -16,11 +17,13 @@ from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
+from trilith.model.recommender.exposure import Exposure
 
 RECORDS, FIRST_S = 3_000, 1_700_000_000
 ROWS = np.arange(RECORDS)
 LAYOUTS = {"one file": 0 * ROWS, "by time": ROWS // 500, "by user": ROWS % 4}
 LAYOUTS["by time and user"] = ROWS // 500 * 2 + ROWS % 2
+LAYOUTS["by user and time"] = ROWS % 2 * 6 + ROWS // 500
 # Every hundredth record has no label.
 USABLE = ROWS[ROWS % 100 > 0]
 
@@ -101,6 +104,34 @@ def test_history_keeps_simultaneous_events_of_different_workers_in_order():
     assert last_history(4) == alone
 
 
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"model": {"kind": "recommender", "user": "user", "item": "item"}},
+        {"model": {"kind": "fm"}, "serve": {"recommend": {"item": "item", "selection": {}}}},
+    ],
+    ids=["feed", "selection rules"],
+)
+def test_every_item_of_a_catalog_can_get_a_trial(tmp_path, changes):
+    items = range(1, 1_025)
+    lines = ["user_id,item_id,click", *(f",{item}," for item in items), "1,1,1", "1,2,0"]
+    (tmp_path / "items.csv").write_text("\n".join(lines) + "\n")
+    job = {
+        "source": {"format": "csv", "path": "items.csv"},
+        "event_time": {"records_per_s": 1},
+        "label": {"column": "click"},
+        "train": {"batch_size": 256, "workers": 4},
+        "store": {"url": "kept"},
+    }
+    trained(plan := resolve_plan(load_job(write_job(tmp_path, **job | changes))), None)
+    slot = plan.examples.features.fid_features[1].slot
+    exposure = Exposure(plan.examples.features.selection, slot, (), keeps_clicks=False)
+    pull = restored_client(tmp_path, plan, newest(tmp_path)).pull
+    listed = exposure.arrivals_at_ages(np.linspace(0, 1, len(items)), len(items), pull)
+    assert len(set(listed)) == len(items)
+
+
 @pytest.mark.parametrize(
     ("layout", "workers", "train", "active", "takes_turns", "reason"),
     [
@@ -111,6 +142,8 @@ def test_history_keeps_simultaneous_events_of_different_workers_in_order():
         ("by time", 4, {"max_drift_s": 1e6}, 4, False, ""),
         ("by user", 8, {"passes": 2}, 4, False, "set train.early_stopping: false"),
         ("by time", 4, {"delay": object()}, 1, False, "a label delay needs"),
+        ("by time and user", 2, {"delay": object()}, 2, False, ""),
+        ("by user and time", 2, {"unique": object()}, 2, False, ""),
         ("one file", 4, {"unique": object()}, 1, False, "dropping duplicate events needs"),
     ],
 )

@@ -153,8 +153,8 @@ class ExampleLearner(SynchronousLearner):
         self, examples: ExamplePush, _: Ready, __: PulledWeights, /
     ) -> tuple[F32 | None, Push | None]:
         """Return the predictions, or None for a repeated batch, and any push that remains to be sent."""
-        with self._client.in_stream_order(examples.spans):
-            return cast("ExampleShard", self._client.shards[0]).train_examples(examples), None
+        with self._client.in_stream_order(examples) as ordered:
+            return cast("ExampleShard", self._client.shards[0]).train_examples(ordered), None
 
     def _output_stage_updates(
         self,

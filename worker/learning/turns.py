@@ -16,12 +16,14 @@ from trilith.ps.shard.handle import CompletedCall, LendingShard
 from trilith.ps.state.event_order import RANK_BITS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from trilith.ps.messages import PushReceipt, Rotation
+    from trilith.ps.messages import ExamplePush, PushReceipt, Rotation, StateUpdate
     from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.stream import Spans
     from trilith.worker.stream.micro_batch import MicroBatch
+
+    StateUpdates = Mapping[str, StateUpdate]
 
 # How long a shard holds an early push. The worker then checks its instructions, and sends the push again.
 _LOCAL_WAIT_MS, _REMOTE_WAIT_MS = 20, 500
@@ -56,6 +58,8 @@ class TurnTakingClient(RoutingClient):
         # This worker's unfinished turns with their numbers of records, and the pushed records of the first.
         self._turns: deque[tuple[Turn, int]] = deque()
         self._pushed = 0
+        # Corrects state updates that depend on the batches in flight. It may call wait_for_others().
+        self.revise: Callable[[StateUpdates], StateUpdates] = lambda updates: updates
 
     def select(self, stream: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
         """Yield this worker's batches of the stream that all workers read."""
@@ -77,18 +81,19 @@ class TurnTakingClient(RoutingClient):
     def begin_push(self, push: Push) -> CompletedCall[PushReceipt]:
         """Wait until every shard has applied the push."""
         with self._next_turn(push.spans) as turn:
-            return CompletedCall(self._send(push, turn))
+            return CompletedCall(self._send(replace(push, state=self.revise(push.state)), turn))
 
     @contextmanager
-    def in_stream_order(self, spans: Spans) -> Iterator[None]:
-        with self._next_turn(spans) as turn:
-            self._send(Push((), 0), turn._replace(token=turn.after))
-            yield
+    def in_stream_order(self, examples: ExamplePush) -> Iterator[ExamplePush]:
+        with self._next_turn(examples.spans) as turn:
+            self.wait_for_others()
+            yield replace(examples, state=self.revise(examples.state))
             self._send(Push((), 0), turn)
 
     def wait_for_others(self) -> None:
-        """Wait until the shards have applied every batch that was read, including those of other workers."""
-        self._send(Push((), 0), Turn(self._token, self._token, self._wait_ms))
+        """Wait until the shards have applied the batches before this worker's next one, or else all that were read."""
+        token = self._turns[0][0].after if self._turns else self._token
+        self._send(Push((), 0), Turn(token, token, self._wait_ms))
 
     @contextmanager
     def _next_turn(self, spans: Spans) -> Iterator[Turn]:

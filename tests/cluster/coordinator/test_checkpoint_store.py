@@ -225,9 +225,12 @@ def test_full_checkpoint_needs_the_same_leaders_until_its_commit(scheduler):
 
 
 @pytest.mark.parametrize(
-    ("stored", "counted", "commits"), [(5, 5, 0), (4, 5, 1), (5, 4, 1), (None, 5, 0), (5, None, 0)]
+    ("stored", "counted", "added", "commits"),
+    [(5, 5, 0, 0), (5, 5, 1, 1), (4, 5, 0, 1), (5, 4, 0, 1), (None, 5, 0, 0), (5, None, 0, 0)],
 )
-def test_metrics_that_arrive_late_trigger_an_extra_checkpoint(scheduler, stored, counted, commits):
+def test_metrics_that_arrive_late_trigger_an_extra_checkpoint(
+    scheduler, stored, counted, added, commits
+):
     job, metrics = (
         Job(scheduler),
         ProgressiveMetrics(MetricsSpec(total_bins=2, frozen_s=None)).to_dict(),
@@ -237,7 +240,7 @@ def test_metrics_that_arrive_late_trigger_an_extra_checkpoint(scheduler, stored,
     saving.store.newest = stored and SimpleNamespace(
         worker=WorkerState(metrics, positions={"p": stored}).encode()
     )
-    job.members.reset(counted and WorkerState(metrics, positions={"p": counted}), 0)
+    job.members.reset(counted and WorkerState(metrics, positions={"p": counted}, examples=added), 0)
     saving.checkpoints.commit_latest_metrics()
     assert saving.store.commit.call_count == commits
 

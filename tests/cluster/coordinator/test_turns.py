@@ -72,3 +72,15 @@ def test_workers_agree_again_if_they_saw_different_ends_of_a_growing_file(make_w
     world.start()
     world.train_past(55)
     assert counted_at_the_end(world) == 55
+
+
+def test_rollback_with_skips_and_resharding_keep_every_other_record_once(start):
+    world = start(shards=2)
+    good = world.target.create_snapshot("good")
+    skips = {"p": ((good.positions["p"] + 7, good.positions["p"] + 30),)}
+    world.train_past(150)
+    world.target.rollback(good.epoch, skips, dry_run=False)
+    world.train_past(200)
+    world.target.reshard(3, dry_run=False)
+    world.finish_and_check(skips)
+    assert world.coordinator.job.members.merged_state().examples == RECORDS - 23

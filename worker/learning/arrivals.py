@@ -1,0 +1,36 @@
+"""Number the new items of workers that take turns, so that no page of @arrivals overflows and loses trials."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.recommender.exposure import ARRIVALS, OUTCOMES, PAGE_ITEMS, item_arrival_count
+from trilith.ps.messages import StateUpdate
+from trilith.worker.learning.turns import TurnTakingClient
+
+if TYPE_CHECKING:
+    from trilith.model.recommender.exposure import Exposure
+    from trilith.ps.client import RoutingClient
+    from trilith.worker.learning.turns import StateUpdates
+
+
+def number_arrivals_in_turn(client: RoutingClient, exposure: Exposure | None) -> None:
+    """Make a client that takes turns number a batch's new items again, once all earlier batches are applied."""
+    if exposure is None or not isinstance(client, TurnTakingClient):
+        return
+    first_page = exposure.sampled_page_keys(np.zeros(1, np.uint64), 0)[0]
+
+    def renumber(updates: StateUpdates) -> StateUpdates:
+        arrivals = updates.get(ARRIVALS)
+        # The spare half of a page holds a few items of each other worker.
+        if arrivals is None or len(arrivals.fids) * (client.workers - 1) <= PAGE_ITEMS:
+            return updates
+        client.wait_for_others()
+        counter = client.pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES]
+        numbers = item_arrival_count(counter) + np.arange(len(arrivals.fids), dtype=np.uint64)
+        update = StateUpdate(first_page + numbers // PAGE_ITEMS, arrivals.rows)
+        return {**updates, ARRIVALS: update}
+
+    client.revise = renumber
