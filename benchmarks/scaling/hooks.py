@@ -250,7 +250,7 @@ class _Reports:
 
 def _hook_reports(recorder: Recorder) -> None:
     """Make a worker wait for its windows of event time, and its reader for the training of earlier windows."""
-    reports, totals = _Reports(), [0]
+    reports, totals = _Reports(), {"started": [0], "acknowledged": [0]}
     # Keep-alive reports and repeated polls would grow with this machine's load, so neither counts.
     mock.patch.object(alignment, "_REPORT_EVERY_S", math.inf).start()
     draining, poll_s = threading.Event(), batch_loop._QUIET_S
@@ -275,19 +275,19 @@ def _hook_reports(recorder: Recorder) -> None:
         return window
 
     @_wraps(Alignment)
-    def acknowledge(call: Call, aligned: Alignment, records: int) -> None:
-        totals.append(totals[-1] + records)
-        recorder.end_step(TRAINER, ("trained", recorder.process, totals[-1]))
-        call(aligned, records)
+    def advance(call: Call, aligned: Alignment, stage: str, records: int) -> None:
+        totals[stage].append(totals[stage][-1] + records)
+        recorder.end_step(TRAINER, (stage, recorder.process, totals[stage][-1]))
+        call(aligned, stage, records)
 
     @_wraps(Alignment)
-    def drain(call: Call, aligned: Alignment, records: int | None = None) -> Any:
+    def _wait_for(call: Call, aligned: Alignment, stage: str, wanted: int) -> Any:
         recorder.end_step(READER)
-        draining.set()
-        wanted = aligned._handed_over if records is None else records
-        if (is_drained := call(aligned, records)) and wanted:
-            total = totals[bisect_left(totals, wanted)]
-            recorder.step.awaits.append(("trained", recorder.process, total))
+        if stage == "acknowledged":
+            draining.set()
+        if (is_drained := call(aligned, stage, wanted)) and wanted:
+            total = totals[stage][bisect_left(totals[stage], wanted)]
+            recorder.step.awaits.append((stage, recorder.process, total))
         draining.clear()
         recorder.discard_cpu_time()
         return is_drained

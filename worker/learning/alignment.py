@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
@@ -29,6 +30,9 @@ MAX_DRIFT_S, MAX_WAIT_S = 60.0, 15.0
 _READER_WAIT_S, _TRAINER_WAIT_S = 0.25, 0.05
 # A worker reports at least this often while it trains, as a sign of life. This must not exceed the shortest train.max_wait.
 _REPORT_EVERY_S = 1.0
+
+# started: the state is read, and training has begun. acknowledged: all shards have applied the update.
+RecordStage = Literal["started", "acknowledged"]
 
 
 class LeftBehindError(WorkerError, OperationalError):
@@ -61,8 +65,9 @@ class Alignment:
         self._reported_s = 0.0
         self._is_idle = self._is_live = self._is_at_barrier = False
         self._trained = threading.Condition()
-        # Records that were handed to the training thread, and those of them that the shards have acknowledged.
-        self._handed_over = self._acknowledged = self._before_window = 0
+        # Records that were handed to the training thread, and those of them that have reached each stage.
+        self._handed_over = self._before_window = 0
+        self._counts: dict[RecordStage, int] = {"started": 0, "acknowledged": 0}
 
     def wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
         """Wait for permission to read the next record. Return its time window, or None when stopping."""
@@ -71,8 +76,13 @@ class Alignment:
             is_plain = not (window.has_barrier or (self.is_strict and window.is_behind))
             if is_plain and window.batch_size is None:
                 return window
-        # Without statistics, the next window is read while the last one is trained on.
-        if not self.drain(None if self.is_strict else self._before_window):
+        if not self.is_strict:  # the next window is read while the last one is trained on
+            has_ended = self.drain(self._before_window)
+        elif window is None or window.has_barrier or window.batch_size is not None:
+            has_ended = self.drain()
+        else:  # once its state is read, nothing can leak into a batch
+            has_ended = self._wait_for("started", self._handed_over)
+        if not has_ended:
             return None
         self._before_window = self._handed_over
         report = Report(self._reader, "waiting", tuple(ticks), fits_until, self._is_live)
@@ -88,9 +98,13 @@ class Alignment:
 
     def drain(self, records: int | None = None) -> bool:
         """Wait until the shards acknowledge `records` records (default: all). Return False when stopping."""
-        wanted = self._handed_over if records is None else records
+        return self._wait_for("acknowledged", self._handed_over if records is None else records)
+
+    def _wait_for(self, stage: RecordStage, wanted: int) -> bool:
         with self._trained:
-            while not self._trained.wait_for(lambda: self._acknowledged >= wanted, _TRAINER_WAIT_S):
+            while not self._trained.wait_for(
+                lambda: self._counts[stage] >= wanted, _TRAINER_WAIT_S
+            ):
                 if self._is_over():
                     return False
         return True
@@ -130,10 +144,10 @@ class Alignment:
         finally:
             close_stream(batches)
 
-    def acknowledge(self, records: int) -> None:
-        """Add to the number of records whose updates all shards have applied."""
+    def advance(self, stage: RecordStage, records: int) -> None:
+        """Add to the number of records that have reached a stage."""
         with self._trained:
-            self._acknowledged += records
+            self._counts[stage] += records
             self._trained.notify_all()
 
     def may_push(self) -> bool:
@@ -173,6 +187,7 @@ class AlignedLearner(ForwardingLearner):
         super().__init__(learner)
         self._alignment = alignment
         self._held_batch: Ready | None = None
+        self._queued_records: deque[int] = deque()
 
     @property
     def is_full(self) -> bool:
@@ -191,16 +206,20 @@ class AlignedLearner(ForwardingLearner):
         if not self._learner.has_next:
             self._release_held_batch()
         if self._learner.has_next:
+            self._alignment.advance("started", self._queued_records.popleft())
             self._learner.train_next()
 
     def collect(self) -> Sequence[BatchOutcome]:
         outcomes = self._learner.collect()
         if outcomes:
             batches = [outcome.prepared.records for outcome in outcomes]
-            self._alignment.acknowledge(sum(batch.end - batch.begin for batch in batches))
+            self._alignment.advance(
+                "acknowledged", sum(batch.end - batch.begin for batch in batches)
+            )
         return outcomes
 
     def _release_held_batch(self) -> None:
         if self._held_batch is not None and self._alignment.may_push():
             ready, self._held_batch = self._held_batch, None
+            self._queued_records.append(ready.prepared.records.end - ready.prepared.records.begin)
             self._learner.enqueue(ready)

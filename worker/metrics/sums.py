@@ -227,7 +227,7 @@ class ScoreSums:
         """Serialize the sums of the first `n_rows` groups (default: all), with sparse histograms."""
         rows = slice(0, n_rows)
         cells = self._histogram[rows].reshape(-1)
-        filled = np.flatnonzero(cells)
+        filled = np.flatnonzero(cells != 0)  # a mask is scanned several times faster
         weighted = (
             {} if self._weighted is None else {"weighted": pack_counts(self._weighted[:, rows])}
         )

@@ -1,0 +1,47 @@
+"""What a worker does differently if it has only a share of the stream."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from tests.e2e.test_many_workers import shared_user
+from trilith.base.clock import ManualClock
+from trilith.engine.worker_settings import worker_settings
+from trilith.model.pipeline import Pipeline
+from trilith.ps.client import RoutingClient
+from trilith.ps.shard.alignment import Membership, Window
+from trilith.ps.shard.shard import Shard
+from trilith.worker.learner_factory import LearnerFactory
+from trilith.worker.learning import alignment
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat import Assignment
+
+
+@pytest.mark.parametrize(
+    ("window", "last_stage"),
+    [
+        (Window(5), "started"),
+        (Window(5, has_barrier=True), "acknowledged"),
+        (Window(5, batch_size=8), "acknowledged"),
+    ],
+)
+def test_only_a_dense_window_ends_before_its_push_is_acknowledged(monkeypatch, window, last_stage):
+    monkeypatch.setattr(alignment, "_TRAINER_WAIT_S", 0)
+    shard, member = Mock(align=lambda *_: window), Membership(("p",), 2, 0, None, None, 15.0)
+    aligned = alignment.Alignment(shard, 1, member, ManualClock(), is_over=lambda: True)
+    aligned.wait_for_window([5], 5)
+    aligned.count_queued_records(10)
+    for stage in dict.fromkeys(["started", last_stage]):
+        assert aligned.wait_for_window([6], 6) is None
+        aligned.advance(stage, 10)
+    assert aligned.wait_for_window([6], 6) == window
+
+
+@pytest.mark.parametrize(("in_job", "members", "share"), [(1, 1, 1), (4, 1, 0.25), (1, 8, 0.125)])
+def test_output_stages_know_the_workers_share(in_job, members, share):
+    plan = shared_user([5], "explode")[0].plan(64)
+    model, layout = plan.make_model(), plan.examples.features.layout
+    factory = LearnerFactory(model, layout, worker_settings(plan), StageTimer(ManualClock()))
+    own = Assignment(1, ("p",), {}, partitions_in_job=in_job, members=members)
+    factory.make_learner(RoutingClient([Shard(plan.shards[0])]), own)
+    assert {stage.stream_share for stage in Pipeline.from_model(model).outputs} == {share}
