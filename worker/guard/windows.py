@@ -45,6 +45,8 @@ class GuardWindows:
         self._until_us = until_us or 0
         # The newest event time of the history that a worker has reported.
         self._history_us = 0
+        # Set while workers take turns. None can lag then, but their reports can be several windows apart.
+        self.waits_for_all = False
 
     def window_index_at(self, event_ts_us: int) -> int:
         return event_ts_us // self._window_us
@@ -106,6 +108,7 @@ class GuardWindows:
         clock_us = self._watermark_us(live)
         if (
             clock_us is None
+            or self.waits_for_all  # the reports cover different parts of the window
             or self._next_window is None
             or self._is_between_stages(self._next_window)
         ):
@@ -124,6 +127,8 @@ class GuardWindows:
             for key, source in self._sources.items()
             if key in live and source.clock_us
         ]
+        if self.waits_for_all:
+            return min(clocks, default=None)
         return max(min(clocks), max(clocks) - self._window_us) if clocks else None
 
     def _merge_window(self, number: int) -> Observation:

@@ -182,6 +182,7 @@ class PublishingGuard:
     def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
         """Record the workers' data statistics, and return the heartbeats of the active workers."""
         job = self._job
+        self._windows.waits_for_all = bool(job.ownership.taking_turns())
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
         passed_s, self._polled_s = now_s - self._polled_s, now_s

@@ -140,6 +140,11 @@ def test_window_closes_once_all_workers_have_passed_it() -> None:
     for _ in range(28):
         windows.add_idle_time("a", 1.0)
     assert [number for number, _ in windows.take_closed_windows({"a": None})] == [14, 15, 16]
+    # If workers take turns, the one that seems to lag has only reported earlier.
+    windows.waits_for_all = True
+    assert learn("a", 171) == learn("b", 172) == learn("a", 195) == learn("b", 173) == []
+    assert learn("b", 181) == [(17, 60)]
+    assert windows.current_window(workers) is None
 
 
 def test_window_that_a_fast_backfill_left_half_reported_is_skipped() -> None:
