@@ -85,8 +85,8 @@ class Sharing:
         if self._obstacle():  # without turns, several files per day are better than one worker
             return any(begin < end for (_, end), (begin, _) in pairwise(periods))
         begins, ends = zip(*periods, strict=True)
-        together = [b < median_low(ends) and e > median_high(begins) for b, e in periods]
-        return 2 * sum(together) > len(periods)
+        together = sum(1 for b, e in periods if b < median_low(ends) and e > median_high(begins))
+        return 2 * together > len(periods)
 
 
 def _first_period(source: Source, name: str, spec: EventTimeSpec) -> tuple[int, int] | None:
