@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from trilith.base.arrays import as_kernel_input
+from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.merge_rules import AttachToEmbedding, EntryRule, MergeRule, Overwrite
 from trilith.ps.state.label_counts import LabelCounts
+from trilith.ps.table.arrays import as_fids, scratch
+from trilith.ps.table.kernels.keep import ensure_and_touch_rows
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import F32, U64, Bool
     from trilith.ps.block.block import TableDelta
@@ -22,6 +27,7 @@ if TYPE_CHECKING:
 _SLOT_BITS = np.uint64(48)
 # Ages are rounded down to this many steps of a TTL, so that a batch usually has only one age.
 _TTL_STEPS = 1_000
+_ensure_rows = bypass_dispatch(ensure_and_touch_rows)
 
 
 def state_table_spec(
@@ -34,29 +40,30 @@ def state_table_spec(
 
 def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
     """Give IDs their initial embeddings if they have none, and renew their TTL. Call Table.check_capacity() first."""
-    from trilith.ps.table.arrays import as_fids, scratch
-    from trilith.ps.table.kernels.keep import ensure_and_touch_rows
-
     table.advance_clock(now_s)
     rows, fids = table.rows, as_fids(fids[table.rows.filter_writable(fids)])
     if table.spec.on_full == "error":
         rows.free_capacity_for(fids)
     removed = rows.reserve_removals(rows.max_removals(fids.size))
     given = fids, rows.clock_s, rows.epoch, rows.capacity_rows, removed
-    ensure_and_touch_rows(rows.arrays, rows.layout, rows.policies, *given, *scratch())
+    _ensure_rows(rows.arrays, rows.layout, rows.policies, *given, *scratch())
+
+
+@cache
+def _load_add_counts() -> Callable[..., None]:
+    from trilith.ps.state.kernels.label_counts import add_counts
+
+    return bypass_dispatch(add_counts)
 
 
 def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     """Apply a checked update to a table with the rule LabelCounts."""
-    from trilith.base.arrays import as_kernel_input
-    from trilith.ps.state.kernels.label_counts import add_counts
-    from trilith.ps.table.arrays import as_fids, scratch
-
     rows, limit = table.rows, cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
     taken = rows.filter_writable(fids)
     given = as_fids(fids[taken]), as_kernel_input(updates[taken]).reshape(-1), limit, rows.clock_s
     removed = rows.reserve_removals(3 * fids.size)
+    add_counts = _load_add_counts()
     add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *given, removed, *scratch())
 
 

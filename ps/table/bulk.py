@@ -8,6 +8,7 @@ import numpy as np
 
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import TableFullError
+from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.kernels import delta, index
 from trilith.ps.table.arrays import as_fids, scratch
 from trilith.ps.table.checks import check_rows
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from trilith.ps.table.rows import TableRows
 
 _NO_STATE: F32 = np.empty(0, dtype=np.float32)
+_upsert_rows = bypass_dispatch(delta.upsert_rows)
 
 
 def check_delta(rows: TableRows, change: TableDelta) -> None:
@@ -68,7 +70,7 @@ def upsert(
     fids = as_fids(fids)
     rows.free_capacity_for(fids)
     mixed, found = scratch()
-    delta.upsert_rows(
+    _upsert_rows(
         rows.arrays,
         rows.layout,
         fids,

@@ -167,12 +167,14 @@ class TableRows:
         self.epoch = max(self.epoch, _TOP_RANK)
         rows = self.arrays.words[self.unranked * at.stride : end * at.stride].reshape(-1, at.stride)
         stamps = rows[:, at.epoch_at].view(np.uint32)
-        rows = rows[loaded := stamps == 0]
         state = rows[:, at.state_at :][:, : at.state_width]
         evidence = self.spec.optimizer.evidence(state) if at.state_width else None
         held = rows[:, at.weights_at :][:, : at.width] if evidence is None else evidence[:, None]
         # The bits of a float grow with its logarithm, and empty entries are 0.
-        stamps[loaded] = 1 + (np.abs(held).view(np.uint32) >> 15).mean(axis=1)
+        # NumPy is slow along a short axis, so narrow rows are transposed.
+        bits = np.abs(held.T, order="C" if held.shape[1] < 16 else "F").view(np.uint32)
+        bits >>= 15
+        np.copyto(stamps, 1 + bits.sum(axis=0, dtype=np.uint32) // len(bits), where=stamps == 0)
 
     def contains(self, fids: U64, clock_s: int) -> Bool:
         """Return a mask of the feature IDs that have an unexpired row at clock_s."""

@@ -81,3 +81,22 @@ def test_a_full_table_evicts_old_rows_and_shrinks_to_a_lower_limit():
     fill(small, range(51, 101))
     assert len(small) == 200
     assert small.pull(np.array([1, 20, 2_000], np.uint64))[:, 0].tolist() == [100, 0, 1]
+
+
+def test_one_update_equals_single_updates_while_rows_are_created_evicted_and_expired():
+    rng, ones = np.random.default_rng(0), np.ones((300, 3), np.float32)
+    full = table_of(100)
+    add_label_counts(full, np.arange(100, dtype=np.uint64), ones[:100], 0)
+    spec = state_table_spec(PAIRS, 3, LabelCounts(40), {0: 5})
+    for _ in range(10):
+        batched, single = Table(spec), Table(spec)
+        batched.apply(full.export())
+        single.apply(full.export())
+        for now_s in (1, 10):
+            fids = rng.integers(120, size=300, dtype=np.uint64)
+            add_label_counts(batched, fids, ones, now_s)
+            for fid in fids[:, None]:
+                add_label_counts(single, fid, ones[:1], now_s)
+            assert batched.counter() == single.counter()
+            np.testing.assert_array_equal(batched.pull(fids), single.pull(fids))
+        assert batched.counter().rows_expired == 40

@@ -8,13 +8,13 @@ from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.expire import evict_one, find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, LIVE, grow_index
+from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, grow_index
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
-from trilith.ps.kernels.lookup import prefetch_ahead
-from trilith.ps.kernels.policy import SlotPolicies
+from trilith.ps.kernels.lookup import prefetch_ahead, verified_row
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
 from trilith.ps.kernels.push import create_row
-from trilith.ps.kernels.rows import mark_seen
+from trilith.ps.kernels.rows import is_live, mark_seen
 
 # A row is scaled down to this many examples of its first label's rarer class, so that its rate follows changes.
 MOST_RARE = 1_024.0
@@ -41,7 +41,14 @@ def add_counts(
     for i in range(len(fids)):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
-        row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
+        row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
+        # The row may have been created or evicted since that lookup began.
+        if (
+            row < 0
+            or not is_live(t, layout, row)
+            or is_row_expired(t, layout, policies, row, fid, t.counters[CLOCK_S])
+        ):
+            row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             # The second eviction shrinks a table whose limit was lowered.
             for _ in range(min(t.counters[LIVE] + 1 - max_rows, 2)):
