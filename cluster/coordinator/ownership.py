@@ -257,7 +257,7 @@ class PartitionOwnership:
         is_live = self._partitions.is_live and not self.is_in_history
         self._parallelism.observe(*self._members.progress(), waited_s if is_live else None)
         if self._fleet.workers > 1 and self._parallelism.needs_rate:
-            self._parallelism.estimate_rate(self._members.cached_merged_state())
+            self._parallelism.estimate_rate(self._members.merged_state())
         limit = self._parallelism.worker_limit(self._fleet.workers)
         if not self._owners and len(self.live_workers()) < limit.workers and waited_s < _SETTLE_S:
             return []

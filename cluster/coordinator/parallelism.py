@@ -75,8 +75,8 @@ class Parallelism:
 
     @property
     def needs_rate(self) -> bool:
-        """Whether the model is old enough for several workers, but the event rate is unknown, as after a restart."""
-        return not self._sampled_rates and self._examples >= 2 * self._examples_per_worker
+        """Whether the event rate is unknown although the metrics may show it, as after a restart."""
+        return not self._sampled_rates and self._examples >= self._examples_per_worker / 4
 
     def estimate_rate(self, state: WorkerState | None) -> None:
         """Estimate the event rate from the metrics of the last day that was trained on."""

@@ -166,14 +166,14 @@ class TrainSection:
         default=1,
     )
     active_workers: Literal["auto", "all"] = key(
-        "How many workers train. auto: as many as can train on full batches without harming the model. "
+        "How many workers train. auto: as many as can train without harming the model. "
         "all: every worker, on small and slow batches while the model is young or the stream is sparse.",
         "all",
         default="auto",
     )
     max_drift_s: Duration | None = key(
         "How far a worker may run ahead of the slowest worker, in event time, without having to wait. "
-        "Raise it to read files of different days in parallel. Recommenders and jobs with statistics, "
+        "Raise it to read files of different days in parallel, or activate more workers. Recommenders and jobs with statistics, "
         "histories, attributes, pair counts or a label delay cannot set it. null: one minute.",
         "1d",
         name="max_drift",
