@@ -82,7 +82,9 @@ class Supervisor:
             if job.ownership.rebalance(must_wait):
                 job.fleet.request_heartbeat()
             (active, reason), workers = job.ownership.active, job.fleet.workers
-            if workers > 1 and (active, reason) != before and (reason or before.reason):
+            # No worker is active while they start, which needs no message.
+            has_changed = (active, reason) != before and (active or before.workers)
+            if workers > 1 and has_changed and (reason or before.reason):
                 job.notify(
                     RoutineMessage(
                         f"active workers: {active} of {workers}{reason and f' ({reason})'}"

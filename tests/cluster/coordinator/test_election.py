@@ -305,7 +305,7 @@ def test_old_shards_stop_as_soon_as_all_replicas_have_switched(scheduler):
 
 def test_active_worker_count_is_reported_when_it_or_its_reason_changes(scheduler):
     job = Job(scheduler, workers=2)
-    limits = [(2, ""), (1, "young"), (1, "sparse"), (2, ""), (2, "")]
+    limits = [(0, "down"), (1, "young"), (1, "sparse"), (2, ""), (2, "")]
 
     def review(_):
         job.ownership.active = WorkerLimit(*limits.pop(0))
