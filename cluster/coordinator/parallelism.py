@@ -29,7 +29,7 @@ _LIVE_LAG_S = 40.0
 _MEAN_OVER_S, _TOLERANCE = 86_400.0, 1.5
 # Workers report at different moments, so a sample must span several batches of each.
 _SAMPLE_BATCHES = 64
-_OVERRIDE = "or with train.active_workers: all, which can lower quality"
+_OVERRIDE = "or with train.active_workers: all, which can lower quality and slows a young model"
 
 
 class WorkerLimit(NamedTuple):
