@@ -155,3 +155,21 @@ def test_workers_take_turns_if_that_keeps_more_of_them_busy(
     limit, found = sharing.choose(plan.source.partitions(), Parallelism(plan.train, None), workers)
     assert (limit.workers, found, bool(limit.reason)) == (active, takes_turns, bool(reason))
     assert reason in limit.reason
+
+
+@pytest.mark.system
+def test_item_that_another_worker_is_listing_causes_no_warning(tmp_path, caplog):
+    lines = [
+        "user_id,item_id",
+        *(f"{user},{item}" for item in range(40) for user in ("", 1)),
+        "1,99",
+    ]
+    (tmp_path / "log.csv").write_text("\n".join(lines) + "\n")
+    job = {
+        "source": {"format": "csv", "path": "log.csv"},
+        "event_time": {"records_per_s": 1},
+        "model": {"kind": "recommender", "user": "user", "item": "item", "catalog_only": True},
+        "train": {"batch_size": 1, "workers": 4},
+    }
+    trained(resolve_plan(load_job(write_job(tmp_path, **job))), None)
+    assert [text.split()[1] for text in caplog.messages if "not in the catalog" in text] == ["'99'"]

@@ -10,6 +10,7 @@ import pytest
 
 import trilith
 from tests.e2e.jobs import TORCH
+from tests.job.test_skimming import EveryNth
 from tests.more import extra_cases
 from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import ManualClock
@@ -284,3 +285,22 @@ def test_multiple_workers_learn_click_rates_from_aggregated_rows(tmp_path):
     job = trilith.Job(job_keys(tmp_path, train=train, event_time={"column": "at", "unit": "s"}))
     job.train()
     assert error_of(job.model, rates) < 0.08
+
+
+def test_worker_that_takes_turns_forgets_the_blocks_that_others_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(repeats, "_BLOCK", 8)
+    monkeypatch.setattr(repeats, "_RECENT_BATCHES", 2)
+    pq.write_table(daily(aggregated((5, 100))[1], 0), tmp_path / "log.parquet")
+    keys = job_keys(tmp_path, event_time={"column": "at", "unit": "s"}, train={"batch_size": 4})
+    plan, made, apply_to = (
+        resolve_plan(job_from_keys(keys, tmp_path)),
+        [],
+        repeats.Counting.apply_to,
+    )
+    monkeypatch.setattr(
+        repeats.Counting, "apply_to", lambda own, stream: made.append(own) or apply_to(own, stream)
+    )
+    request = StreamRequest(plan.source.partitions(), [{}], turns=EveryNth(2, 0))
+    [(_, stream)] = open_stream(plan, ManualClock(0), request)
+    assert sum(prepared.replayed for prepared in stream) > 0
+    assert len(made[0]._blocks) == 2

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -115,9 +116,19 @@ class RecommenderLearner(SynchronousLearner):
         if batch.impressions is not None:
             is_update &= np.isnan(batch.impressions[:, CLICK])
         others = np.setdiff1d(items, items[is_update])
-        is_listed = untruncated_name_mask(
-            others, lambda table, fids: self._client.pull({table: fids})[table]
+        find = partial(
+            untruncated_name_mask,
+            others,
+            lambda table, fids: self._client.pull({table: fids})[table],
         )
+        is_listed = find()
+        if (
+            self._client.workers > 1
+            and not is_listed.all()
+            and len(self._unlisted) < _MOST_UNLISTED
+        ):
+            self._client.wait_for_others()  # their batches may list the items
+            is_listed = find()
         if is_listed.all():
             return prepared
         effect = (

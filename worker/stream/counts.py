@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -37,6 +39,8 @@ _TAIL = 4096
 _DECISIVE = 1024
 # A model that takes one step per batch needs this many rows, because each batch needs an offset.
 _FEWEST_STEPS = 256
+# A worker that takes turns forgets a block that this many of its batches have not used.
+_RECENT_BATCHES = 16
 _IMPOSSIBLE = (
     "the weights are counts, but this job uses only their ratios (docs/reference/input-data.md#counts); "
     "train on one row per example, or set weight.counts: false"
@@ -60,6 +64,8 @@ class Counting:
     is_stepwise: bool
     is_possible: bool
     batch_size: int
+    takes_turns: bool = False
+    _recent: deque[set[Span]] = field(default_factory=lambda: deque(maxlen=_RECENT_BATCHES))
     _blocks: dict[Span, Schedule | None] = field(default_factory=dict)
     _notes: set[str] = field(default_factory=set)
     _plain_rows: float = 0
@@ -86,6 +92,14 @@ class Counting:
                     for block in _covering_blocks(span):
                         if (found := self._blocks.get(block)) and found[0][-1] < span.end:
                             self._blocks[block] = None
+                if self.takes_turns:  # other workers may end a block, so keep only those in use
+                    used = {own for span in prepared.batch.spans for own in _covering_blocks(span)}
+                    self._recent.append(used)
+                    self._blocks = {
+                        own: self._blocks[own]
+                        for own in chain(*self._recent)
+                        if own in self._blocks
+                    }
         finally:
             close_stream(stream)
 

@@ -307,7 +307,9 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
 
     is_timed, reads = not isinstance(examples.event_time, OffsetClock), is_finite and is_possible
     reader, size = read_span if reads else None, plan.train.batch_size
-    return Counting(examples.weight, reader, is_timed, is_stepwise, is_possible, size)
+    return Counting(
+        examples.weight, reader, is_timed, is_stepwise, is_possible, size, request.turns is not None
+    )
 
 
 def _reread_span(
