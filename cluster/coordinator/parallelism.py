@@ -48,7 +48,7 @@ class Parallelism:
         self._examples_per_worker = min(
             max(_EXAMPLES, _FEWEST_BATCHES * batch), _MOST_BATCHES * batch
         )
-        self._examples = 0
+        self._examples, self._next_estimate = 0, self._examples_per_worker / 4
         self._sample_start = 0, 0, 0.0
         self._keeps_up = False
         # Rates are in examples per second of event time. The limits use `_rate`, which follows the mean loosely.
@@ -76,10 +76,11 @@ class Parallelism:
     @property
     def needs_rate(self) -> bool:
         """Whether the event rate is unknown although the metrics may show it, as after a restart."""
-        return not self._sampled_rates and self._examples >= self._examples_per_worker / 4
+        return not self._sampled_rates and self._examples >= self._next_estimate
 
     def estimate_rate(self, state: WorkerState | None) -> None:
         """Estimate the event rate from the metrics of the last day that was trained on."""
+        self._next_estimate = 1.25 * self._examples  # a log without times never shows its rate
         metrics = restore_metrics(state, self._train.metrics)
         counts = [(window.end_us, window.metrics.examples) for window in metrics.windows()]
         if not counts and metrics.retrieval is not None:
