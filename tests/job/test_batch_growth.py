@@ -62,6 +62,11 @@ def test_batches_are_fixed_if_their_size_affects_predictions(changes):
     assert len(set(sizes_of(plan_of(**changes)))) == 1
 
 
+def test_batches_with_pair_counts_grow_after_a_million_records():
+    size_at = batch_size_schedule(plan_of(model={"kind": "fm"}, pairs="auto").train, 1)
+    assert [size_at(1 << bits) for bits in (19, 20, 21, 30)] == [1_024, 2_048, 4_096, 4_096]
+
+
 @pytest.mark.parametrize("spread", [None, ProcessCounts(workers=2)])
 def test_batches_of_deepfm_grow_after_a_thousand_batches(spread):
     plan = plan_of(spread, model={"kind": "deepfm"}, store={"url": "s3://bucket/store"})

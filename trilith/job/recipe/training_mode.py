@@ -40,6 +40,8 @@ _COUNTED_EXAMPLES = 512
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
 # For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (docs/design/tables.md#row-cache).
 _OF_EXAMPLES = BatchSizeGrowth(16, 2)
+# Pair counts are fresh in any batch, and the regression on them tolerates the steps of layers at the same age.
+_OF_PAIRS = BatchSizeGrowth(20, 2)
 _LOCAL_ONLY = "per-example updates need one local shard"
 
 
@@ -72,6 +74,8 @@ def decide_training_mode(
                     growth = growth._replace(doubled_below=_PUSH_EXAMPLES)
         elif per_example and _is_batch_size_invariant(given, features, tables):
             growth = _OF_EXAMPLES
+        elif grain.value == "example" and features.pair_counts is not None:
+            growth = _OF_PAIRS if resolve_delay(job, given.errors) is None else None
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
     if growth:
         reason += f", which grows in long{', dense' if growth.density else ''} streams"
