@@ -34,13 +34,17 @@ def trained_batches(trace: Trace) -> list[int]:
 
 
 def with_even_reading(trace: Trace) -> Trace:
-    """Spread each reader's CPU time over its examples, because it decodes much of a short log before its first batch."""
-    even = dict(trace)
-    for thread, steps in trace.items():
-        if thread.name == READER and (examples := sum(step.examples for step in steps)):
-            example_s = sum(step.cpu_s for step in steps) / examples
-            even[thread] = [step._replace(cpu_s=example_s * step.examples) for step in steps]
-    return even
+    """Spread the readers' CPU time over all examples.
+
+    Readers decode much of a short log before their first batch, and one that happens to run first decodes for the others.
+    """
+    readers = {thread: steps for thread, steps in trace.items() if thread.name == READER}
+    reading = [step for steps in readers.values() for step in steps]
+    example_s = sum(step.cpu_s for step in reading) / max(sum(step.examples for step in reading), 1)
+    return trace | {
+        thread: [step._replace(cpu_s=example_s * step.examples) for step in steps]
+        for thread, steps in readers.items()
+    }
 
 
 def project(trace: Trace) -> Projection:
