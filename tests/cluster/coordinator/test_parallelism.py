@@ -143,7 +143,9 @@ def test_restarted_job_takes_the_event_rate_from_the_last_day_of_its_metrics(spe
     parallelism = Training(batch_size=1, metrics=spec, max_drift_s=100.0).parallelism
     assert parallelism.needs_rate
     parallelism.estimate_rate(WorkerState(metrics.to_dict()))
-    assert (parallelism.worker_limit(8).workers, parallelism.needs_rate) == (active, active == 8)
+    assert (parallelism.worker_limit(8).workers, parallelism.needs_rate) == (active, False)
+    parallelism.observe(10**15, 0)
+    assert parallelism.needs_rate == (active == 8)
 
 
 @pytest.mark.parametrize(("passes", "active"), [(1, 8), (2, 1)])
