@@ -28,6 +28,11 @@ LAYOUTS["by user and time"] = ROWS % 2 * 6 + ROWS // 500
 USABLE = ROWS[ROWS % 100 > 0]
 
 
+@pytest.fixture(autouse=True)
+def _wait_for_all_workers(monkeypatch):
+    monkeypatch.setattr("trilith.cluster.coordinator.ownership._SETTLE_S", 60.0)
+
+
 def plan_for(folder, layout, kind="csv", train=None, **changes):
     clicks = pa.array(ROWS % 2, mask=ROWS % 100 == 0)
     columns = {"ts": FIRST_S + ROWS, "user_id": ROWS % 8, "item_id": ROWS % 31, "click": clicks}

@@ -41,7 +41,7 @@ def write(folder, table=TABLE):
     return DataFile("log", str(path), fsspec.filesystem("file"))
 
 
-def read(file, skim=None, select=None, begin=0):
+def read(file, skim=None, select=(*TABLE.column_names, "text"), begin=0):
     found = []
     try:
         for chunk in columnar.ParquetReader(select=select).read(replace(file, skim=skim), begin):
@@ -51,7 +51,9 @@ def read(file, skim=None, select=None, begin=0):
     return found
 
 
-@pytest.mark.parametrize("select", [None, ["user.age", "items", "absent", "page.url", "user.name"]])
+@pytest.mark.parametrize(
+    "select", [TABLE.column_names, ["user.age", "items", "absent", "page.url", "user.name"]]
+)
 def test_second_worker_decodes_nothing_and_the_last_deletes_the_files(
     tmp_path, root, monkeypatch, select
 ):
@@ -93,6 +95,14 @@ def test_worker_decodes_by_itself_if_another_one_hangs(tmp_path, root, monkeypat
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert (read(file, Skim(())), part.exists()) == (expected, False)
     hanging.decoding.close()
+
+
+@pytest.mark.parametrize(("limit", "left"), [("_MOST_BYTES", 0), ("_KEPT_BYTES", 1)])
+def test_temporary_files_are_limited_in_size(tmp_path, root, monkeypatch, caplog, limit, left):
+    monkeypatch.setattr(shared_decoding, limit, 1_000)
+    assert read(file := write(tmp_path), skim := Skim(())) == read(file)
+    assert (len(list(root.iterdir())), "write smaller ones" in caplog.text) == (left, not left)
+    skim.decoding.close()
 
 
 def test_folder_that_others_can_read_is_not_used(tmp_path, root, caplog):

@@ -205,7 +205,7 @@ class ParquetTable:
         for number, first, group in self.row_groups(begin):
             n = rows_per_batch(group.num_rows, group.total_byte_size)
             decode = partial(self._file.iter_batches, n, [number])
-            shared = self._read_shared(decode, number, group.num_rows, columns or self.schema.names)
+            shared = self._read_shared(decode, number, group.num_rows, columns or [])
             self.is_validated = shared is not None
             for batch in decode(columns) if shared is None else shared.to_batches():
                 yield first, batch
@@ -219,7 +219,7 @@ class ParquetTable:
         columns: list[str],
     ) -> pa.Table | None:
         """Return a row group that the workers on this machine have decoded together, if they can."""
-        if self._decoding is None or rows < _LEAST_SHARED_ROWS:
+        if self._decoding is None or not columns or rows < _LEAST_SHARED_ROWS:
             return None
 
         def decode_fields(fields: Sequence[str]) -> Iterator[pa.RecordBatch]:
@@ -236,7 +236,7 @@ class ParquetTable:
         parts = [
             partial(decode_fields, fields[at : at + step]) for at in range(0, len(fields), step)
         ]
-        return self._decoding.read((self._version, group, columns), rows, parts)
+        return self._decoding.read((self._version, self.n_rows, group, columns), rows, parts)
 
 
 def rows_per_batch(rows: int, size_bytes: int) -> int:

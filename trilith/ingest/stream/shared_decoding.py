@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 
 # Workers read ahead by different amounts, so each keeps the row groups of this many rows for the others.
 _KEPT_ROWS = 1 << 20
+# The temporary folder may be in memory. These limit one row group, and the earlier ones that are kept.
+_MOST_BYTES, _KEPT_BYTES = 512 << 20, 256 << 20
 # A worker waits up to ten seconds for the parts that others are decoding.
 _POLL_S, _POLLS = 0.01, 1_000
 
@@ -41,7 +43,8 @@ class _Lease:
 
     def __init__(self, folder: Path, rows: int) -> None:
         folder.mkdir(exist_ok=True)
-        self.rows, handle = rows, os.open(folder, os.O_RDONLY)
+        self.folder, self.rows, handle = folder, rows, os.open(folder, os.O_RDONLY)
+        self.size_bytes = 0
         weakref.finalize(self, _release, folder, handle)
         fcntl.flock(handle, fcntl.LOCK_SH)
 
@@ -66,26 +69,31 @@ class SharedDecoding:
         if self._has_failed:
             return None
         try:
-            folder = self._lease_folder(xxh3_128_hexdigest(ascii(key).encode()), rows)
-            files = {folder / str(number): part for number, part in enumerate(parts)}
+            lease = self._lease_folder(xxh3_128_hexdigest(ascii(key).encode()), rows)
+            files = {lease.folder / str(number): part for number, part in enumerate(parts)}
             left = list(files)
             for _ in range(_POLLS):
                 if not (left := [file for file in left if not _try_to_write(file, files[file])]):
-                    return _join_columns(list(files))
+                    table = _join_columns(list(files))
+                    lease.size_bytes = table.nbytes
+                    return table
                 threading.Event().wait(_POLL_S)
         except (FileNotFoundError, pa.ArrowException):
             pass  # the folder was just released, or the data has a fault that the caller will report
         except OSError as error:
             self._has_failed = True
             self.close()
-            logger.warning("this worker decodes all columns itself; check TMPDIR: %s", error)
+            logger.warning(
+                "this worker decodes all columns itself, because it cannot share them in TMPDIR: %s",
+                str(error),
+            )
         return None
 
     def close(self) -> None:
         """Release the row groups. Tables that were returned stay valid."""
         self._leases = deque()
 
-    def _lease_folder(self, name: str, rows: int) -> Path:
+    def _lease_folder(self, name: str, rows: int) -> _Lease:
         root = Path(tempfile.gettempdir(), f"trilith-decoded-{os.getuid()}")
         root.mkdir(0o700, exist_ok=True)
         if (status := root.lstat()).st_uid != os.getuid() or status.st_mode & 0o077:
@@ -93,10 +101,14 @@ class SharedDecoding:
         for left_over in () if self._leases else root.iterdir():  # killed workers release nothing
             with suppress(FileNotFoundError):
                 _release(left_over, os.open(left_over, os.O_RDONLY))
-        while sum(lease.rows for lease in list(self._leases)[1:]) >= _KEPT_ROWS:
-            self._leases.popleft()
-        self._leases.append(_Lease(root / name, rows))
-        return root / name
+        kept = self._leases
+        while (
+            sum(own.rows for own in list(kept)[1:]) >= _KEPT_ROWS
+            or sum(own.size_bytes for own in kept) > _KEPT_BYTES
+        ):
+            kept.popleft()
+        kept.append(_Lease(root / name, rows))
+        return kept[-1]
 
 
 def _try_to_write(file: Path, decode: Decode) -> bool:
@@ -113,9 +125,21 @@ def _try_to_write(file: Path, decode: Decode) -> bool:
             handle, partial = tempfile.mkstemp(dir=file.parent)
             with os.fdopen(handle, "wb") as sink, pa.ipc.new_stream(sink, first.schema) as writer:
                 for batch in chain([first], batches):
+                    if _folder_bytes(file.parent) + batch.nbytes > _MOST_BYTES:
+                        raise OSError(
+                            f"a row group exceeds {_MOST_BYTES >> 20} MiB; write smaller ones"
+                        )
                     writer.write_batch(batch)
             Path(partial).rename(file)
     return True
+
+
+def _folder_bytes(folder: Path) -> int:
+    total = 0
+    for entry in list(os.scandir(folder)):
+        with suppress(FileNotFoundError):  # another worker has renamed it
+            total += entry.stat().st_size
+    return total
 
 
 def _join_columns(files: Sequence[Path]) -> pa.Table:
