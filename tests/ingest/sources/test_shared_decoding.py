@@ -100,7 +100,8 @@ def test_worker_decodes_by_itself_if_another_one_hangs(tmp_path, root, monkeypat
 @pytest.mark.parametrize(("limit", "left"), [("_MOST_BYTES", 0), ("_KEPT_BYTES", 1)])
 def test_temporary_files_are_limited_in_size(tmp_path, root, monkeypatch, caplog, limit, left):
     monkeypatch.setattr(shared_decoding, limit, 1_000)
-    assert read(file := write(tmp_path), skim := Skim(())) == read(file)
+    file, skim = write(tmp_path), Skim(())
+    assert read(file, skim) == read(file)
     assert (len(list(root.iterdir())), "write smaller ones" in caplog.text) == (left, not left)
     skim.decoding.close()
 
