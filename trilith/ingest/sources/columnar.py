@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 _ARROW_FILE = b"ARROW1"
 _BATCH_ROWS = 65_536
 _BATCH_BYTES = 64 << 20
-# Workers divide a row group's columns into at most this many parts. Each part is a file, which pays off only per this many rows.
+# Workers divide a row group's columns into at most this many parts. Sharing smaller groups would cost more than it saves.
 _MOST_PARTS, _LEAST_SHARED_ROWS = 16, 16_384
 
 
@@ -232,7 +232,7 @@ class ParquetTable:
                 raise pa.ArrowInvalid(str(error)) from error
 
         fields = list(dict.fromkeys(name.partition(".")[0] for name in columns))
-        step = -(-len(fields) // min(rows // _LEAST_SHARED_ROWS, _MOST_PARTS))
+        step = -(-len(fields) // _MOST_PARTS)
         parts = [
             partial(decode_fields, fields[at : at + step]) for at in range(0, len(fields), step)
         ]
