@@ -1,4 +1,4 @@
-"""What a worker does differently if it has only a share of the stream."""
+"""Window release and sampling in a worker that trains on part of the stream."""
 
 from unittest.mock import Mock
 
