@@ -3,20 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import date
 from decimal import Decimal
-from operator import itemgetter
+from functools import lru_cache, reduce
+from operator import iadd, itemgetter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pyarrow as pa
 
 from trilith.model.columns.canonical import as_string
 from trilith.serving import predict_pb2 as pb
+from trilith.serving.array_columns import ARROW_ARRAYS, encode_arrays, field_header
 from trilith.serving.errors import BadRequestError, FeatureValueError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
+
+    CandidateColumns = (
+        Mapping[str, "FeatureColumn | pa.Array[Any] | pa.ChunkedArray[Any]"]
+        | pa.RecordBatch
+        | pa.Table
+    )
 
 # The value of a feature; a sequence gives several values to a multi-valued feature.
 Scalar = str | bool | int | float | bytes | Decimal | date
@@ -31,12 +40,15 @@ TRUSTED_TYPES = (int, str)
 
 _INT64 = range(-(1 << 63), 1 << 63)
 _EXACT = range(-(1 << 53), (1 << 53) + 1)  # the integers that a float64 represents exactly
-_SEVERAL = frozenset({type(None), list, tuple, np.ndarray})
+_LISTS = frozenset({list, tuple, np.ndarray})
+_SEQUENCES: Any = (np.ndarray, list, tuple, *ARROW_ARRAYS)
+_NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bhilqBHILQefd")
 
 # The message fields for the most common Python types.
 _FIELDS: dict[type, str] = {str: "string", int: "int", float: "number", bool: "bool"}
 # Maps each single-value field to its repeated counterpart.
 _PLURALS = {"string": "strings", "int": "ints", "number": "numbers", "bool": "bools"}
+_CANDIDATES = pb.PackedFeatures.CANDIDATES_FIELD_NUMBER
 
 
 def compact_request(
@@ -59,19 +71,30 @@ def compact_request(
 def columnar_request(
     context: Mapping[str, Any], columns: Iterable[tuple[tuple[str, type], Sequence[Any]]]
 ) -> pb.PredictRequest | None:
-    """Build a columnar request, or return None unless each feature has scalar values of one type.
+    """Build a columnar request, or return None if only a row-wise request has the same meaning.
 
     columns: ((name, type), values) of each candidate feature. The type is ignored unless it is in TRUSTED_TYPES.
     """
     request = pb.PredictRequest()
-    add_shared, add_own = request.packed.context.add, request.packed.candidates.add
-    for name, value in context.items():
-        if value is not None and not _fill_column(add_shared(name=name), type(value), (value,)):
-            return None
-    for (name, kind), values in columns:
-        if not _fill_column(add_own(name=name), kind, values):
-            return None
-    return request
+    candidates = request.packed.candidates
+    try:
+        _fill_context(request.packed, context, keep_empty=False)
+        for (name, kind), values in columns:
+            types = {kind} if kind in TRUSTED_TYPES else set(map(type, values))
+            if types.isdisjoint(_FIELDS) and all(map(_is_absent, values)):
+                continue
+            column = candidates.add(name=name)
+            _fill_column(column, values, types)
+            # A column marks a missing scalar as an empty list, and NaN among strings as an empty string. The
+            # function of a computed column would see the difference.
+            if len(types) > 1 and (
+                (float in types and column.HasField("strings"))
+                or (column.lengths and not any(type(v) in _LISTS and len(v) for v in values))
+            ):
+                return None
+    except (TypeError, UnicodeError, FeatureValueError):
+        return None  # row_wise_request() also reports the candidate
+    return request if candidates else None
 
 
 def row_wise_request(
@@ -85,59 +108,127 @@ def row_wise_request(
         raise BadRequestError(
             "candidates must be a list of mappings; wrap a single candidate in a list"
         )
-    return pb.PredictRequest(
-        context=_encode_features(context, None),
-        candidates=[
-            pb.Candidate(features=_encode_features(c, i)) for i, c in enumerate(candidates)
-        ],
-    )
+    request = pb.PredictRequest()
+    _fill_features(request.context, context, None)
+    for at, candidate in enumerate(candidates):
+        _fill_features(request.candidates.add().features, candidate, at)
+    return request
 
 
 def packed_request(
-    context: Mapping[str, FeatureValue], candidates: Mapping[str, FeatureColumn]
+    context: Mapping[str, FeatureValue], candidates: CandidateColumns
 ) -> pb.PredictRequest:
     """Build a columnar request, with one value per context feature and n values per candidate feature.
 
-    A column is an array or a sequence of scalars, None or nested sequences (for several values).
+    A column is a NumPy or Arrow array, or a sequence of scalars, None or nested sequences (for several values).
     Raises FeatureValueError for a value that cannot be sent.
     """
-    return pb.PredictRequest(
-        packed=pb.PackedFeatures(
-            context=[
-                _encode_column(name, [value])
-                for name, value in context.items()
-                if value is not None
-            ],
-            candidates=[_encode_column(name, values) for name, values in candidates.items()],
-        )
+    return pb.PredictRequest.FromString(serialize_packed(context, candidates))
+
+
+def serialize_packed(context: Mapping[str, FeatureValue], candidates: CandidateColumns) -> bytes:
+    """Return the bytes of packed_request(), without building the message."""
+    columns: list[tuple[str, Any]]
+    if isinstance(candidates, pa.RecordBatch | pa.Table):
+        columns = [*zip(candidates.schema.names, candidates.columns, strict=True)]
+    else:
+        columns = [*candidates.items()]
+    packed = pb.PackedFeatures()
+    _fill_context(packed, context, keep_empty=True)
+    parts = [packed.SerializeToString()]
+    encoded = encode_arrays([values for _, values in columns])
+    for at, (name, values) in enumerate(columns):
+        plain = None if at in encoded else _to_python_list(values)
+        try:
+            if plain is None:
+                message = _serialize_name(name) + encoded[at]
+            else:
+                column = pb.Column(name=name)
+                _fill_column(column, plain, set(map(type, plain)))
+                message = column.SerializeToString()
+        except (TypeError, UnicodeError) as error:
+            raise _value_error(name, error, None) from error
+        parts += field_header(_CANDIDATES, len(message)), message
+    return b"".join(
+        [field_header(pb.PredictRequest.PACKED_FIELD_NUMBER, sum(map(len, parts))), *parts]
     )
 
 
-def _fill_column(column: pb.Column, kind: type, values: Sequence[Any]) -> bool:
-    """Fill a protobuf column with values of one scalar type. Return False if the types are incompatible."""
-    if kind in TRUSTED_TYPES:
-        repeated: Any = column.ints if kind is int else column.strings
-    elif len(types := set(map(type, values))) == 1 and (field := _FIELDS.get(type(values[0]))):
-        repeated = getattr(column, _PLURALS[field])
-    elif types == {int, float} and all(type(v) is float or v in _EXACT for v in values):
-        repeated = column.numbers
-    else:
-        return False
-    try:
-        repeated.values.extend(values)
-    except ValueError:  # an integer that is too large
-        return False
-    return True
+@lru_cache(1 << 13)
+def _serialize_name(name: str) -> bytes:
+    return pb.Column(name=name).SerializeToString()
 
 
-def _encode_features(
-    features: Mapping[str, FeatureValue], candidate: int | None
-) -> dict[str, pb.Value]:
-    return {
-        name: _encode_value(name, value, candidate)
-        for name, value in features.items()
-        if not _is_absent(value)
-    }
+def _fill_context(
+    packed: pb.PackedFeatures, context: Mapping[str, Any], *, keep_empty: bool
+) -> None:
+    """Add a column for each value but None. Raises FeatureValueError."""
+    add = packed.context.add
+    for name, given in context.items():
+        value = given if type(given) in _FIELDS else _to_python(given)
+        kind = type(value)
+        try:
+            if kind is int and value.bit_length() < 64:
+                add(name=name).ints.values.append(value)
+            elif kind is float:
+                add(name=name).numbers.values.append(value)
+            elif kind is list:
+                if value or keep_empty:
+                    column = add(name=name)
+                    column.lengths.append(len(value))
+                    _fill_values(column, value, set(map(type, value)))
+            elif value is not None:
+                _fill_values(add(name=name), (value,), {kind})
+        except (TypeError, UnicodeError) as error:
+            raise _value_error(name, error, None) from error
+
+
+def _fill_column(column: pb.Column, values: Sequence[Any], types: set[type]) -> None:
+    """Set a column to one entry per example. `types` has their types. Raises like _infer_value_type()."""
+    if type(None) in types or not types.isdisjoint(_LISTS):
+        lists = values if types <= {list, tuple} else [*map(_as_list, values)]
+        column.lengths.extend([*map(len, lists)])
+        values = reduce(iadd, lists, [])
+        types = set(map(type, values))
+    _fill_values(column, values, types)
+
+
+def _fill_values(message: pb.Column | pb.Value, values: Sequence[Any], types: set[type]) -> None:
+    """Set the repeated field that suits scalars of these types. Raises like _infer_value_type()."""
+    if len(types) == 1 and (field := _FIELDS.get(type(values[0]))):
+        try:
+            getattr(message, _PLURALS[field]).values.extend(values)
+        except ValueError:  # an oversized integer or invalid UTF-8, handled below
+            pass
+        else:
+            return
+    field, plain = _infer_value_type(values)
+    repeated = getattr(message, _PLURALS[field])
+    repeated.SetInParent()  # sent even if no example has a value
+    repeated.values.extend(plain)
+
+
+def _fill_features(
+    messages: Mapping[str, pb.Value], features: Mapping[str, Any], candidate: int | None
+) -> None:
+    """Add one example's features to a protobuf map. Raises FeatureValueError."""
+    for name, given in features.items():
+        if field := _FIELDS.get(type(given)):
+            try:
+                setattr(messages[name], field, given)
+                continue
+            except ValueError:  # an oversized integer or invalid UTF-8, handled below
+                pass
+        value = _to_python(given)
+        try:
+            if type(value) is list:
+                if value:
+                    _fill_values(messages[name], value, set(map(type, value)))
+            elif value is not None:
+                field, (scalar,) = _infer_value_type([value])
+                setattr(messages[name], field, scalar)
+        except (TypeError, UnicodeError) as error:
+            raise _value_error(name, error, candidate) from error
 
 
 def _is_absent(value: FeatureValue) -> bool:
@@ -145,78 +236,49 @@ def _is_absent(value: FeatureValue) -> bool:
     return value is None or (isinstance(value, list | tuple | np.ndarray) and len(value) == 0)
 
 
-def _encode_value(name: str, value: Any, candidate: int | None) -> pb.Value:
-    """Convert one example's feature value to a message."""
-    field = _FIELDS.get(type(value))
-    if field is not None:
-        try:
-            return pb.Value(**{field: value})
-        except ValueError:  # an oversized integer or invalid UTF-8, handled below
-            pass
-    with _feature_error_context(name, candidate):
-        if isinstance(value, list | tuple | np.ndarray):
-            several = pb.Value()
-            kind, plain = _infer_value_type(_to_python_list(value))
-            getattr(several, _PLURALS[kind]).values.extend(plain)
-            return several
-        kind, (scalar,) = _infer_value_type([value])
-        return pb.Value(**{kind: scalar})
-
-
-def _encode_column(name: str, values: FeatureColumn) -> pb.Column:
-    """Convert one feature's values for all examples to a packed column."""
-    lengths: list[int] = []
-    flat = _to_python_list(values)
-    if not _SEVERAL.isdisjoint(map(type, flat)):
-        lists = [_as_sequence(value) for value in flat]
-        lengths = [len(several) for several in lists]
-        flat = [value for several in lists for value in several]
-    with _feature_error_context(name, None):
-        kind, plain = _infer_value_type(flat)
-        column = pb.Column(name=name, lengths=lengths)
-        arm = getattr(column, _PLURALS[kind])
-        arm.SetInParent()  # sent even if no example has a value
-        arm.values.extend(plain)
-        return column
+def _to_python(value: Any) -> Any:
+    """Convert a sequence or array to a list, and a NumPy or Arrow scalar to a Python value."""
+    if type(value) is list:
+        return value
+    if type(value) in _NUMPY_SCALARS:
+        return value.item()
+    if isinstance(value, _SEQUENCES):
+        return _to_python_list(value)
+    return value.as_py() if isinstance(value, pa.Scalar) else value
 
 
 def _to_python_list(values: Any) -> list[Any]:
     """Convert a sequence or array to a list of Python values."""
     if not isinstance(values, np.ndarray):
-        return list(values)
+        return list(values.to_pylist() if isinstance(values, ARROW_ARRAYS) else values)
     if values.dtype.kind == "M":  # nanoseconds would become numbers
         values = values.astype("datetime64[us]")
     items: list[Any] = values.tolist()
     return items
 
 
-def _as_sequence(value: Any) -> Sequence[Any]:
-    """Return one example's values as a sequence, which is empty for None."""
+def _as_list(value: Any) -> list[Any]:
+    """Return one example's values as a list, which is empty for None."""
     if value is None:
-        return ()
-    return _to_python_list(value) if isinstance(value, list | tuple | np.ndarray) else (value,)
+        return []
+    return _to_python_list(value) if isinstance(value, _SEQUENCES) else [value]
 
 
-@contextmanager
-def _feature_error_context(feature: str, candidate: int | None) -> Iterator[None]:
-    """Re-raise conversion errors as FeatureValueError, naming the feature and candidate."""
-    try:
-        yield
-    except (TypeError, UnicodeError) as error:
-        raise FeatureValueError(
-            feature,
-            f"{error}; use a UTF-8 string, a number, a bool, a date, or a list of these",
-            candidate,
-        ) from error
+def _value_error(feature: str, error: Exception, candidate: int | None) -> FeatureValueError:
+    advice = "use a UTF-8 string, a number, a bool, a date, or a list of these"
+    return FeatureValueError(feature, f"{error}; {advice}", candidate)
 
 
-def _infer_value_type(values: list[Any]) -> tuple[str, list[Any]]:
+def _infer_value_type(values: Sequence[Any]) -> tuple[str, Sequence[Any]]:
     """Choose a protobuf value type for a list of values, and return its name and the converted values.
 
     Mixed and unsupported types are sent as canonical strings, which mean the same to the server. Raises
     TypeError or UnicodeError.
     """
     types = set(map(type, values))
+    if not types.isdisjoint(_NUMPY_SCALARS):
+        values = [value.item() if type(value) in _NUMPY_SCALARS else value for value in values]
+        types = set(map(type, values))
     if types <= {str}:
         return "string", values
     if types == {float}:

@@ -17,7 +17,7 @@ from trilith.serving.recommend.messages import (
     encode_similar_to,
     values_to_strings,
 )
-from trilith.serving.requests import compact_request, packed_request, row_wise_request
+from trilith.serving.requests import compact_request, row_wise_request, serialize_packed
 
 if TYPE_CHECKING:
     import random
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.serving.exploration.policies import Explore
     from trilith.serving.prediction import ExplainedPrediction, Prediction
     from trilith.serving.recommend.messages import Item, Recommendation, Where
-    from trilith.serving.requests import FeatureColumn, FeatureValue
+    from trilith.serving.requests import CandidateColumns, FeatureValue
 
 __all__ = ["PredictClient", "RetrySettings"]
 
@@ -111,7 +111,7 @@ class PredictClient(ServiceClient):
     def predict_packed(
         self,
         context: Mapping[str, FeatureValue],
-        candidates: Mapping[str, FeatureColumn],
+        candidates: CandidateColumns,
         *,
         model: str = "",
         event_ts_us: int | None = None,
@@ -122,12 +122,20 @@ class PredictClient(ServiceClient):
         explore: Explore | None = None,
         timeout_s: float | None = None,
     ) -> Prediction:
-        """Score candidates like predict(), but in columnar form: `candidates` maps each feature to n values."""
-        request = packed_request(context, candidates)
+        """Score candidates like predict(), but in columnar form: `candidates` maps each feature to n values.
+
+        Arrays are the cheapest to send: an Arrow table or record batch, or a mapping to Arrow or NumPy arrays.
+        In NumPy, a list feature is a 2-D array or an array of arrays.
+        """
+        features = serialize_packed(context, candidates)
+        request = pb.PredictRequest(model=model, request_id=request_id, event_ts_us=event_ts_us)
         request.ignore_unknown_features = ignore_unknown_features
         set_slate_options(request, places, explore)
         request.will_report = will_report
-        response = self._call_method("Predict", request, model, event_ts_us, request_id, timeout_s)
+        # Protobuf merges concatenated messages.
+        response = self._call_with_failover(
+            "Predict", request.SerializeToString() + features, timeout_s
+        )
         return decode_prediction(response)
 
     def recommend(

@@ -42,7 +42,20 @@ class Service(NamedTuple):
     max_response_bytes: int = 4 << 20
 
 
-PREDICT = Service(pb.DESCRIPTOR.services_by_name["Predict"], pb_grpc.PredictStub)
+def _predict_stub(channel: grpc.Channel) -> Any:
+    """Return a stub whose Predict method also accepts a serialized request."""
+    stub: Any = pb_grpc.PredictStub(channel)
+    stub.Predict = channel.unary_unary(
+        f"/{PREDICT.descriptor.full_name}/Predict",
+        lambda request: (
+            request if isinstance(request, bytes) else pb.PredictRequest.SerializeToString(request)
+        ),
+        pb.PredictResponse.FromString,
+    )
+    return stub
+
+
+PREDICT = Service(pb.DESCRIPTOR.services_by_name["Predict"], _predict_stub)
 
 _OPTIONS: tuple[tuple[str, Any], ...] = (
     # Reconnect to a recovered server within half a second.

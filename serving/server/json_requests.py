@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _PREDICT = msgspec.json.Decoder(plain.PredictRequest)
 # Limits on the decoders that are kept.
-_MOST_LAYOUTS, _MOST_NAME_CHARACTERS = 16, 1 << 14
+_MOST_LAYOUTS, _MOST_NAME_CHARACTERS = 16, 1 << 16
 
 
 class PredictDecoder:
@@ -75,12 +75,13 @@ class PredictDecoder:
         check_column_count(len(context) + max(map(len, candidates)))
         first: Any = candidates[0]
         if first and set(map(len, candidates)) == {len(first)}:
-            layout = tuple((name, type(first[name])) for name in sorted(first))
-            columns = (((name, object), [*map(itemgetter(name), candidates)]) for name, _ in layout)
             with suppress(KeyError):
-                if request := columnar_request(context, columns):
+                columns = {name: [*map(itemgetter(name), candidates)] for name in sorted(first)}
+                layout = tuple((name, _common_type(values)) for name, values in columns.items())
+                if request := columnar_request(context, zip(layout, columns.values(), strict=True)):
                     self._remember_layout(layout)
                     return requested, request
+        self._expected = None  # further requests of this kind would be decoded twice
         return requested, row_wise_request(context, [*map(as_mapping, candidates)])
 
     def _remember_layout(self, layout: _Layout) -> None:
@@ -90,6 +91,12 @@ class PredictDecoder:
             with suppress(ValueError):  # a name that needs escaping
                 self._expected = layout, _layout_decoder(layout)
         self._last_layout = layout
+
+
+def _common_type(values: list[Any]) -> type:
+    """Return the type of all values if it is in TRUSTED_TYPES, or else `object`."""
+    kind = type(values[0])
+    return kind if kind in TRUSTED_TYPES and set(map(type, values)) == {kind} else object
 
 
 @lru_cache(_MOST_LAYOUTS)
