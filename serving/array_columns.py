@@ -22,7 +22,7 @@ from trilith.model.columns.arrow import as_lists, is_list
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import I32, I64
 
 # The field numbers in Column, and that of the values within Strings, Ints and Numbers.
 _STRINGS, _INTS, _NUMBERS, _LENGTHS, _VALUES = 2, 3, 4, 6, 1
@@ -54,7 +54,7 @@ def _values_header(number: int, size: int) -> bytes:
 def encode_arrays(columns: Sequence[Any]) -> dict[int, bytes]:
     """Return Column messages without names, by the index of their column.
 
-    The result omits the columns that are no arrays, are too small, or have unusual values.
+    The result omits the columns that are not arrays, are too small, or have unusual values.
     """
     groups: dict[tuple[Any, ...], list[int]] = defaultdict(list)
     for at, column in enumerate(columns):
@@ -65,7 +65,7 @@ def encode_arrays(columns: Sequence[Any]) -> dict[int, bytes]:
             inner = first.dtype.num if type(first) is np.ndarray else None
             groups[column.dtype.num, column.shape, inner].append(at)
         elif isinstance(column, ARROW_ARRAYS) and len(column):
-            kind = column.type  # which is slow to hash
+            kind = column.type  # a type is slow to hash, so the key has its numbers
             inner = kind.value_type.id if isinstance(kind, _LIST_TYPES) else None
             size = kind.list_size if isinstance(kind, pa.FixedSizeListType) else None
             groups[kind.id, len(column), size, inner].append(at)
@@ -126,7 +126,7 @@ def _encode_group(columns: list[Any]) -> list[bytes]:
     return messages
 
 
-def _split(data: bytes, bounds: I64) -> list[bytes]:
+def _split(data: bytes, bounds: I32 | I64) -> list[bytes]:
     return [data[begin:end] for begin, end in pairwise(bounds.tolist())]
 
 

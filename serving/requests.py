@@ -80,7 +80,7 @@ def columnar_request(
     try:
         _fill_context(request.packed, context, keep_empty=False)
         for (name, kind), values in columns:
-            types = {kind} if kind in TRUSTED_TYPES else set(map(type, values))
+            types: set[type] = {kind} if kind in TRUSTED_TYPES else set(map(type, values))
             if types.isdisjoint(_FIELDS) and all(map(_is_absent, values)):
                 continue
             column = candidates.add(name=name)

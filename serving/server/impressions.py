@@ -21,8 +21,9 @@ import xxhash
 from trilith.base.clock import SystemClock
 from trilith.base.errors import TrilithError
 from trilith.base.stopwatch import Stopwatch
-from trilith.model.columns.arrow import take_rows
+from trilith.model.columns.arrow import as_lists, take_rows
 from trilith.model.columns.packed import pack_column, packed_statistic_names
+from trilith.model.columns.values import unify_types
 from trilith.model.features.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
 from trilith.serving.predict.cells import WireRequest, cells_to_columns
@@ -69,6 +70,8 @@ _MOST_WAITING, _MOST_BYTES = 20_000, 256 << 20
 _LONGEST_BYTES = 256 << 10
 # The number of requests written per batch, and the shortest wait for a batch to fill.
 _AT_ONCE, _GATHER_S = 2_000, 0.02
+# The bytes at which a batch ends early. A backlog of wide requests would exceed the log's limit for one append.
+_BATCH_BYTES = 16 << 20
 # A batch of this many requests halves the next wait. Larger batches save little, and hold up requests.
 _BUSY = 64
 # How long shutdown waits for queued impressions.
@@ -262,12 +265,15 @@ class ImpressionLog:
                 self._interval_s = self._gather_s / (2 if left >= _BUSY else 1)
                 self._write_at_s = self._clock.monotonic_s() + self._interval_s
             while left:
-                count = min(left, _AT_ONCE)
-                left -= count
-                responded = [self._queue.popleft() for _ in range(count)]
+                responded: list[_LoggedResponse] = []
+                n_bytes = 0
+                while left and len(responded) < _AT_ONCE and n_bytes < _BATCH_BYTES:
+                    responded.append(self._queue.popleft())
+                    n_bytes += responded[-1].size
+                    left -= 1
                 self._write_all(responded)
                 with self._count_lock:
-                    self._bytes -= sum(response.size for response in responded)
+                    self._bytes -= n_bytes
 
     def _write_all(self, responded: Sequence[_LoggedResponse]) -> None:
         left = sum(response.records for response in responded)
@@ -348,7 +354,8 @@ def build_impressions(
         elif isinstance(query, Context):
             alike[query.item, *query.kinds.items(), kind].append(response)
         else:
-            alike[query.context.schema, query.candidates.schema, kind].append(response)
+            names = query.context.schema.names, query.candidates.schema.names
+            alike[*map(frozenset, names), kind].append(response)
     for several in alike.values():
         yield _impression_batch(several, settings)
 
@@ -450,12 +457,26 @@ def _request_columns(
     own = [query for query in queries if isinstance(query, Query)]
     columns = {}
     for parts, rows in ([q.context for q in own], of), ([q.candidates for q in own], order):
-        whole = pa.Table.from_batches(parts)
-        for name in whole.column_names:
-            column = whole.column(name)
+        indices: Any = pa.array(rows)
+        for name, column in _concat_columns(parts).items():
             if not pt.is_null(column.type):
-                columns[name] = take_rows(column.combine_chunks(), rows)
+                columns[name] = column.take(indices)
     return columns
+
+
+def _concat_columns(parts: Sequence[pa.RecordBatch]) -> dict[str, Column]:
+    """Concatenate batches whose columns have the same names, but may differ in order and type."""
+    if all(part.schema == parts[0].schema for part in parts):
+        parts = pa.Table.from_batches(parts).combine_chunks().to_batches()
+    chunks = defaultdict(list)
+    for part in parts:
+        for name, column in zip(part.schema.names, part.columns, strict=True):
+            # Clients send empty lists as strings, which must not turn other requests' integers into strings.
+            is_empty = isinstance(column, pa.ListArray | pa.LargeListArray) and not len(
+                column.values
+            )
+            chunks[name].append(as_lists(pa.nulls(len(column))).column if is_empty else column)
+    return {name: pa.concat_arrays(unify_types(columns)) for name, columns in chunks.items()}
 
 
 def _format_version(prediction: Prediction) -> str:

@@ -46,7 +46,7 @@ def _encode_small_arrays(monkeypatch):
 @pytest.fixture
 def rng():
     print("seed", seed := seed_of())
-    return random.Random(seed)
+    return random.Random(seed)  # noqa: S311
 
 
 def random_table(rng):

@@ -301,3 +301,13 @@ def expected_by_request(
 def test_invalid_settings_are_rejected(make: object, advice: str) -> None:
     with pytest.raises(JoinSpecError, match=advice):
         make()  # type: ignore[operator]
+
+
+def test_a_backlog_of_wide_examples_is_written_in_steps_of_limited_size(monkeypatch) -> None:
+    monkeypatch.setattr("trilith.ingest.joiner.joiner._MOST_EXAMPLE_BYTES", 100_000)
+    shown = {"request_id": [*map(str, range(500))], "event_ts_us": np.arange(500)}
+    joiner = Joiner(SPECS[0])
+    joiner.step(pa.record_batch({**shown, "text": ["x" * 1_000] * 500}), None, 0)
+    batches = [joiner.step(None, None, AFTER_ALL).examples for _ in range(6)]
+    assert all(0 < len(batch) <= 100 for batch in batches)
+    assert pa.Table.from_batches(batches)["request_id"].to_pylist() == shown["request_id"]

@@ -11,7 +11,7 @@ from tests.ingest.log.chunks import numbers, read_until_idle
 from tests.ingest.log.logs import SMALL, numbered, writer
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.log import local_writers
-from trilith.ingest.log.reader import LogReader
+from trilith.ingest.log.reader import MOST_MERGED_BYTES, LogReader
 from trilith.ingest.log.retention import Retention
 from trilith.ingest.log.writer import LogSettings
 from trilith.ingest.sources.log_source import LogSource
@@ -209,3 +209,11 @@ def test_corruption_ends_the_source_with_its_position_or_is_skipped(tmp_path: Pa
     assert 5 < lost < 15
     skipping = LogSource(tmp_path, ["n"], follow=False, skip_lost=True)
     assert numbers(skipping.read(partition, 0)) == [n for n in range(20) if n != lost]
+
+
+def test_wide_appends_are_merged_only_up_to_a_size(tmp_path: Path) -> None:
+    with writer(tmp_path, LogSettings()) as log:
+        for _ in range(5):
+            log.append(pa.record_batch({"text": ["x" * (MOST_MERGED_BYTES // 2)]}))
+    source = LogSource(tmp_path, follow=False)
+    assert [len(chunk.columns) for chunk in source.read(source.partitions()[0], 0)] == [2, 2, 1]

@@ -12,12 +12,13 @@ import pytest
 from tests.conditions import until
 from tests.serving.world import DEADLINE_S, make_world
 from trilith.base.process_channel import ProcessChannel
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import LogWriteError, RecordsError
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
 from trilith.serving.errors import ServingError
 from trilith.serving.multiprocess.impression_channel import send_impressions, write_impressions
-from trilith.serving.server import impressions
+from trilith.serving.server import handlers, impressions
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.server.server import PredictServer
 
@@ -189,3 +190,22 @@ def test_long_string_repeated_per_candidate_is_dropped_and_counted() -> None:
     dropped = server.metrics.registry.get_sample_value("trilith_serving_impressions_dropped_total")
     assert dropped == 3_002
     assert server.request_counts().dropped_impressions == {"too large": 3_002}
+
+
+@pytest.mark.parametrize(("most_bytes", "sizes"), [(1 << 20, [3]), (1, [1, 1, 1])])
+def test_requests_with_empty_lists_share_a_batch_of_limited_size(
+    monkeypatch, most_bytes, sizes
+) -> None:
+    monkeypatch.setattr(impressions, "_BATCH_BYTES", most_bytes)
+    monkeypatch.setattr(impressions, "_GATHER_S", DEADLINE_S)  # the log writes when it is closed
+    monkeypatch.setattr(handlers.ModelHandlers, "_predict_fast_path", lambda *_: None)
+    world, written = make_world(), []
+    sink = ImpressionSink(ImpressionSettings(), written.append)
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S, receipts=False) as client,
+    ):
+        for country in ([7], [], None):
+            client.predict_packed({"country": country, **CONTEXT}, {"item_id": [1]})
+    assert [*map(len, written)] == sizes
+    assert concat_batches(written)["country"].to_pylist() == [[7], [], []]

@@ -56,6 +56,9 @@ if TYPE_CHECKING:
 
 # The limit on examples per step, apart from those due at the same instant.
 MOST_EXAMPLES = 1 << 14
+# Wide examples are also limited by size, because a commit's examples must fit into one append. After a restart,
+# they are assumed to be wide until some have been read.
+_MOST_EXAMPLE_BYTES, _ASSUMED_ROW_BYTES = 32 << 20, 32 << 10
 _VOID = (
     "{0.action} actions with a value of 0 or less do not count as positive; if they should, omit the "
     "value, or set join.labels.{0.name}.value to ignored"
@@ -168,9 +171,10 @@ class Joiner:
         counters = (
             [] if self.spec.tallied is None else self._labeler.count_only_records(shown, touched)
         )
-        self.watermark_us = max(
-            self.watermark_us, self._entries.due_cutoff_us(watermark_us, MOST_EXAMPLES)
+        most = min(
+            MOST_EXAMPLES, _MOST_EXAMPLE_BYTES // (self.segments.row_bytes or _ASSUMED_ROW_BYTES)
         )
+        self.watermark_us = max(self.watermark_us, self._entries.due_cutoff_us(watermark_us, most))
         examples, written = self._collect_due_examples()
         examples = counters + examples
         if self.spec.policy == "fake_negatives":

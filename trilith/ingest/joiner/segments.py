@@ -53,6 +53,12 @@ class Segments:
         self.newest = 0
         # The size of the segments in memory.
         self.n_bytes = 0
+        self._added_row_bytes = self._read_row_bytes = 0
+
+    @property
+    def row_bytes(self) -> int:
+        """The mean size of the rows that were last added or read, whichever is larger. It is 0 at first."""
+        return max(self._added_row_bytes, self._read_row_bytes)
 
     def add(self, rows: pa.RecordBatch) -> tuple[int, int]:
         """Store rows, which must own their memory. Return their segment number and first row index."""
@@ -71,6 +77,7 @@ class Segments:
         segment.rows += rows.num_rows
         segment.waiting += rows.num_rows
         n_bytes = rows.nbytes
+        self._added_row_bytes = n_bytes // max(1, len(rows))
         segment.n_bytes += n_bytes
         self.n_bytes += n_bytes
         return self.newest, begin
@@ -102,8 +109,12 @@ class Segments:
 
     def _read_rows(self, number: int, places: I32) -> pa.RecordBatch:
         if self._read is not None and number not in self._loaded:
-            return self._read(number, places)
-        return _take_rows(self.load_segment(number), places)
+            rows = self._read(number, places)
+            self._read_row_bytes = rows.get_total_buffer_size() // len(rows)
+            return rows
+        rows = self.load_segment(number)
+        self._read_row_bytes = self._segments[number].n_bytes // len(rows)
+        return _take_rows(rows, places)
 
     def release(self, segments: I32) -> None:
         """Mark rows as no longer needed, given each row's segment number. Unneeded segments are dropped."""
@@ -153,8 +164,9 @@ class Segments:
             else:
                 raise KeyError(number)
             segment.parts = [rows]
-            self.n_bytes += rows.nbytes - segment.n_bytes
+            self.n_bytes -= segment.n_bytes
             segment.n_bytes = rows.nbytes
+            self.n_bytes += segment.n_bytes
         return segment.parts[0]
 
 

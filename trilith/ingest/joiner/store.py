@@ -66,7 +66,8 @@ _COMPRESSED = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
 _ONE_THREAD = pa.ipc.IpcReadOptions(use_threads=False)
 # A full segment with more pieces is saved again as one.
 _MOST_PIECES = 5
-_SLICE_BYTES = 256 << 10
+# A slice has this size for every so many columns, because each of its columns has a fixed cost.
+_SLICE_BYTES, _SLICE_COLUMNS = 256 << 10, 40
 _PIECE_KEY_BYTES = 1 + _PLACE.size
 # Expired keys and actions are deleted once in this many commits, because finding them visits every segment.
 _TIDY_EVERY = 64
@@ -452,7 +453,7 @@ def _segment_from_key(key: bytes) -> int:
 
 def _put_payload(transaction: Any, segment: int, part: int, rows: pa.RecordBatch) -> None:
     begin = 0
-    for own in split_batch(rows, _SLICE_BYTES):
+    for own in split_batch(rows, _SLICE_BYTES * max(1, rows.num_columns // _SLICE_COLUMNS)):
         key = _make_key(_PAYLOAD, segment, part) + _PLACE.pack(begin, len(own))
         transaction.put(key, _compress_rows(own))
         begin += len(own)

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from trilith.ingest.log.frame import Frame
     from trilith.ingest.log.segment import Segment
 
+# Appends are merged until they reach this size, which bounds the memory for a backlog of wide records.
+MOST_MERGED_BYTES = 16 << 20
+
 
 def is_log_folder(folder: Path) -> bool:
     return bool(list_segments(folder))
@@ -153,15 +156,20 @@ class LogCursor:
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         held: list[pa.RecordBatch] = []
         begin, schema_at, failure = self.offset, 0, None
+        held_bytes = 0
         try:
             for frame in file.frames(self._position, limit):
                 if frame.kind == FrameKind.RECORDS and frame.end_offset > self.offset:
                     is_other = frame.schema_at != schema_at
-                    if held and (is_other or frame.end_offset - begin > most_rows):
+                    is_full = (
+                        frame.end_offset - begin > most_rows or held_bytes >= MOST_MERGED_BYTES
+                    )
+                    if held and (is_other or is_full):
                         yield begin, _combine_batches(held)
-                        held, begin = [], self.offset
+                        held, held_bytes, begin = [], 0, self.offset
                     schema_at = frame.schema_at
                     held.append(self._next_records(file, frame))
+                    held_bytes += held[-1].get_total_buffer_size()
                     if self.written is not None:
                         self.written.append((frame.end_offset, frame.written_us))
                 self._position = frame.position + frame.size

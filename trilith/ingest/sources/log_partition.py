@@ -18,7 +18,7 @@ from trilith.ingest.errors import (
     RecordsGoneError,
     SourceError,
 )
-from trilith.ingest.log.reader import LogCursor
+from trilith.ingest.log.reader import MOST_MERGED_BYTES, LogCursor
 from trilith.ingest.sources.stored_columns import ColumnSelector
 from trilith.ingest.stream.events import EventChunk, chunks_for_lost_range
 from trilith.ps.stream import Span
@@ -81,19 +81,21 @@ class LogPartition:
         while self._next_offset < end.end:
             failure = None
             held: list[pa.RecordBatch] = []
-            rows = 0
+            rows = n_bytes = 0
             try:
                 for _, records in self._cursor.batches(end, self._view.chunk_rows):
                     columns = records if self._select is None else self._select(records)
-                    if held and rows + columns.num_rows > self._view.chunk_rows:
+                    is_full = rows + columns.num_rows > self._view.chunk_rows
+                    if held and (is_full or n_bytes >= MOST_MERGED_BYTES):
                         yield self._build_chunk(concat_batches(held))
-                        held, rows = [], 0
+                        held, rows, n_bytes = [], 0, 0
                     held.append(columns)
                     rows += columns.num_rows
+                    n_bytes += records.get_total_buffer_size()
                     if rows > self._view.chunk_rows:
                         for at in range(0, rows, self._view.chunk_rows):
                             yield self._build_chunk(columns.slice(at, self._view.chunk_rows))
-                        held, rows = [], 0
+                        held, rows, n_bytes = [], 0, 0
             except _FAULTS as error:
                 failure = error
             if rows:
