@@ -109,6 +109,7 @@ class ShardActor:
     follow = _make_forwarding_method(ShardServer.follow)
     lead = _make_forwarding_method(ShardServer.lead)
     step_down = _make_forwarding_method(ShardServer.step_down)
+    drop_saved = _make_forwarding_method(ShardServer.drop_saved)
     compare = _make_forwarding_method(ShardServer.compare)
     roll_back = _make_forwarding_method(ShardServer.roll_back)
     tables = _make_forwarding_method(ShardServer.tables)

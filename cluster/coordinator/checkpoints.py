@@ -49,6 +49,8 @@ _COUNTED_S = 2.0
 _STOP_LOOKS, _STOP_POLL_S = 200, 0.05
 # How often a caller that waits for another checkpoint reports the wait.
 _POLL_S = 0.1
+# Leaders free a smaller checkpoint's blocks at their next save, which spares them a call.
+_RELEASE_BYTES = 16 << 20
 
 
 @dataclass(slots=True)
@@ -265,7 +267,7 @@ class Checkpoints:
         rows = _sum_row_counts([self._rows[shard] for shard in sorted(self._rows)])
         written = WrittenEpoch(saved.heads(), n_bytes, saved.at, worker, skips, rows)
         try:
-            return self._store.commit(written)
+            manifest = self._store.commit(written)
         except FileMissingError as error:
             shard = parse_shard_number(error.name)
             if shard not in saved.led:
@@ -276,6 +278,14 @@ class Checkpoints:
                 f"{writer.instance.name} ({writer.leader.address}) shares the store, and that nothing "
                 "else deletes its files"
             ) from error
+        if n_bytes >= _RELEASE_BYTES:
+            self._job.fanout.call_all(
+                "free the saved blocks",
+                {shard: saved.led[shard] for shard in written.headers},
+                lambda shard, led: led.instance.port.drop_saved(written.headers[shard].cursor),
+                _SEAL_S,
+            )
+        return manifest
 
     def clear_row_counts(self) -> None:
         """Forget the row counts of the old shards after resharding."""

@@ -35,7 +35,7 @@ from trilith.cluster.coordinator.operation_tracker import OperationTracker
 from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.recovery import Recovery, adapt_plan_to_checkpoint, plan_recovery
-from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, Schedule
+from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, UNREAD_INTERVALS, Schedule
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.store import NoStore
@@ -262,11 +262,13 @@ class Coordinator:
             "purge": self.schedule.purge_loop,
         }
         if self.plan.store is not None:
-            threads |= {"commit": self.schedule.checkpoint_loop, "lease": self.schedule.lease_loop}
+            threads["commit"] = partial(self.schedule.checkpoint_loop, self._unsaved_bytes)
+            threads["lease"] = self.schedule.lease_loop
         has_standbys = any(len(job.fleet.instances(shard)) > 1 for shard in range(job.shard_count))
-        if self.plan.store is None or job.fleet.replicas or has_standbys:
-            # Otherwise only checkpoints need epochs, and they seal their own.
+        if job.fleet.replicas or has_standbys:
             threads["seal"] = self.schedule.run_seal_loop
+        elif self.plan.store is None:  # checkpoints seal their own epochs
+            threads["seal"] = partial(self.schedule.run_seal_loop, UNREAD_INTERVALS)
         if job.fleet.replicas and self.plan.serve.sync_interval_s > LONG_SYNC_INTERVAL_S:
             threads["milestones"] = partial(self.schedule.milestone_loop, self._milestone)
         if self.history_switch is not None:
@@ -276,6 +278,12 @@ class Coordinator:
             thread.start()
             self._threads.append(thread)
         job.lifecycle.woken.set()
+
+    def _unsaved_bytes(self) -> int:
+        """Return the most memory that any process needs for its leaders' unsaved changes."""
+        servers = self.supervisor.seen.values()
+        sizes = [server.unsaved_bytes for server in servers if server.role == "leading"]
+        return max(sizes, default=0) if self.job.fleet.shared_cpu_count is None else sum(sizes)
 
     def _milestone(self) -> object:
         """Return a value that changes when the served weights become obsolete.
@@ -390,6 +398,8 @@ class Coordinator:
         try:
             if self._training.has_unusable_data:
                 return job.store.newest
+            if self.plan.store is not None:
+                job.store.require_store("stopping").maintenance.prepare_to_stop()
             if to_end:
                 self.schedule.purge_deleted_ids()  # a short run ends before the loop's turn
             with self.operations.track_shutdown("stop") as requested:

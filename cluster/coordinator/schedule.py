@@ -11,6 +11,7 @@ from trilith.cluster.coordinator.pace import (
     heartbeat_interval_s,
     seal_interval_s,
 )
+from trilith.cluster.coordinator.saving_budget import LONGEST_INTERVAL_S, SavingBudget
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.reporting.heartbeat import REST_BEATS
 
@@ -32,6 +33,10 @@ _PURGE_S = 0.5
 # With a longer sync interval, milestones do not wait for the next model version.
 LONG_SYNC_INTERVAL_S = 5.0
 _MILESTONE_POLL_S = 0.5
+# Unsaved changes may fill this share of store.compact_after.memory, because their buffers need room to grow.
+_UNSAVED_SHARE = 0.75
+# Versions that nobody reads only detect divergence and clear the lists of changes, so each spans several intervals.
+UNREAD_INTERVALS = 4
 
 
 class IntervalTimer:
@@ -76,18 +81,19 @@ class Schedule:
         self._is_worth_saving = is_worth_saving
         self.state_error: WorkerStateError | NonFiniteWeightsError | NotSharedError | None = None
 
-    def run_seal_loop(self) -> None:
-        """Create a model version at every sync interval, unless a checkpoint has just created one.
+    def run_seal_loop(self, intervals: int = 1) -> None:
+        """Create a model version every `intervals` sync intervals, unless a checkpoint has just created one.
 
         An idle job creates fewer. Its workers are resting by then, so they report their next batch at once.
         """
         job, checkpoints = self._job, self._checkpoints
-        every_s = seal_interval_s(job.shard_count, job.plan.serve.sync_interval_s)
+        wanted_s = intervals * job.plan.serve.sync_interval_s
+        every_s = seal_interval_s(job.shard_count, wanted_s)
         pause_s, seen = every_s, checkpoints.seals
         known: object = None
         idle_from_s = 0.0
         while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
-            every_s = seal_interval_s(job.shard_count, job.plan.serve.sync_interval_s)
+            every_s = seal_interval_s(job.shard_count, wanted_s)
             ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
             if checkpoints.seals != seen and ago_s < every_s / 2:
                 pause_s, seen = every_s - ago_s, checkpoints.seals
@@ -116,17 +122,32 @@ class Schedule:
             if is_due and self._try_task(self._checkpoints.seal) is None:
                 published = reached
 
-    def checkpoint_loop(self) -> None:
-        """Commit checkpoints at the store's configured interval."""
+    def checkpoint_loop(self, unsaved_bytes: Callable[[], int] = lambda: 0) -> None:
+        """Commit checkpoints at the store's interval. Unless the user has set it, large ones come less often.
+
+        unsaved_bytes: Returns the most memory that any process needs for its unsaved changes.
+        """
         job, store = self._job, self._job.plan.store
         every_s = _RENEW_S if store is None else store.interval_s(job.plan.serve.sync_interval_s)
         every_s = checkpoint_interval_s(job.fleet.workers, every_s)
         interval = IntervalTimer(every_s, job.clock.monotonic_s())
+        # The guard needs a checkpoint in each window, to which it can return.
+        window_s = LONGEST_INTERVAL_S if job.plan.guard is None else job.plan.guard.window_s
+        budget = SavingBudget(min(window_s, LONGEST_INTERVAL_S))
+
+        def is_allowed(now_s: float) -> bool:
+            return (
+                store is None
+                or store.checkpoint_every_s is not None
+                or budget.allows_checkpoint(job.members.worker_heartbeats().values(), now_s)
+                or unsaved_bytes() >= _UNSAVED_SHARE * store.compact_after.memory_bytes
+            )
 
         def commit() -> None:
-            is_wanted = self._is_worth_saving
-            if interval.is_due(job.clock.monotonic_s()) and is_wanted(True):
-                self._checkpoints.commit(is_wanted=is_wanted)
+            now_s = job.clock.monotonic_s()
+            if interval.is_due(now_s) and is_allowed(now_s) and self._is_worth_saving(True):
+                manifest = self._checkpoints.commit(is_wanted=self._is_worth_saving)
+                budget.spend(0 if manifest is None else manifest.bytes_written, now_s)
 
         self._run_periodically(min(every_s, _RENEW_S), commit)
 

@@ -18,6 +18,7 @@ from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard.example_push import OutputStages
 from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.status import ShardStatus
+from trilith.ps.table.sealing import changed_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -151,6 +152,12 @@ class ConcurrentShard:
             finally:
                 self._lock.first.release()
         return self._poll
+
+    def unsaved_bytes(self) -> int:
+        """Estimate the memory for the changes that no save has taken, beyond the log. This needs no lock."""
+        tables = (self._shard.table(table.name).rows for table in self.spec.tables)
+        sealed_bytes = max(self.uncommitted.waiting_bytes() - self.log.size_bytes, 0)
+        return sealed_bytes + sum(map(changed_bytes, tables))
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
         """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""
@@ -328,8 +335,9 @@ class ConcurrentShard:
         self.close_epoch(epoch, sealed_us, self._first_turn_rows)
         with self._seal_lock:
             self._finish_seal()
-        # Allocate for a typical next version now, so that the allocation does not delay that version.
-        self.prepare_seal()
+        if self._limits.has_readers:
+            # Allocate for a typical next version now, so that the allocation does not delay that version.
+            self.prepare_seal()
         self.merge_unsaved_blocks()
         return self.uncommitted.newest_cursor
 

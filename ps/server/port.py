@@ -36,6 +36,7 @@ class ShardServerStatus:
     last_error: The reason that a standby cannot replicate its leader.
     rolled_back_at: The leadership number of the latest rollback, or 0.
     idle_s: The time since the process last completed a piece of each kind of work.
+    unsaved_bytes: The memory that the changes since the last checkpoint need, in addition to the block log.
     """
 
     process: str
@@ -52,6 +53,7 @@ class ShardServerStatus:
     last_error: str | None = None
     rolled_back_at: int = 0
     idle_s: Mapping[Work, float] = field(default_factory=dict, compare=False)
+    unsaved_bytes: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +144,10 @@ class ShardPort(Protocol):
 
         Raises StoreError, or BlockGapError if the changes since `after` are no longer in memory.
         """
+        ...
+
+    def drop_saved(self, committed: Cursor) -> None:
+        """Free the changes up to a model version that a checkpoint holds. The next save() also does this."""
         ...
 
     def compare(self, manifest: Manifest) -> RollbackResult:

@@ -110,6 +110,7 @@ class ShardServer(ShardAccess):
             last_error=None if following is None else following.last_error,
             rolled_back_at=0 if poll is None else poll.rolled_back_at,
             idle_s={work: now_s - at_s for work, at_s in self._last_work_s.copy().items()},
+            unsaved_bytes=0 if held is None else held.unsaved_bytes(),
         )
 
     def restore(
@@ -227,6 +228,9 @@ class ShardServer(ShardAccess):
             return save_blocks(
                 self._store(), held.uncommitted, after, upto, self._progress_hook("save")
             )
+
+    def drop_saved(self, committed: Cursor) -> None:
+        self._get_shard("freeing saved blocks").uncommitted.drop_through(committed)
 
     def roll_back(
         self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int

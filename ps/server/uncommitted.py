@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import BlockGapError
+from trilith.ps.block.header import block_header
 from trilith.ps.block.log import block_bytes
-from trilith.ps.block.merge import merge_blocks
+from trilith.ps.block.merge import ChangeSet, changed_row_bytes, merge_blocks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -25,10 +26,19 @@ _SAVES_REMEMBERED = 8
 
 @dataclass(frozen=True, slots=True)
 class SealedBlock:
-    """An incremental model update, with each table's row count after the update is applied."""
+    """An incremental model update, with each table's row count after the update is applied.
+
+    merging: While later updates can still be merged into this one, it holds the rows instead of `block`.
+    """
 
     block: Block
     rows: Mapping[str, int]
+    merging: dict[str, ChangeSet] = field(default_factory=dict)
+
+    def finish(self) -> SealedBlock:
+        """Return the update with all rows in its block. They share their memory with `merging`."""
+        tables = {name: changes.to_delta() for name, changes in self.merging.items()}
+        return SealedBlock(replace(self.block, tables=tables), self.rows) if tables else self
 
     @property
     def head(self) -> Block:
@@ -49,10 +59,10 @@ class UncommittedBlocks:
         self._max_bytes = max_bytes
         self._max_blocks = max_blocks
         self._lock = threading.Lock()
+        # Merging changes an update in place, so none may be taken or dropped meanwhile. Taken before _lock.
         self._merge_lock = threading.Lock()
         self._begin = SealedBlock(begin.head, begin.rows)
         self._blocks: list[SealedBlock] = []
-        self._merged_bytes = 0
         self._saves: deque[Cursor] = deque(maxlen=_SAVES_REMEMBERED)
 
     @property
@@ -88,7 +98,8 @@ class UncommittedBlocks:
 
     def drop_through(self, after: Cursor) -> bool:
         """Drop the updates up to model version `after`, now saved. Return False if none ends there."""
-        with self._lock:
+        with self._merge_lock, self._lock:
+            self._split_at(after)
             number = self._count_blocks_up_to(after)
             if number:
                 self._begin = SealedBlock(
@@ -105,53 +116,98 @@ class UncommittedBlocks:
         upto: The last version to include. If it is None or no update ends there, all updates are included.
         Raises BlockGapError if the updates are no longer in memory.
         """
+        with self._merge_lock:
+            with self._lock:
+                number = self._count_blocks_up_to(after)
+                if number is None:
+                    raise BlockGapError(
+                        self._begin.block.shard, after.epoch + 1, self._begin.block.epoch + 1
+                    )
+                before = self._blocks[number - 1] if number else self._begin
+                ends = [entry.block.epoch for entry in self._blocks]
+                last = ends.index(upto) + 1 if upto in ends else None
+                blocks = self._blocks[number:last]
+                if blocks:
+                    self._saves.append(blocks[-1].block.cursor)
+            taken = []
+            for run in self._runs_between_saves(blocks):
+                if any(entry.merging for entry in run):
+                    taken.append(self._replace_run(run, self._merge_run(run).finish()))
+                else:
+                    taken += run
+            return before, taken
+
+    def waiting_bytes(self) -> int:
+        """Return the memory of the updates that follow the last save."""
         with self._lock:
-            number = self._count_blocks_up_to(after)
-            if number is None:
-                raise BlockGapError(
-                    self._begin.block.shard, after.epoch + 1, self._begin.block.epoch + 1
-                )
-            ends = [entry.block.epoch for entry in self._blocks]
-            last = ends.index(upto) + 1 if upto in ends else None
-            blocks = self._blocks[number:last]
-            if blocks:
-                self._saves.append(blocks[-1].block.cursor)
-            return (self._blocks[number - 1] if number else self._begin), blocks
+            run = self._runs_between_saves(self._blocks)[-1]
+        sets = [changes for entry in run for changes in entry.merging.values()]
+        merged = sum(len(rows) * changed_row_bytes(rows.width, rows.state_width) for rows in sets)
+        return merged + sum(block_bytes(entry.block) for entry in run)
 
     def needs_merge(self) -> bool:
-        """Return whether the unsaved model updates are numerous or large enough to need merging."""
+        """Return whether the unmerged model updates are numerous or large enough to need merging."""
         with self._lock:
             size = sum(block_bytes(sealed.block) for sealed in self._blocks)
-            # Merge only if it can help: the size has doubled since the last merge, or there are too many.
-            limit = max(self._max_bytes, 2 * self._merged_bytes)
             return len(self._blocks) > max(self._max_blocks, 2 * _KEPT_APART) or (
-                size > limit and len(self._blocks) > _KEPT_APART + 1
+                size > self._max_bytes and len(self._blocks) > _KEPT_APART + 1
             )
 
     def merge(self) -> None:
         """Merge consecutive older model updates to save memory, but never across a checkpoint boundary."""
-        with self._merge_lock:
-            with self._lock:
-                runs = self._mergeable_runs()
-            for run in runs:
-                merged = SealedBlock(merge_blocks([entry.block for entry in run]), run[-1].rows)
-                with self._lock:
-                    self._replace_run(run, merged)
+        if not self._merge_lock.acquire(blocking=False):
+            return  # publishing must not wait for a save
+        try:
+            for run in self._runs_between_saves(self._blocks[:-_KEPT_APART]):
+                if len(run) > 1:
+                    self._replace_run(run, self._merge_run(run))
+        finally:
+            self._merge_lock.release()
 
-    def _mergeable_runs(self) -> list[list[SealedBlock]]:
+    def _runs_between_saves(self, blocks: list[SealedBlock]) -> list[list[SealedBlock]]:
         runs: list[list[SealedBlock]] = [[]]
-        for sealed in self._blocks[:-_KEPT_APART]:
+        for sealed in blocks:
             runs[-1].append(sealed)
             if sealed.block.cursor in self._saves:
                 runs.append([])
-        return [run for run in runs if len(run) > 1]
+        return runs
 
-    def _replace_run(self, run: list[SealedBlock], merged: SealedBlock) -> None:
-        first = next((i for i, entry in enumerate(self._blocks) if entry is run[0]), None)
-        if first is None or any(entry.block.cursor in self._saves for entry in run[:-1]):
-            return  # the store's cursor has moved into this run, or is about to
-        self._blocks[first : first + len(run)] = [merged]
-        self._merged_bytes = block_bytes(merged.block)
+    def _merge_run(self, run: list[SealedBlock]) -> SealedBlock:
+        """Merge updates into the first one, without copying the rows that it has already merged."""
+        header = merge_blocks([block_header(entry.block) for entry in run])
+        merging = dict(run[0].merging)
+        for entry in (run[0], *map(SealedBlock.finish, run[1:])):
+            for name, rows in entry.block.tables.items():
+                if name not in merging:
+                    widths = rows.weights.shape[1], rows.state.shape[1]
+                    expected = 2 * self._max_bytes // changed_row_bytes(*widths)
+                    merging[name] = ChangeSet(*widths, expected=expected)
+                merging[name].merge_newer(rows)
+        return SealedBlock(header, run[-1].rows, merging)
+
+    def _replace_run(self, run: list[SealedBlock], merged: SealedBlock) -> SealedBlock:
+        with self._lock:
+            first = next(i for i, entry in enumerate(self._blocks) if entry is run[0])
+            self._blocks[first : first + len(run)] = [merged]
+        return merged
+
+    def _split_at(self, saved: Cursor) -> None:
+        """Make a merged update follow a saved version within it, as a standby must after a slow checkpoint.
+
+        The update holds full values, so it applies to any version that it covers.
+        """
+        for i, entry in enumerate(self._blocks):
+            block = entry.block
+            is_within = block.previous_cursor.epoch < saved.epoch < block.epoch
+            if entry.merging and is_within and saved.generation == block.generation:
+                # The offsets at that version are unknown. Without any, the next save cannot be skipped.
+                head = replace(entry.head, epoch=saved.epoch, positions={})
+                rest = replace(entry, block=replace(block, after=saved))
+                self._blocks[i : i + 1] = [SealedBlock(head, entry.rows), rest]
+                self._saves.append(
+                    block.cursor
+                )  # it stops growing, so the next checkpoint frees it
+                return
 
     def _count_blocks_up_to(self, after: Cursor) -> int | None:
         """Count the updates up to model version `after`, or return None if no update ends there."""

@@ -176,6 +176,7 @@ class Maintenance:
         self._reported: set[tuple[str, str]] = set()
         self._failures_in_a_row = 0
         self.compacting = self._is_abandoned = False
+        self._compacts_for_size = True
         self.stored = StoreUsage()
         self._thread = threading.Thread(target=self._maintenance_loop, name="compact", daemon=True)
 
@@ -280,6 +281,10 @@ class Maintenance:
         with self.paused():
             return self._prune(self._catalog)
 
+    def prepare_to_stop(self) -> None:
+        """Leave compaction for size to the next run, unless no checkpoint of this run could start it."""
+        self._compacts_for_size = self._last_manifest is None
+
     def close(self, timeout_s: float) -> None:
         """Stop after the running operation. A thread that hangs is abandoned after timeout_s."""
         self._stop.set()
@@ -290,12 +295,14 @@ class Maintenance:
     def _is_compaction_due(self) -> bool:
         blocks = max(len(chain.blocks) for chain in self._writer.chains)
         return blocks >= self._policy.compact_after.blocks or (
-            self._has_enough_update_bytes() and not self._has_mostly_new_rows()
+            self._compacts_for_size
+            and self._has_enough_update_bytes()
+            and not self._has_mostly_new_rows()
         )
 
     def _has_mostly_new_rows(self) -> bool:
         """Return whether the blocks hold so many new rows that a new base snapshot would save little."""
-        if not self._base_bytes or self._last_manifest is None:
+        if self._last_manifest is None:
             return False
         most_bytes = (1 + self._policy.compact_after.share) * self._last_manifest.rows_bytes
         return self._base_bytes + self._bytes_since_base < most_bytes

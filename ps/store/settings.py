@@ -104,7 +104,8 @@ class StoreSection:
     )
     checkpoint_every_s: Annotated[Duration, at_most("30d")] | None = key(
         "Wall time between checkpoints. If null, it is 1 second or `serve.sync_interval`, whichever is "
-        "longer.",
+        "longer, and grows to about a minute if checkpoints are large, so that saving takes about a tenth of "
+        "the CPU time.",
         "30s",
         name="checkpoint_every",
         default=None,
@@ -121,7 +122,7 @@ class StoreSection:
     )
 
     def interval_s(self, sync_interval_s: float) -> float:
-        """Return the seconds between checkpoints, given the seconds between model versions."""
+        """Return the shortest time between checkpoints, given the seconds between model versions."""
         if self.checkpoint_every_s is None:
             return max(sync_interval_s, _CHECKPOINT_S)
         return self.checkpoint_every_s

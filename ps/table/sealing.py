@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 # Copying 4 MiB of rows takes a few milliseconds.
 _PIECE_WORDS = 1 << 20
+# A larger buffer belongs to an infrequent checkpoint. It is not reused, because compaction may need the memory next.
+_MOST_RECYCLED_BYTES = 128 << 20
 
 
 class Sealing:
@@ -50,7 +52,7 @@ class Sealing:
         self.check_not_sealing()
         rows = self._rows
         rows.arrays = with_output_buffers(
-            rows.arrays, self._count_changed_rows(), rows.layout, self._memory
+            rows.arrays, _count_changed_rows(rows), rows.layout, self._memory
         )
         self._removed = rows.drain_removals()
         cut.freeze_changed_rows(rows.arrays)
@@ -75,17 +77,12 @@ class Sealing:
         sealed = output_as_delta(rows.arrays, rows.layout, self._removed)
         rows.arrays = with_output_buffers(rows.arrays, 0, rows.layout)
         self._removed = None
+        if sum(output_buffer_bytes(sealed.fids.size, rows.layout)) > _MOST_RECYCLED_BYTES:
+            self._memory = RecycledMemory()  # the old pool is freed with its last block
         return sealed
 
     def prepare(self) -> None:
-        self._memory.preallocate(
-            sum(output_buffer_bytes(self._count_changed_rows(), self._rows.layout))
-        )
-
-    def _count_changed_rows(self) -> int:
-        return int(
-            delta.count_marks(self._rows.arrays.touched, _bitmap_words(self._rows.used_rows))
-        )
+        self._memory.preallocate(changed_bytes(self._rows))
 
     def clear_changes(self) -> None:
         self.check_not_sealing()
@@ -93,6 +90,15 @@ class Sealing:
         rows.drain_removals()
         rows.arrays.touched[: _bitmap_words(rows.used_rows)] = 0
         rows.advance_change_stamp()
+
+
+def changed_bytes(rows: TableRows) -> int:
+    """Return the size of the rows that have changed since the last model version."""
+    return sum(output_buffer_bytes(_count_changed_rows(rows), rows.layout))
+
+
+def _count_changed_rows(rows: TableRows) -> int:
+    return int(delta.count_marks(rows.arrays.touched, _bitmap_words(rows.used_rows)))
 
 
 def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:

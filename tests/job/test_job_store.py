@@ -75,7 +75,7 @@ def test_by_default_a_store_is_relative_to_the_job_file_and_saves_every_second(
     job = load_job(write_job(tmp_path, store={"url": "runs/store", "checkpoint_every": None}))
     plan = resolve_job_config(job)
     assert plan.store == StoreSection(str(tmp_path / "runs/store"))
-    assert "every 1s, kept: the latest 1,000" in describe_store(plan)
+    assert "every 1s (less often if they are large), kept: the latest 1,000" in describe_store(plan)
     seldom = plan_of(
         store={"url": "a", "checkpoint_every": None}, serve={"sync_interval": "5s"}
     ).store

@@ -188,6 +188,8 @@ def describe_store(plan: JobConfig) -> str:
         limits.append(f"within {store.keep.copies:g} times the model's size")
     kept = ", ".join(limits) or "all of them"
     every = format_duration(store.interval_s(plan.serve.sync_interval_s))
+    if store.checkpoint_every_s is None:
+        every += " (less often if they are large)"
     return f"{redact_url(store.url)}, a checkpoint every {every}, kept: {kept}"
 
 

@@ -79,15 +79,15 @@ class JobActorFactory:
 
     def shard_actor_spec(self, instance: str) -> tuple[type, tuple[Any, ...]]:
         plan = self.job.config()
-        # A job that does not serve cannot get replicas later. The log always holds its newest block.
-        has_readers = plan.cluster.replicas or plan.cluster.standbys
+        # A job that does not serve cannot get replicas later.
+        has_readers = bool(plan.cluster.replicas or plan.cluster.standbys)
         spec = ShardActorSpec(
             instance,
             self.paths.store,
             self.access,
-            limits=ShardServerLimits() if has_readers else ShardServerLimits(log_blocks=1),
+            limits=ShardServerLimits(has_readers=has_readers),
             tracing=plan.tracing,
-            seal_every_s=plan.serve.sync_interval_s,
+            seal_every_s=plan.serve.sync_interval_s if has_readers else None,
             memory_bytes=plan.cluster.resources.shard.memory_bytes,
         )
         return JobShardActor, (spec, plan.shards[0], self.paths)

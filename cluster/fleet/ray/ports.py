@@ -67,6 +67,7 @@ class ActorPort:
     cut = _make_remote_method(ShardServer.cut, _TURN_S)
     seal = _make_remote_method(ShardServer.seal, _TURN_S)
     save = _make_remote_method(ShardServer.save, _SAVE_S)
+    drop_saved = _make_remote_method(ShardServer.drop_saved, _TURN_S)
     compare = _make_remote_method(ShardServer.compare, LOAD_S)
     roll_back = _make_remote_method(ShardServer.roll_back, LOAD_S)
     tables = _make_remote_method(ShardServer.tables, _POLL_S)

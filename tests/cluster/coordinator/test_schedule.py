@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.cluster.coordinator.scripted import Attempts, Job
+from tests.cluster.coordinator.scripted import Attempts, Job, heartbeat
 from trilith.base.errors import FencedError
 from trilith.cluster.coordinator.schedule import IntervalTimer, Schedule
 from trilith.ps.store.settings import StoreSection
@@ -90,6 +90,57 @@ def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
     is_wanted.return_value = False
     scheduler.sleep(3 * delay_s)
     assert np.diff(attempts.times_s) == pytest.approx([delay_s] * 3, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("mib", "busy", "settings", "delay_s"),
+    [
+        (0.9, [0], {}, 1),
+        (98, [1], {}, 20),
+        (98, [1, 1], {}, 11),
+        (98, [0.02], {}, 11),
+        (999, [1], {}, 60),
+        (999, [1], {"guard": Mock(window_s=15.0)}, 15),
+        (999, [1], {"every_s": 2.0}, 2),
+        (999, [1], {"unsaved_mib": 383}, 60),
+        (999, [1], {"unsaved_mib": 384}, 1),
+    ],
+)
+def test_default_interval_grows_with_the_size_of_checkpoints(
+    scheduler, mib, busy, settings, delay_s
+):
+    job, attempts = Job(scheduler, workers=len(busy)), Attempts(scheduler)
+    job.plan.store = StoreSection("store", settings.get("every_s"))
+    job.plan.guard = settings.get("guard")
+    job.members.worker_heartbeats = lambda: {
+        worker: heartbeat(worker, stages={"compute": share * scheduler.monotonic_s()})
+        for worker, share in enumerate(busy)
+    }
+    checkpoints = Mock(commit=lambda **_: attempts() or Mock(bytes_written=mib * 2**20))
+    loop = Schedule(job, checkpoints, lambda _: True).checkpoint_loop
+    scheduler.spawn("commit", lambda: loop(lambda: settings.get("unsaved_mib", 0) << 20))
+    scheduler.sleep(3.5 * delay_s)
+    assert attempts.delays_s[:2] == pytest.approx([delay_s] * 2, rel=0.02)
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_leaders_report_unsaved_changes_and_free_them_at_the_commit(
+    make_world, monkeypatch, is_local
+):
+    monkeypatch.setattr("trilith.cluster.coordinator.checkpoints._RELEASE_BYTES", 1)
+    world = make_world(lengths={"p": 40}, checkpoint_every_s=3_600.0, is_local=is_local)
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    world.coordinator.supervisor.poll_shards()
+    assert world.coordinator._unsaved_bytes() > 0
+    world.coordinator.checkpoints.commit()
+    world.scheduler.sleep(1.5)
+    assert world.coordinator._unsaved_bytes() == 0
+    held = [server._held_shard for _, server in world.cluster.servers.values()]
+    assert {shard.uncommitted.saved_cursor for shard in held} == {
+        chain.cursor for chain in world.coordinator.job.store.chains
+    }
 
 
 def test_lease_is_renewed_every_five_seconds_until_it_is_taken_over(scheduler):

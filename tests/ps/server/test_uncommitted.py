@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import create_autospec
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -9,7 +11,8 @@ from hypothesis import strategies as st
 from tests.ps.shards import SPEC, make_push, make_shard
 from trilith.base.errors import BlockGapError
 from trilith.ps.block.block import Block, Cursor
-from trilith.ps.block.merge import merge_blocks
+from trilith.ps.block.log import block_bytes
+from trilith.ps.block.merge import ChangeSet, merge_blocks
 from trilith.ps.server.saving import has_no_data_changes
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard.shard import Shard
@@ -109,17 +112,39 @@ def test_non_consecutive_block_is_rejected() -> None:
     assert (merged.previous_cursor, merged.cursor) == (Cursor(0, 0), Cursor(3, 0))
 
 
-def test_merges_are_amortized() -> None:
-    """By size it waits for twice what the last merge left, so that it does not merge all the time."""
-    held = uncommitted(max_blocks=1_000, max_bytes=1)
-    merges = 0
-    for block in blocks_of(1, [True] * 40):
+def merged_often(blocks: list[Block]) -> UncommittedBlocks:
+    held = uncommitted(max_bytes=1)
+    for block in blocks:
         held.add(block, {})
         if held.needs_merge():
             held.merge()
-            merges += 1
-    assert 1 <= merges < 32
-    assert len(held) < 40
+    assert len(held) == 9
+    return held
+
+
+def test_each_change_is_merged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    merge = create_autospec(ChangeSet.merge_newer, side_effect=ChangeSet.merge_newer)
+    monkeypatch.setattr(ChangeSet, "merge_newer", merge)
+    held = merged_often(blocks := blocks_of(1, [True] * 40))
+    assert held.waiting_bytes() > sum(map(block_bytes, blocks[-9:]))
+    restore_from_blocks(held, Cursor(0, 0))
+    assert held.waiting_bytes() == 0
+    changed = sum(rows.fids.size for block in blocks for rows in block.tables.values())
+    assert sum(call.args[1].fids.size for call in merge.call_args_list) == changed
+
+
+@given(saved=st.integers(1, 21), seed=st.integers(0, 1 << 32))
+@settings(max_examples=20, deadline=None)
+def test_standby_continues_a_checkpoint_that_ends_within_its_merged_blocks(saved, seed) -> None:
+    blocks, expected, restored = blocks_of(seed, [True] * 30), Shard(SPEC), Shard(SPEC)
+    held, at = merged_often(blocks), blocks[saved - 1].cursor
+    assert not held.drop_through(Cursor(at.epoch, 7))
+    assert held.drop_through(at)
+    for block in blocks:
+        expected.apply(block)
+    for block in (*blocks[:saved], merge_blocks([entry.block for entry in held.take(at)[1]])):
+        restored.apply(block)
+    assert restored.digest() == expected.digest()
 
 
 def test_has_no_data_changes_is_true_if_only_version_numbers_changed() -> None:

@@ -95,7 +95,7 @@ def test_growing_model_is_compacted_when_file_overhead_exceeds_the_threshold(
     saved, more_rows, lengths
 ):
     job = saved(compact_least_bytes=1, compact_after=CompactSection(share=0.5))
-    assert job.save(1, {"default": 10**6}) == [0]  # the first base snapshot does not wait
+    assert job.save(1) == [0]
     (base,) = job.store.list("bases")
     rows = int((base.size + 5 * BLOCK_BYTES) / 1.5 / 76) + more_rows
     assert job.save(5, {"default": rows}) == lengths
@@ -103,7 +103,15 @@ def test_growing_model_is_compacted_when_file_overhead_exceeds_the_threshold(
 
 def test_growing_model_gets_a_base_snapshot_at_the_block_count_limit(saved):
     job = saved(compact_least_bytes=1, compact_after=CompactSection(share=0.5, blocks=4))
-    assert job.save(5, {"default": 10**6}) == [0, 1, 2, 3, 0]
+    assert job.save(5, {"default": 10**6}) == [1, 2, 3, 0, 1]
+
+
+@pytest.mark.parametrize(("earlier", "lengths"), [(0, [0]), (1, [1])])
+def test_last_checkpoint_starts_a_compaction_only_if_it_is_the_first(saved, earlier, lengths):
+    job = saved(compact_least_bytes=1, compact_after=CompactSection(share=0.01))
+    job.save(earlier)
+    job.maintenance.prepare_to_stop()
+    assert job.save(1) == lengths
 
 
 def test_pruning_runs_every_30_checkpoints_and_reports_the_oldest_offsets(saved):

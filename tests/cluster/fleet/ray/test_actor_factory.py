@@ -8,8 +8,10 @@ from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
 from trilith.cluster.fleet.ray.sharing import SharedPaths
 
 
-@pytest.mark.parametrize(("replicas", "standbys", "blocks"), [(0, 0, 1), (1, 0, 600), (0, 1, 600)])
-def test_shard_keeps_a_delta_log_only_for_replicas_or_standbys(replicas, standbys, blocks):
+@pytest.mark.parametrize(
+    ("replicas", "standbys", "every_s"), [(0, 0, None), (1, 0, 0.25), (0, 1, 0.25)]
+)
+def test_shard_publishes_blocks_only_for_replicas_or_standbys(replicas, standbys, every_s):
     resources = SimpleNamespace(shard=SimpleNamespace(memory_bytes=None))
     plan = SimpleNamespace(
         cluster=SimpleNamespace(replicas=replicas, standbys=standbys, resources=resources),
@@ -21,4 +23,4 @@ def test_shard_keeps_a_delta_log_only_for_replicas_or_standbys(replicas, standby
         SimpleNamespace(config=lambda: plan), SharedPaths("job", "store", ()), None
     )
     _, (spec, *_) = factory.shard_actor_spec("shard-0.0")
-    assert spec.limits.log_blocks == blocks
+    assert (spec.limits.has_readers, spec.seal_every_s) == (every_s is not None, every_s)

@@ -1,0 +1,43 @@
+"""Space out large checkpoints, so that saving takes a bounded share of the CPU (docs/design/checkpoints.md#pacing)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
+
+# Merging, writing and later compacting a MiB takes 7 to 20 ms. A worker that trains all the time earns both rates,
+# which cost up to a tenth of a core. The rate for wall time lets small checkpoints keep the shortest interval.
+_BYTES_PER_TRAINING_S, _BYTES_PER_WALL_S = 4 << 20, 1 << 20
+# A job with time to spare saves after this much time without training.
+_IDLE_S = 10.0
+LONGEST_INTERVAL_S = 60.0
+
+
+class SavingBudget:
+    """Delays each checkpoint until the job has trained long enough to pay for the previous one."""
+
+    def __init__(self, longest_s: float) -> None:
+        self._longest_s = longest_s
+        self._reported_s: dict[tuple[int, str], float] = {}
+        self.spend(0, 0.0)
+
+    def spend(self, n_bytes: int, began_s: float) -> None:
+        """Record the size of a checkpoint, and the monotonic time at which it began."""
+        self._spent_bytes, self._began_s, self._training_s = n_bytes, began_s, 0.0
+
+    def allows_checkpoint(self, heartbeats: Iterable[WorkerHeartbeat], now_s: float) -> bool:
+        """Count the training time in the workers' latest heartbeats, and return whether to save now."""
+        before, self._reported_s = self._reported_s, {}
+        for heartbeat in heartbeats:
+            key = heartbeat.worker, heartbeat.process
+            total_s = sum(heartbeat.stages.get(stage, 0.0) for stage in ("pull", "compute", "push"))
+            self._training_s += total_s - before.get(key, total_s)
+            self._reported_s[key] = total_s
+        wall_s = now_s - self._began_s
+        earned = self._training_s * _BYTES_PER_TRAINING_S + wall_s * _BYTES_PER_WALL_S
+        is_overdue = wall_s >= min(self._training_s + _IDLE_S, self._longest_s)
+        return earned >= self._spent_bytes or is_overdue
