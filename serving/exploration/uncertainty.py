@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.kernels.candidates import ATTENTION, MEAN
 from trilith.model.pipeline import Pipeline
 from trilith.ps.optimizers import GAINS
 from trilith.serving.exploration.kernels.normal import candidate_deviations
@@ -51,8 +52,15 @@ def candidates_uncertainty(
     prior = _prior_variance(stores[name], len(fields))
     gains = _step_size_gains(candidates.dense, len(fields))
     found = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
+    if candidates.lists is None:
+        places, means = candidates.places, np.zeros(len(fields), np.bool_)
+        offsets = np.arange(len(places) + 1)
+    else:
+        places, offsets, _, poolings = candidates.lists
+        means = poolings == MEAN
+        gains[poolings == ATTENTION] = -1  # those weights are not part of the logit
     candidate_deviations(
-        evidence, prior, gains, candidates.order, candidates.shared, candidates.places, *found
+        evidence, prior, gains, candidates.order, candidates.shared, places, offsets, means, *found
     )
     return found
 
@@ -91,7 +99,7 @@ def estimate_uncertainty(
         if offsets is not None:
             variance = _pooled_variance(variance, offsets, is_mean=field.pooling == "mean")
         whole += variance
-        if not _has_identical_rows(places, offsets, n):
+        if not has_identical_rows(places, offsets, n):
             own += variance
     return Uncertainty(np.sqrt(whole), np.sqrt(own))
 
@@ -116,7 +124,7 @@ def _pooled_variance(variances: F64, offsets: I64, *, is_mean: bool) -> F64:
     return found
 
 
-def _has_identical_rows(places: I64, offsets: I64 | None, n: int) -> bool:
+def has_identical_rows(places: I64, offsets: I64 | None, n: int) -> bool:
     """Return whether all examples have the same rows for a field."""
     if offsets is None:
         return places[1:].tobytes() == places[:-1].tobytes()

@@ -1,104 +1,190 @@
-"""Kernels that compute the feature IDs of a request's categorical features directly from its bytes."""
+"""Kernels that compute feature IDs and dense inputs from a request's cells (serving.kernels.wire).
+
+They flag each feature that has an unusual or invalid value. The caller then runs that feature's own code.
+"""
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 
-from trilith.base.arrays import I32, I64, U8, U64, Int
-from trilith.base.jit.decorators import BRIEF, gil_kernel, inlined, out_of_line, with_signature
+from trilith.base.arrays import F32, F64, I64, U8, U64, Bool, Int
+from trilith.base.jit.decorators import BRIEF, gil_kernel, inlined, with_signature
 from trilith.model.kernels.fids import fid_of_text, integer_identity
-from trilith.ps.kernels.intrinsics import release_gil_if, restore_gil
-from trilith.serving.kernels.wire import CANDIDATES, INTEGER, NOTHING, SIZE, TEXT, read_cells
+from trilith.ps.kernels.intrinsics import load, release_gil_if, restore_gil, store
+from trilith.serving.kernels.wire import BOOLEAN, INTEGER, LIST, LOW_HALF, NOTHING, NUMBER, TEXT
 
-_LOW_HALF = 0xFFFFFFFF
+TRANSFORMS = ("none", "log1p", "signed_log1p", "sqrt")
+NO_SEPARATOR = -1
+# The index of the missing value in `identities`. False and true precede it, and its integer markers follow it.
+_MISSING = 2
+_SPACE = 0x20
+# Numeric features clip, extend or reject no value within these limits.
+_LARGEST, _LOG1P_EDGE = 1e12, -0.999
 
 
 @inlined
-def _value_to_fid(
-    body: U8, kind: Int, word: Int, prefix: np.uint64, missing: np.uint64, aliases: U64
-) -> tuple[np.uint64, bool]:
-    """Return the feature ID of one request value, and whether Python code must compute it instead."""
-    if kind == INTEGER:
-        return prefix | integer_identity(np.uint64(word)), False
-    if kind == TEXT:
-        return fid_of_text(
-            body, int(word >> 32), int(word & _LOW_HALF), prefix, prefix | missing, aliases
-        )
-    return prefix | missing, kind != NOTHING
+def _next_part(body: U8, at: Int, end: Int, separator: Int) -> tuple[Int, Int, Int, bool]:
+    """Return the trimmed range of a string's first value, the start of the next, and whether it is unusual.
 
-
-@out_of_line
-def _compute_cell_fids(
-    body: U8,
-    kinds: U8,
-    words: I64,
-    origins: U8,
-    size: Int,
-    columns: I64,
-    prefixes: U64,
-    missing: np.uint64,
-    aliases: U64,
-    order: I64,
-    fids: U64,
-) -> int:
-    """Compute the feature IDs of the parsed values; see read_features()."""
-    shared = 0
-    for feature in range(len(columns)):
-        if origins[columns[feature]] != CANDIDATES:
-            order[shared] = feature
-            shared += 1
-    others = shared
-    for feature in range(len(columns)):
-        if origins[columns[feature]] == CANDIDATES:
-            order[others] = feature
-            others += 1
-    at = 0
-    for place in range(len(columns)):
-        feature = order[place]
-        cell, prefix = columns[feature] * size, prefixes[feature]
-        for i in range(1 if place < shared else size):
-            fids[at], is_other = _value_to_fid(
-                body, kinds[cell + i], words[cell + i], prefix, missing, aliases
-            )
-            if is_other:
-                return -1
-            at += 1
-    return shared
-
-
-REJECTED, UNUSUAL = -2, -1
-
-
-@with_signature(read_only="body")
-@gil_kernel
-def read_features(
-    body: U8,
-    outline: I64,
-    names: U8,
-    starts: I32,
-    kinds: U8,
-    words: I64,
-    origins: U8,
-    columns: I64,
-    prefixes: U64,
-    missing: np.uint64,
-    aliases: U64,
-    order: I64,
-    fids: U64,
-) -> int:
-    """Parse a serialized request and compute its feature IDs, with the context features first.
-
-    Returns the number of context features, REJECTED if parsing fails, or UNUSUAL if Python code must handle a
-    value, such as a string over 240 bytes.
-    columns, prefixes: Each feature's column and ID prefix. missing: The ID bits of a missing value.
-    aliases: See texts_to_fids(). order: int64[features], receives the output order of the features.
-    fids: uint64[>= features * size], receives one ID per context feature, then one per candidate and feature.
+    Brackets may enclose a list, and control characters and some ranges of Unicode may be whitespace.
     """
-    thread, shared = release_gil_if(len(words) > BRIEF), REJECTED
-    if read_cells(body, outline, names, starts, kinds, words, origins):
-        size = outline[SIZE]
-        shared = _compute_cell_fids(
-            body, kinds, words, origins, size, columns, prefixes, missing, aliases, order, fids
-        )
+    begin, is_unusual = at, False
+    while at < end and load(body, at) != separator:
+        byte = np.int64(load(body, at))
+        is_unusual |= (byte < _SPACE) | (byte == 0x28) | (byte | 0x20 == 0x7B)
+        if byte >= 0xC2:
+            pair = byte << 8 | np.int64(body[at + 1])
+            is_unusual |= byte == 0xC2 or pair == 0xE19A or pair | 1 == 0xE281 or pair == 0xE380
+        at += 1
+    end = at
+    if separator != NO_SEPARATOR:
+        while begin < end and body[begin] == _SPACE:
+            begin += 1
+        while begin < end and body[end - 1] == _SPACE:
+            end -= 1
+    return begin, end, at + 1, bool(is_unusual)
+
+
+@inlined
+def _scalar_identity(kind: Int, word: Int, identities: U64) -> tuple[np.uint64, bool]:
+    """Return the identity of a value other than a string, and whether it is unusual."""
+    if kind == INTEGER:
+        return integer_identity(np.uint64(word)), False
+    if kind == BOOLEAN:
+        return identities[word], False
+    number = np.int64(word).view(np.float64)
+    if kind == NUMBER and abs(number) < 2.0**53 and number == np.int64(number):
+        return integer_identity(np.uint64(np.int64(number))), False
+    return identities[_MISSING], bool(kind == NUMBER and number == number)
+
+
+@inlined
+def _append_fid(
+    fids: U64, at: Int, prefix: np.uint64, identity: np.uint64, identities: U64, is_list: bool
+) -> Int:
+    """Write an ID to fids[at], unless it is a list's missing value, and return the next index."""
+    missing = load(identities, _MISSING)
+    for marker in range(_MISSING + 1, len(identities)):
+        if identity == load(identities, marker):
+            identity = missing
+            break
+    store(fids, at, prefix | identity)
+    return at if is_list and identity == missing else at + 1
+
+
+@with_signature(read_only="body", matrices="rules")
+@gil_kernel
+def cells_to_fids(
+    body: U8,
+    kinds: U8,
+    words: I64,
+    firsts: I64,
+    varies: Bool,
+    size: Int,
+    rules: I64,
+    identities: U64,
+    aliases: U64,
+    order: I64,
+    offsets: I64,
+    fids: U64,
+    unusual: I64,
+) -> tuple[Int, Int, Int]:
+    """Fill the arrays of a FieldIds, and return its numbers of shared fields, IDs and unusual features.
+
+    rules: int64[features, 5], each feature's column, field, slot, separator and longest list (0: it is no list).
+    aliases: See texts_to_fids(). offsets: Empty if it is not needed. unusual: Receives indices of `rules`.
+    """
+    thread = release_gil_if(len(words) > BRIEF)
+    at: Int = np.int64(0)
+    fields = shared = entries = flagged = 0
+    for side in range(2):
+        shared = fields
+        for feature in range(len(rules)):
+            column, separator, longest = rules[feature, 0], rules[feature, 3], rules[feature, 4]
+            if varies[column] != side:
+                continue
+            order[fields] = rules[feature, 1]
+            fields += 1
+            prefix, is_list, is_unusual = np.uint64(rules[feature, 2] << 48), longest > 0, False
+            for cell in range(firsts[column], firsts[column] + (size if side else 1)):
+                before, first, last = at, cell, cell + 1
+                if load(kinds, cell) & LIST:
+                    first, last = words[cell] >> 32, words[cell] & LOW_HALF
+                for value in range(first, last):
+                    kind, word = load(kinds, value), load(words, value)
+                    if kind != TEXT:
+                        identity, is_other = _scalar_identity(kind, word, identities)
+                        at = _append_fid(fids, at, prefix, identity, identities, is_list)
+                        is_unusual |= is_other
+                        continue
+                    rest, text_end = word >> 32, word & LOW_HALF
+                    while rest <= text_end:
+                        begin, end, rest = rest, text_end, text_end + 1
+                        if is_list:
+                            begin, end, rest, is_other = _next_part(body, begin, end, separator)
+                            is_unusual |= is_other
+                        identity, is_other = fid_of_text(
+                            body, begin, end, np.uint64(0), identities[_MISSING], aliases
+                        )
+                        at = _append_fid(fids, at, prefix, identity, identities, is_list)
+                        is_unusual |= is_other
+                if len(offsets):
+                    is_unusual |= is_list and at - before > longest
+                    entries += 1
+                    store(offsets, entries, at)
+            unusual[flagged] = feature
+            flagged += is_unusual
     restore_gil(thread)
-    return shared
+    return shared, at, flagged
+
+
+@with_signature(matrices="rules out")
+@gil_kernel
+def cells_to_inputs(
+    kinds: U8,
+    words: I64,
+    firsts: I64,
+    varies: Bool,
+    rules: F64,
+    markers: F64,
+    out: F32,
+    unusual: I64,
+) -> Int:
+    """Write numeric features to `out` (float32[size, width]), which holds the inputs of missing values.
+
+    rules: float64[features, 6], each feature's column, input, index in TRANSFORMS, mean, scale, and whether a
+        missing value is invalid. markers: The numbers that count as missing.
+    unusual: Receives indices of `rules`, whose number is returned.
+    """
+    thread, flagged = release_gil_if(len(words) > BRIEF), 0
+    for feature in range(len(rules)):
+        column, place, transform = int(rules[feature, 0]), int(rules[feature, 1]), rules[feature, 2]
+        is_usual = True
+        for i in range(len(out)):
+            if i and not varies[column]:
+                out[i, place] = out[0, place]
+                continue
+            kind, word = kinds[firsts[column] + i], words[firsts[column] + i]
+            x = np.float64(np.int64(word).view(np.float64) if kind == NUMBER else word)
+            is_usual &= kind != TEXT
+            is_missing = kind == NOTHING or x != x
+            for marker in range(len(markers)):
+                is_missing |= x == markers[marker]
+            if is_missing:
+                is_usual &= rules[feature, 5] == 0
+                continue
+            value = float(x)
+            if transform == 1:
+                value = math.log1p(x) if x >= _LOG1P_EDGE else math.nan
+            elif transform == 2:
+                value = math.copysign(math.log1p(abs(x)), x)
+            elif transform == 3:
+                value = math.sqrt(x)
+            out[i, place] = value = (value - rules[feature, 3]) / rules[feature, 4]
+            is_usual &= bool(abs(x) < _LARGEST and abs(value) < _LARGEST)
+        unusual[flagged] = feature
+        flagged += not is_usual
+    restore_gil(thread)
+    return flagged

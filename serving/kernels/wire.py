@@ -1,4 +1,4 @@
-"""Kernels that parse a serialized PredictRequest into a table with one value per candidate and column.
+"""Kernels that parse a serialized PredictRequest into cells, each of which holds a value or a list.
 
 The kernels support only a subset of protobuf, and fail without a reason on other input. The caller then falls
 back to the regular protobuf decoder, which must agree with the kernels on all input that they accept. A field
@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import I32, I64, U8, Int
-from trilith.base.jit.decorators import gil_kernel, inlined, out_of_line, with_signature
-from trilith.ps.kernels.intrinsics import load_bytes
+from trilith.base.arrays import I32, I64, U8, Bool, Int
+from trilith.base.jit.decorators import BRIEF, gil_kernel, inlined, out_of_line, with_signature
+from trilith.model.kernels.xxh3 import LONGEST, xxh3_of_text
+from trilith.ps.kernels.intrinsics import load, load_bytes, release_gil_if, restore_gil, store
 
 # Indices into a request outline: the candidate count, the byte ranges of model and request_id, the optional
 # time, whether to ignore unknown features, the byte ranges of `packed` and `explore`, if present, `places`,
@@ -20,10 +21,10 @@ from trilith.ps.kernels.intrinsics import load_bytes
 SIZE, MODEL, REQUEST_ID, HAS_TIME, TIME, IGNORES, PACKED = 0, 1, 3, 5, 6, 7, 8
 EXPLORE, PLACES, WILL_REPORT, DRY_RUN, OUTLINE = 10, 12, 13, 14, 15
 
-# Cell types. A cell's word is an int64, the bits of a float64, or begin << 32 | end for a string.
-NOTHING, INTEGER, NUMBER, TEXT = 0, 1, 2, 3
-# Where a column comes from.
-ABSENT, CONTEXT, CANDIDATES = 0, 1, 2
+# Cell types, as bit flags. A cell's word is an int64, the bits of a float64, or begin << 32 | end, which is a
+# range of bytes for a string and of cells for a list. A list's type includes that of its values, if it has any.
+NOTHING, TEXT, INTEGER, NUMBER, BOOLEAN, LIST = 0, 1, 2, 4, 8, 16
+LOW_HALF = 0xFFFFFFFF
 
 _ZERO = np.uint64(0)
 _ONE = np.uint64(1)
@@ -38,7 +39,7 @@ def _read_varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
     """Parse the varint at body[at] and return (value, end). The end is -1 if it is not a valid 64-bit varint."""
     value, shift = _ZERO, _ZERO
     while at < end:
-        byte = np.uint64(body[at])
+        byte = np.uint64(load(body, at))
         at += 1
         value |= (byte & _SEVEN_BITS) << shift
         if byte < _MORE:
@@ -98,37 +99,49 @@ def _is_utf8(body: U8, begin: Int, end: Int) -> bool:
 
 
 @inlined
-def _count_values(body: U8, at: Int, end: Int) -> Int:
-    """Return the number of values in the packed column body[at:end], or -1 if it is malformed."""
+def _split_column(body: U8, at: Int, end: Int) -> tuple[Int, Int, Int, Int, Int]:
+    """Return the type of a packed column, or NOTHING on error, and the byte ranges of its values and lengths."""
+    kind = values = values_end = lengths = lengths_end = np.int64(0)
     while at < end:
-        tag = body[at]
-        begin, after = _read_delimited_span(body, at + 1, end)
-        if begin < 0:
-            return np.int64(-1)
-        if tag == 0x0A:  # name
-            at = after
-            continue
-        count = np.int64(0)
-        if tag == 0x12:  # strings
-            while begin < after:
-                _, begin = _read_delimited_span(body, begin + 1, after)
-                if begin < 0:
-                    return np.int64(-1)
-                count += 1
-            return count
-        if begin == after:
-            return count
-        if tag != 0x1A and tag != 0x22:
-            return np.int64(-1)
-        begin, after = _read_delimited_span(body, begin + 1, after)
-        if begin < 0:
-            return np.int64(-1)
-        if tag == 0x22:  # numbers
-            return (after - begin) // 8
-        for i in range(begin, after):  # ints
-            count += body[i] < 0x80
+        tag = np.int64(body[at])
+        begin, at = _read_delimited_span(body, at + 1, end)
+        if tag == 0x32 and lengths == 0 and begin < at:
+            lengths, lengths_end = begin, at
+        elif 0x12 <= tag <= 0x2A and tag & 7 == 2 and kind == NOTHING and begin >= 0:
+            kind, values, values_end = 1 << (tag >> 3) - 2, begin, at
+        else:
+            kind, at = np.int64(NOTHING), end
+    return kind, values, values_end, lengths, lengths_end
+
+
+@inlined
+def _count_examples(body: U8, at: Int, end: Int) -> Int:
+    """Return the number of examples in the packed column body[at:end]. read_cells() validates the column."""
+    count = np.int64(0)
+    _, at = _read_delimited_span(body, at + 1, end)  # name
+    if at < 0:
         return count
-    return np.int64(-1)
+    kind, at, end, lengths, lengths_end = _split_column(body, at, end)
+    if lengths:
+        at, end = lengths, lengths_end
+    elif kind == TEXT:
+        while 0 <= at < end:
+            _, at = _read_delimited_span(body, at + 1, end)
+            count += 1
+        return count
+    else:
+        at, end = _read_delimited_span(body, at + 1, end)
+        if kind == NUMBER:
+            return (end - at) // 8
+    for i in range(at, end):
+        count += body[i] < 0x80
+    return count
+
+
+@inlined
+def _is_varint_field(tag: Int) -> bool:
+    """Return whether a tag is event_ts_us, ignore_unknown_features, places, will_report or dry_run."""
+    return bool(tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58 or tag == 0x60)
 
 
 @with_signature(read_only="body")
@@ -143,8 +156,7 @@ def read_outline(body: U8, out: I64) -> bool:
     while at < end:
         tag = body[at]
         at += 1
-        # event_ts_us, ignore_unknown_features, places, will_report, dry_run
-        if tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58 or tag == 0x60:
+        if _is_varint_field(tag):
             value, at = _read_varint(body, at, end)
             if at < 0:
                 return False
@@ -188,169 +200,187 @@ def read_outline(body: U8, out: I64) -> bool:
         if begin < 0:
             return False
         if tag == 0x12:
-            out[SIZE] = _count_values(body, begin, after)
+            out[SIZE] = _count_examples(body, begin, after)
             return bool(out[SIZE] > 0)
         at = after
     return False
 
 
 @inlined
-def _find_column(body: U8, begin: Int, end: Int, names: U8, starts: I32, guess: Int) -> Int:
-    """Return the index of the column named body[begin:end], or -1. The search starts at `guess`."""
-    columns = len(starts) - 1
-    for step in range(columns):
-        column = guess + step
-        if column >= columns:
-            column -= columns
-        first = np.int64(starts[column])
-        if np.int64(starts[column + 1]) - first != end - begin:
-            continue
-        same = True
-        for i in range(end - begin):
-            if names[first + i] != body[begin + i]:
-                same = False
-                break
-        if same:
-            return np.int64(column)
+def _find_column(body: U8, begin: Int, end: Int, names: U8, starts: I32, index: I32) -> Int:
+    """Return the number of the column named body[begin:end], which must not be empty, or -1."""
+    mask = len(index) - 1
+    at = np.int64(xxh3_of_text(body, int(begin), int(min(end, begin + LONGEST)))) & mask
+    while load(index, at) >= 0:
+        column = np.int64(load(index, at))
+        first, same = np.int64(load(starts, column)), 0
+        if load(starts, column + 1) - first == end - begin:
+            while begin + same < end and load(names, first + same) == load(body, begin + same):
+                same += 1
+            if begin + same == end:
+                return column
+        at = (at + 1) & mask
     return np.int64(-1)
 
 
 @inlined
-def _read_column(body: U8, at: Int, end: Int, size: Int, kinds: U8, words: I64, cell: Int) -> bool:
-    """Parse the `size` values of a packed column into kinds[cell:] and words[cell:]. Return False on error."""
-    if at >= end:
-        return False
-    tag = body[at]
-    begin, after = _read_delimited_span(body, at + 1, end)
-    if begin < 0 or after != end:
-        return False
-    if tag == 0x12:  # strings
-        for i in range(size):
-            if begin >= after or body[begin] != 0x0A:
-                return False
-            first, begin = _read_delimited_span(body, begin + 1, after)
-            if first < 0 or not _is_utf8(body, first, begin):
-                return False
-            kinds[cell + i] = TEXT
-            words[cell + i] = first << 32 | begin
-        return begin == after
-    if (tag != 0x1A and tag != 0x22) or begin >= after or body[begin] != 0x0A:
-        return False
-    begin, last = _read_delimited_span(body, begin + 1, after)
-    if begin < 0 or last != after:
-        return False
-    if tag == 0x22:  # numbers
-        if after - begin != 8 * size:
-            return False
-        for i in range(size):
-            kinds[cell + i] = NUMBER
-            words[cell + i] = np.int64(load_bytes(body, begin + 8 * i))
-        return True
-    for i in range(size):  # ints
-        value, begin = _read_varint(body, begin, after)
-        if begin < 0:
-            return False
-        kinds[cell + i] = INTEGER
-        words[cell + i] = np.int64(value)
-    return begin == after
+def _read_values(
+    body: U8, at: Int, end: Int, kind: Int, is_repeated: bool, kinds: U8, words: I64, cell: Int
+) -> Int:
+    """Parse a field, from its tag at body[at], into the cells from `cell`. Return their end, or -1 on error."""
+    if kind != TEXT and at < end:
+        at += 1
+        if is_repeated:
+            tag = body[at - 1]
+            at, after = _read_delimited_span(body, at, end)
+            if tag != 0x0A or after != end:
+                return np.int64(-1)
+    while 0 <= at < end:
+        if kind == TEXT:
+            tag = load(body, at)
+            first, at = _read_delimited_span(body, at + 1, end)
+            if tag != 0x0A or not _is_utf8(body, first, at):
+                return np.int64(-1)
+            word = first << 32 | at
+        elif kind == NUMBER:
+            if at + 8 > end:
+                return np.int64(-1)
+            word = np.int64(load_bytes(body, at))
+            at += 8
+        else:
+            value, at = _read_varint(body, at, end)
+            word = np.int64(value != _ZERO) if kind == BOOLEAN else np.int64(value)
+        store(kinds, cell, np.uint8(kind))
+        store(words, cell, word)
+        cell += 1
+    return cell if at == end else np.int64(-1)
+
+
+@inlined
+def _group_values(kinds: U8, words: I64, cell: Int, begin: Int, end: Int, is_list: bool) -> bool:
+    """Set a cell to the list of the cells [begin, end), or to its only value. Return False if that fails."""
+    kind = np.int64(kinds[begin]) if begin < end else np.int64(NOTHING)
+    kinds[cell] = kind | LIST if is_list else kind
+    words[cell] = begin << 32 | end if is_list or begin == end else words[begin]
+    return bool(is_list or end - begin <= 1)
+
+
+@inlined
+def _read_column(
+    body: U8, at: Int, end: Int, size: Int, takes_lists: bool, kinds: U8, words: I64, free: Int
+) -> Int:
+    """Parse a packed column into new cells, whose last `size` are its examples. Return their end, or -1."""
+    kind, begin, after, at, end = _split_column(body, at, end)
+    if kind == NOTHING:
+        return np.int64(-1)
+    last = _read_values(body, begin, after, kind, True, kinds, words, free)
+    if last < 0 or at == 0:
+        return last if last == free + size else np.int64(-1)
+    for cell in range(last, last + size):
+        length, at = _read_varint(body, at, end)
+        if at < 0 or length > np.uint64(last - free):
+            return np.int64(-1)
+        if not _group_values(kinds, words, cell, free, free + np.int64(length), takes_lists):
+            return np.int64(-1)
+        free += np.int64(length)
+    return last + size if at == end and free == last else np.int64(-1)
 
 
 @inlined
 def _read_entry(
-    body: U8, at: Int, end: Int, names: U8, starts: I32, guess: Int
-) -> tuple[Int, Int, Int]:
-    """Parse one feature of a protobuf map into (column, value type, value bits). The column is -1 on error."""
-    rejected = np.int64(-1), np.int64(0), np.int64(0)
-    if at >= end or body[at] != 0x0A:
-        return rejected
-    begin, at = _read_delimited_span(body, at + 1, end)
-    if begin < 0 or at >= end or body[at] != 0x12:
-        return rejected
-    column = _find_column(body, begin, at, names, starts, guess)
+    body: U8, at: Int, end: Int, cell: Int, takes_lists: bool, kinds: U8, words: I64, free: Int
+) -> Int:
+    """Parse a map entry's value into `cell`, and a list's values into new cells. Return their end, or -1."""
     begin, after = _read_delimited_span(body, at + 1, end)
-    if column < 0 or begin < 0 or after != end or begin >= after:
-        return rejected
-    tag = body[begin]
-    if tag == 0x0A:  # string
-        first, last = _read_delimited_span(body, begin + 1, after)
-        if first < 0 or last != after or not _is_utf8(body, first, last):
-            return rejected
-        return column, np.int64(TEXT), first << 32 | last
-    if tag == 0x10:  # int
-        value, last = _read_varint(body, begin + 1, after)
-        if last != after:
-            return rejected
-        return column, np.int64(INTEGER), np.int64(value)
-    if tag == 0x19 and after - begin == 9:  # number
-        return column, np.int64(NUMBER), np.int64(load_bytes(body, begin + 1))
-    return rejected
+    if after != end or begin == end or body[at] != 0x12 or kinds[cell] != NOTHING:
+        return np.int64(-1)
+    tag = np.int64(body[begin])
+    is_repeated = bool(0x2A <= tag <= 0x42 and tag & 7 == 2)
+    if is_repeated:
+        begin, after = _read_delimited_span(body, begin + 1, end)
+    if after != end or not (
+        is_repeated or tag == 0x0A or tag == 0x10 or tag == 0x19 or tag == 0x20
+    ):
+        return np.int64(-1)
+    kind = 1 << ((tag >> 3) - 1 & 3)  # the types are in the order of Value's fields
+    last = _read_values(body, begin, end, kind, is_repeated, kinds, words, free)
+    if last < 0 or not (is_repeated or last == free + 1):
+        return np.int64(-1)
+    if not _group_values(kinds, words, cell, free, last, is_repeated and takes_lists):
+        return np.int64(-1)
+    return last if is_repeated and takes_lists else free
 
 
-@out_of_line
+@with_signature(read_only="body")
+@gil_kernel
 def read_cells(
-    body: U8, outline: I64, names: U8, starts: I32, kinds: U8, words: I64, origins: U8
-) -> bool:
-    """Parse all features of a request after read_outline(). Return False on unexpected input.
+    body: U8,
+    outline: I64,
+    names: U8,
+    starts: I32,
+    index: I32,
+    takes_lists: Bool,
+    kinds: U8,
+    words: I64,
+    firsts: I64,
+    varies: Bool,
+) -> tuple[Int, Int]:
+    """Parse a request's features after read_outline(). Return the cell count, or -1, and the context's bytes.
 
-    Column c has the UTF-8 name names[starts[c]:starts[c + 1]]. kinds (uint8[columns * size]) and origins
-    (uint8[columns]) must be zeroed. words (int64[columns * size]) is set for non-empty cells. A context
-    column uses only its first cell.
+    Column c has the UTF-8 name names[starts[c]:starts[c + 1]]. Its cell for candidate i is firsts[c] + i *
+    varies[c]. Both arrays must be zeroed, and cell 0 stays empty for the absent columns.
+    index: A hash table of the columns by the xxh3 of their names, with linear probing. -1 is empty.
+    takes_lists: Whether each column may have lists. In other columns, a list stands for its only value, if any.
+    kinds, words: The cells, with a capacity of columns * size + len(body).
     """
-    size = outline[SIZE]
-    guess: Int = np.int64(0)
-    at: Int = np.int64(0)
-    end: Int = np.int64(len(body))
-    if outline[PACKED] != 0:
-        at, end = outline[PACKED], outline[PACKED + 1]
-        while at < end:
-            tag = body[at]
-            begin, after = _read_delimited_span(body, at + 1, end)
-            at = after
-            if begin < 0 or begin >= after or body[begin] != 0x0A or (tag != 0x0A and tag != 0x12):
-                return False
-            first, begin = _read_delimited_span(body, begin + 1, after)
-            if first < 0:
-                return False
-            column = _find_column(body, first, begin, names, starts, guess)
-            if column < 0 or origins[column] != ABSENT:
-                return False
-            guess = column + 1
-            origins[column] = CONTEXT if tag == 0x0A else CANDIDATES
-            count = np.int64(1) if tag == 0x0A else size
-            if not _read_column(body, begin, after, count, kinds, words, column * size):
-                return False
-        return True
-    candidate = np.int64(0)
-    while at < end:
-        tag = body[at]
-        if tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58:
+    thread = release_gil_if(len(body) > 8 * BRIEF)
+    is_packed = outline[PACKED] != 0
+    at: Int = outline[PACKED]
+    end: Int = outline[PACKED + 1] if is_packed else np.int64(len(body))
+    candidate_end: Int = np.int64(0)
+    free: Int = np.int64(1)
+    candidate, context_bytes = -1, 0
+    kinds[0] = words[0] = NOTHING
+    while at < end and free > 0:
+        tag, is_own = body[at], at < candidate_end
+        is_top_level = not (is_packed or is_own)
+        if is_top_level and _is_varint_field(tag):
             _, at = _read_varint(body, at + 1, end)
             continue
-        begin, after = _read_delimited_span(body, at + 1, end)
-        at = after
-        if tag == 0x2A:
-            column, kind, word = _read_entry(body, begin, after, names, starts, guess)
-            if column < 0 or origins[column] != ABSENT:
-                return False
-            guess = column + 1
-            origins[column] = CONTEXT
-            kinds[column * size], words[column * size] = kind, word
-        elif tag == 0x32:
-            while begin < after:
-                if body[begin] != 0x0A:
-                    return False
-                first, begin = _read_delimited_span(body, begin + 1, after)
-                if first < 0:
-                    return False
-                column, kind, word = _read_entry(body, first, begin, names, starts, guess)
-                # Leave names that are repeated, or also appear in the context, to the regular decoder.
-                if column < 0 or origins[column] == CONTEXT:
-                    return False
-                cell = column * size + candidate
-                if kinds[cell] != NOTHING:
-                    return False
-                guess = column + 1
-                origins[column] = CANDIDATES
-                kinds[cell], words[cell] = kind, word
-            candidate += 1
-    return True
+        begin, at = _read_delimited_span(body, at + 1, candidate_end if is_own else end)
+        if is_top_level and tag != 0x2A:  # no entry of the context
+            if tag == 0x32:
+                at, candidate_end = begin, at
+                candidate += 1
+            continue
+        before, free = free, np.int64(-1)  # so that each `break` reports an error
+        if is_packed and tag == 0x12:
+            is_own = True
+        elif not is_top_level and tag != 0x0A:
+            break
+        name, value = _read_delimited_span(body, begin + 1, at)
+        if name == value or body[begin] != 0x0A:
+            break
+        column = _find_column(body, name, value, names, starts, index)
+        # Leave names that are unknown or repeated to the regular decoder.
+        if column < 0 or (firsts[column] and (is_packed or not (is_own and varies[column]))):
+            break
+        varies[column] = is_own
+        size = outline[SIZE] if is_own else 1
+        if is_packed:
+            free = _read_column(body, value, at, size, takes_lists[column], kinds, words, before)
+            firsts[column] = free - size
+        else:
+            free = before
+            if firsts[column] == 0:
+                firsts[column] = before
+                free += size
+                for i in range(before, free):
+                    kinds[i] = words[i] = NOTHING
+            cell = firsts[column] + candidate * is_own
+            free = _read_entry(body, value, at, cell, takes_lists[column], kinds, words, free)
+        if not is_own:
+            for i in range(before, free):
+                context_bytes += (words[i] & LOW_HALF) - (words[i] >> 32) if kinds[i] == TEXT else 8
+    restore_gil(thread)
+    return free, context_bytes

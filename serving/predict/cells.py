@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from trilith.model.columns.arrow import ListColumn, take_rows
 from trilith.model.columns.canonical import as_string
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.kernels import wire
@@ -14,14 +15,15 @@ from trilith.serving.kernels import wire
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import I64, U8, U64
+    from trilith.base.arrays import I64, U8, Bool
     from trilith.model.columns.arrow import Column
 
-_LOW_HALF = 0xFFFFFFFF
+# Columns are converted together up to this many cells, which bounds the temporary arrays.
+_CELLS_AT_ONCE = 1 << 15
 
 
 class WireRequest(NamedTuple):
-    """A valid PredictRequest parsed into arrays. serving.kernels describes the fields after `columns`."""
+    """A valid PredictRequest parsed into arrays. wire.read_cells() describes the fields after `columns`."""
 
     body: bytes
     size: int
@@ -35,10 +37,9 @@ class WireRequest(NamedTuple):
     columns: tuple[str, ...]
     kinds: U8
     words: I64
-    origins: U8
-    order: I64
-    shared: int
-    fids: U64
+    firsts: I64
+    varies: Bool
+    context_bytes: int
 
     def to_protobuf(self) -> pb.PredictRequest:
         """Decode the request into a regular protobuf message."""
@@ -46,19 +47,12 @@ class WireRequest(NamedTuple):
 
     def sizes(self) -> tuple[int, int]:
         """Return the approximate number of bytes in the context, and in all candidates."""
-        firsts = slice(None, None, self.size)
-        cells = zip(
-            self.origins.tolist(),
-            self.kinds[firsts].tolist(),
-            self.words[firsts].tolist(),
-            strict=True,
-        )
-        context = sum(
-            (word & _LOW_HALF) - (word >> 32) if kind == wire.TEXT else self.words.itemsize
-            for origin, kind, word in cells
-            if origin == wire.CONTEXT
-        )
-        return context, max(0, len(self.body) - context) + self.words.nbytes + self.fids.nbytes
+        return self.context_bytes, len(self.body) + self.words.nbytes + self.kinds.nbytes
+
+    def column(self, number: int, size: int) -> Column:
+        """Return a column's values for the first `size` candidates."""
+        cells = self.firsts[number] + np.arange(size) * self.varies[number]
+        return _Cells([self]).to_column(cells, np.zeros(size, np.int64))
 
 
 def cells_to_columns(
@@ -68,51 +62,83 @@ def cells_to_columns(
 
     The requests must have the same `columns`.
     """
-    kinds = np.concatenate([request.kinds for request in requests])
-    words = np.concatenate([request.words for request in requests])
-    origins = np.array([request.origins for request in requests])
-    sizes = np.array([request.size for request in requests])
-    firsts = (np.cumsum(sizes) - sizes) * origins.shape[1]
-    lengths = np.array([len(request.body) for request in requests])
-    body_starts = (np.cumsum(lengths) - lengths)[of]
-    bodies = np.frombuffer(b"".join([request.body for request in requests]), np.uint8)
-    found = {}
-    for at, name in enumerate(requests[0].columns):
-        if origins[:, at].any():
-            is_own = origins[:, at] == wire.CANDIDATES
-            cells = (firsts + at * sizes)[of] + candidates * is_own[of]
-            column = _cells_to_column(kinds[cells], words[cells], bodies, body_starts)
-            if column is not None:
-                found[name] = column
-    return found
+    table, names = _Cells(requests), requests[0].columns
+    firsts = np.array([request.firsts for request in requests]).T + table.cell_starts
+    varies = np.array([request.varies for request in requests]).T
+    columns, size = {}, len(of)
+    step = max(1, _CELLS_AT_ONCE // max(size, 1))
+    for begin in range(0, len(names), step):
+        part = slice(begin, begin + step)
+        cells = firsts[part].take(of, axis=1) + candidates * varies[part].take(of, axis=1)
+        types = np.bitwise_or.reduce(table.kinds[cells], axis=1)
+        for kind in {*types.tolist()} - {wire.NOTHING, wire.LIST}:
+            numbers = np.flatnonzero(types == kind)
+            alike = cells[numbers].reshape(-1)
+            # A context's value is converted once, and Arrow repeats it.
+            is_new = np.append(True, alike[1:] != alike[:-1])
+            values = table.to_column(alike[is_new], np.tile(of, len(numbers))[is_new])
+            if len(values) < len(alike):
+                values = take_rows(values, np.cumsum(is_new) - 1)
+            for at, number in enumerate(numbers.tolist()):
+                # A slice that is not copied would count the other columns' buffers in its size.
+                columns[names[begin + number]] = pa.concat_arrays([values.slice(at * size, size)])
+    return {name: columns[name] for name in names if name in columns}
 
 
-def _cells_to_column(kinds: U8, words: I64, bodies: U8, body_starts: I64) -> Column | None:
-    """Convert cells to a typed column, or to None if all are empty. Mixed types become strings."""
-    counts = np.bincount(kinds, minlength=wire.TEXT + 1).tolist()
-    used = [kind for kind in (wire.INTEGER, wire.NUMBER, wire.TEXT) if counts[kind]]
-    typed = []
-    for kind in used:
-        is_empty = None if counts[kind] == len(kinds) else kinds != kind
-        if kind == wire.TEXT:
-            typed.append(
-                _cells_to_strings(np.where(kinds == kind, words, 0), is_empty, bodies, body_starts)
-            )
-        else:
-            values: Any = words if kind == wire.INTEGER else words.view(np.float64)
-            typed.append(pa.array(values, mask=is_empty))
-    if len(typed) <= 1:
-        return typed[0] if typed else None
-    rows = zip(*(array.to_pylist() for array in typed), strict=True)
-    given = (next((value for value in row if value is not None), None) for row in rows)
-    return pa.array([as_string(value) for value in given], pa.string())
+class _Cells:
+    """The concatenated cells and bytes of some requests."""
+
+    def __init__(self, requests: Sequence[WireRequest]) -> None:
+        self.kinds, self._words = requests[0].kinds, requests[0].words
+        if len(requests) > 1:
+            self.kinds = np.concatenate([request.kinds for request in requests])
+            self._words = np.concatenate([request.words for request in requests])
+        self._bodies = np.frombuffer(b"".join([request.body for request in requests]), np.uint8)
+        lengths = np.array([(len(request.kinds), len(request.body)) for request in requests])
+        self.cell_starts, self._body_starts = (lengths.cumsum(axis=0) - lengths).T
+
+    def to_column(self, cells: I64, of: I64) -> Column:
+        """Convert cells of the requests `of` to a typed column. Mixed types become strings."""
+        kinds, words = self.kinds[cells], self._words[cells]
+        types = int(np.bitwise_or.reduce(kinds))
+        if types & wire.LIST:
+            is_list = kinds >= wire.LIST
+            lengths = np.where(is_list, _range_lengths(words), kinds != wire.NOTHING)
+            begins = np.where(is_list, self.cell_starts[of] + (words >> 32), cells)
+            offsets, values = _expand_ranges(begins, lengths)
+            return ListColumn(offsets, self.to_column(values, of.repeat(lengths))).column
+        typed = [
+            self._typed_column(kind, words, kinds != kind, of)
+            for kind in (wire.TEXT, wire.INTEGER, wire.NUMBER, wire.BOOLEAN)
+            if types & kind
+        ]
+        if len(typed) <= 1:
+            return typed[0] if typed else pa.nulls(len(cells))
+        rows = zip(*(array.to_pylist() for array in typed), strict=True)
+        given = (next((value for value in row if value is not None), None) for row in rows)
+        return pa.array([as_string(value) for value in given], pa.string())
+
+    def _typed_column(self, kind: int, words: I64, is_empty: Bool, of: I64) -> Column:
+        mask: Any = is_empty if is_empty.any() else None
+        if kind != wire.TEXT:
+            values: Any = words.view(np.float64) if kind == wire.NUMBER else words
+            column: Column = pa.array(values != 0 if kind == wire.BOOLEAN else values, mask=mask)
+            return column
+        begins = self._body_starts[of] + (words >> 32)
+        offsets, places = _expand_ranges(begins, _range_lengths(words) * ~is_empty)
+        buffers: Any = [
+            None if mask is None else pa.array(~mask).buffers()[1],
+            pa.py_buffer(offsets.astype(np.int32).data),
+            pa.py_buffer(self._bodies[places].data),
+        ]
+        return pa.Array.from_buffers(pa.string(), len(words), buffers)
 
 
-def _cells_to_strings(words: I64, is_empty: Any, bodies: U8, body_starts: I64) -> Column:
-    begins = words >> 32
-    lengths = (words & _LOW_HALF) - begins
-    offsets = np.append(0, np.cumsum(lengths))
-    data = bodies[np.repeat(body_starts + begins - offsets[:-1], lengths) + np.arange(offsets[-1])]
-    is_valid = None if is_empty is None else pa.array(~is_empty).buffers()[1]
-    buffers: Any = [is_valid, pa.py_buffer(offsets.astype(np.int32).data), pa.py_buffer(data.data)]
-    return pa.Array.from_buffers(pa.string(), len(words), buffers)
+def _range_lengths(words: I64) -> I64:
+    return (words & wire.LOW_HALF) - (words >> 32)
+
+
+def _expand_ranges(begins: I64, lengths: I64) -> tuple[I64, I64]:
+    """Return the offsets of some ranges in their concatenation, and all their indices."""
+    offsets = np.append(0, lengths.cumsum())
+    return offsets, (begins - offsets[:-1]).repeat(lengths) + np.arange(offsets[-1])

@@ -13,15 +13,16 @@ import pyarrow as pa
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.assembly.assemble import select_rows
-from trilith.model.batch import Batch, FidColumn, Inputs
+from trilith.model.batch import Batch, Inputs
 from trilith.model.columns.computed import SUBJECT as COMPUTED
 from trilith.model.columns.values import format_scalar
 from trilith.model.errors import ModelError
 from trilith.model.explanation import explain
-from trilith.model.features.candidates import Candidates
+from trilith.model.features.candidates import Candidates, FieldIds
 from trilith.model.features.enricher import Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
+from trilith.model.kernels.candidates import ATTENTION, MEAN, SUM
 from trilith.model.labeling.heads import SingleHeadView
 from trilith.model.loss import Loss, finite_predictions
 from trilith.model.model import prepare_for_inference
@@ -43,6 +44,7 @@ from trilith.serving.exploration.uncertainty import (
     candidates_uncertainty,
     core_uncertainty_fn,
     estimate_uncertainty,
+    has_identical_rows,
 )
 from trilith.serving.predict.given_histories import add_query_histories
 from trilith.serving.predict.inputs import input_fields
@@ -60,7 +62,7 @@ if TYPE_CHECKING:
     from trilith.model.features.spec import Extracted
     from trilith.model.model import Model
     from trilith.serving.exploration.policies import Policy, Slate
-    from trilith.serving.predict.fast_path import RequestFeatures
+    from trilith.serving.predict.cell_features import RequestFeatures
     from trilith.serving.predict.inputs import InputField
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
@@ -106,12 +108,16 @@ class Predictor:
         self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
         # Whether features that all candidates share can stay unexpanded (model.features.candidates).
-        self._is_flat = len(spec.tables) == 1 and not any(
-            feature.is_stateful for feature in spec.input_features
-        )
+        self._is_flat = len(spec.tables) == 1
+        codes, fields = {"mean": MEAN, "attention": ATTENTION}, spec.layout.fields
+        self._poolings = np.array([codes.get(f.pooling or "", SUM) for f in fields], np.int64)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
         keys = {name for enricher in spec.enrichers for name in enricher.key_features}
-        self._key_fields = {f.name: at for at, f in enumerate(spec.layout.fields) if f.name in keys}
+        filled = {name for enricher in spec.enrichers for name in enricher.id_columns}
+        keys.update(filled, *(f.member_names for f in spec.features if f.name in filled))
+        self._key_fields = [at for at, field in enumerate(fields) if field.name in keys]
+        self._filled_fields = {at: f.name for at, f in enumerate(fields) if f.name in filled}
+        self._has_stored_inputs = any(feature.is_stateful for feature in spec.input_features)
         self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
 
     @cached_property
@@ -300,42 +306,50 @@ class Predictor:
         self, features: RequestFeatures, wanted: SlateRequest | None = None
     ) -> Prediction:
         """Score the candidates of a request parsed by the fast path. See predict()."""
-        if wanted and self._item is not None and len(items := features.field_fids(self._item)) > 1:
+        ids, known = features.ids, None
+        if wanted and self._item is not None and len(items := ids.of_field(self._item)) > 1:
             wanted = wanted._replace(items=items)
         if not self._is_flat:
-            batch = self.enrich_batch(features.to_batch(self.spec.layout))
+            batch = self.enrich_batch(features.to_batch())
             return self.with_served_features(self.predict_batch(batch, wanted), batch)
-        table, known = self._table, None
         tools = self._acquire_pipeline()
         try:
             model, lookups = tools
-            fids, places = lookups.unique(features.fids)
-            weights = self.weights.read({table: fids})
-            if self.spec.enrichers:
-                ids = {
-                    name: FidColumn(features.field_fids(at))
-                    for name, at in self._key_fields.items()
-                }
-                batch = Batch(features.size, ids, features.numbers, _NO_TIMES)
-                now_us = weights.version.newest_event_ts_us
-                examples = Examples(batch, lookups, now_us=now_us, is_scratch=True)
-                self.spec.enrichment.run(examples, self.pull)
-                known = ServedFeatures(self.spec, {}, features.numbers)
-            candidates = Candidates(
-                self.spec.layout,
-                features.size,
-                features.order,
-                features.shared,
-                places,
-                fids,
-                weights.rows[table],
-                features.numbers,
-                weights.dense,
-            )
+            if self._filled_fields:
+                ids, known = self._enrich_features(features, lookups, self.weights.read({}))
+            fids, places = lookups.unique(ids.entries.fids)
+            weights = self.weights.read({self._table: fids})
+            if self.spec.enrichers and known is None:
+                _, known = self._enrich_features(features, lookups, weights)
+            given = places, fids, weights.rows[self._table], features.numbers, weights.dense
+            candidates = Candidates(ids.layout, ids.size, ids.order, ids.shared, *given)
+            if ids.entries.offsets is not None:
+                candidates = candidates.pooled(ids.entries.offsets, self._poolings)
             logits = model.forward_candidates(candidates)
             return self._build_prediction(model, logits, candidates, weights, wanted, known)
         finally:
             self._idle_pipelines.append(tools)
+
+    def _enrich_features(
+        self, features: RequestFeatures, lookups: LookupBuilder, weights: ModelWeights
+    ) -> tuple[FieldIds, ServedFeatures]:
+        """Fill in the stateful numbers in place, and return the completed IDs and the values to log."""
+        ids, times = features.ids, _NO_TIMES
+        if self._has_stored_inputs:  # unlike counts, they need a time and an ID for each candidate
+            times = np.full(ids.size, features.event_ts_us, np.int64)
+        keys = ids.columns(self._key_fields, repeat=self._has_stored_inputs)
+        batch = Batch(ids.size, keys, features.numbers, times)
+        now_us = weights.version.newest_event_ts_us
+        examples = Examples(batch, lookups, now_us=now_us, is_scratch=True)
+        self.spec.enrichment.run(examples, self.pull)
+        served, filled = {}, {}
+        for at, name in self._filled_fields.items():
+            column = served[name] = examples.columns[name]
+            is_shared = has_identical_rows(column.fids.view(np.int64), column.offsets, ids.size)
+            filled[at] = column.slice(slice(0, 1)) if is_shared else column
+        if filled:
+            ids = ids.without([*filled]).with_fields(filled)
+        return ids, ServedFeatures(self.spec, served, features.numbers)
 
     def _build_prediction(
         self,
@@ -412,6 +426,8 @@ class Predictor:
         _touch_blas_memory()
         with self._borrow_pipeline() as (model, _):
             prepare_for_inference(model.core)
+            heads = (len(model.loss.heads),) if model.loss.heads else ()
+            finite_predictions(model.loss, np.zeros((BRIEF + 1, *heads), np.float32))
         for kind in (pa.string(), pa.int64()):  # strings and integers use different kernels
             zero: Column = pa.array([0]).cast(kind)
             columns = [zero] * len(self.fields)

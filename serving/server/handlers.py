@@ -165,6 +165,9 @@ class ModelHandlers:
         histories = frozenset(name for model in models for name in model._rules.histories)  # noqa: SLF001
         also = frozenset(columns - self._rules.fields.keys())
         self._rules = replace(self._rules, also=also, histories=histories - also)
+        if self._fast_path is not None:
+            inputs = (field for model in models for field in model._rules.fields.values())  # noqa: SLF001
+            self._fast_path.accept_columns(inputs)
         self._served_names = ", ".join(repr(model.name) for model in models)
         self._response_counter = (
             self._metrics.answers.labels(self.name) if len(models) > 1 else None
@@ -206,7 +209,7 @@ class ModelHandlers:
         if self._fast_path is not None and isinstance(own, WireRequest):
             features = self._fast_path.extract_features(own, time_us)
             if features is not None:
-                return predictor.enrich_batch(features.to_batch(predictor.spec.layout))
+                return predictor.enrich_batch(features.to_batch())
         return predictor.build_batch(self._parse_query(own, time_us))
 
     def warm_up_model(self, *, once: bool = False) -> None:

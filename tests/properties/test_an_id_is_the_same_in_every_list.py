@@ -100,7 +100,7 @@ def test_click_has_the_same_join_key_as_its_impression(seed) -> None:
             assert compute_join_keys(shown)[0].tolist() == keys.tolist(), items
             wire = direct.decode(request.SerializeToString())
             if isinstance(wire, WireRequest) and (found := direct.extract_features(wire, 0)):
-                assert found.field_fids(0).tolist() == expected, items
+                assert found.ids.of_field(0).tolist() == expected, items
         clicks = [
             {
                 "request_id": [5, "5", 5.0, [5]][rng.integers(4)],

@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from trilith.base.arrays import F32, F64, I64, Int
+from trilith.base.arrays import F32, F64, I64, Bool, Int
 from trilith.base.jit.decorators import gil_kernel, inlined
 from trilith.ps.kernels.intrinsics import load, store
 
@@ -84,24 +84,34 @@ def candidate_deviations(
     order: I64,
     shared: Int,
     places: I64,
+    offsets: I64,
+    means: Bool,
     whole: F64,
     own: F64,
 ) -> None:
     """Fill the zeroed `whole` and `own` as in exploration.uncertainty. See model.features.candidates for the layout.
 
-    gains: The gain of each field, minus 1.
+    gains: The gain of each field, minus 1. means: Whether each field averages its IDs.
     """
     n, common, at = len(own), 0.0, 0
     for field in range(len(order)):
         gain = 1.0 + gains[order[field]]
         count, varies = 1 if field < shared else n, False
-        for i in range(count):
-            varies |= places[at + i] != places[at]
-        if varies:
-            for i in range(n):
-                own[i] += gain / (1 / prior + evidence[places[at + i]])
-        else:
-            common += gain / (1 / prior + evidence[places[at]])
+        length = offsets[at + 1] - offsets[at]
+        for i in range(at, at + count):
+            varies |= offsets[i + 1] - offsets[i] != length
+        for k in range(offsets[at + 1], offsets[at + count]):
+            varies |= places[k] != places[k - length]
+        for i in range(n if varies else 1):
+            begin, end, variance = offsets[at + i], offsets[at + i + 1], 0.0
+            for k in range(begin, end):
+                variance += gain / (1 / prior + evidence[places[k]])
+            if means[order[field]] and end > begin:
+                variance /= (end - begin) * (end - begin)
+            if varies:
+                own[i] += variance
+            else:
+                common += variance
         at += count
     for i in range(n):
         whole[i], own[i] = math.sqrt(own[i] + common), math.sqrt(own[i])

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import numpy as np
+import pyarrow as pa
 import pytest
 from google.protobuf.message import DecodeError
 from hypothesis import given, settings
@@ -15,14 +17,17 @@ from tests.model.pipelines import pipeline_of
 from tests.model.ratio import Ratio
 from tests.serving.world import MODEL, NOW_US, SEED
 from trilith.base.clock import ManualClock
+from trilith.model.batch import Batch
 from trilith.model.features import (
     Bucketised,
     Categorical,
     Cross,
     FeatureSpec,
     HourOfDay,
+    MultiValued,
     Numeric,
 )
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.models import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
 from trilith.ps.optimizers import Sgd
@@ -54,6 +59,8 @@ SPEC = FeatureSpec(
         Cross("user_hour", ("user", "hour"), 6),
         Categorical("country", "country", 7),
         Categorical("item again", "item_id", 8),
+        MultiValued("tags", "tags", 2, separator="|", pooling="mean"),
+        MultiValued("seen", "seen", 2),
         Ratio("price of a year", "price", "age"),
     )
 )
@@ -116,10 +123,19 @@ _INTS = st.integers(-(1 << 63), (1 << 63) - 1) | st.integers(0, 20)
 _TEXTS = st.text(max_size=20) | st.sampled_from(["12", "-7", "012", "12.0", "true", "NaN", "é" * 9])
 _IDS = st.one_of(st.lists(_INTS, min_size=3, max_size=3), st.lists(_TEXTS, min_size=3, max_size=3))
 _PRICES = st.lists(st.floats(0, 1e9) | st.integers(0, 1 << 40), min_size=3, max_size=3)
+_LISTS = st.lists(_INTS, max_size=4) | st.lists(st.sampled_from(["1|2", "", "a"]), max_size=4)
 _CONTEXTS = st.fixed_dictionaries(
-    {}, optional={"user_id": _INTS | _TEXTS, "age": st.integers(0, 99), "country": _TEXTS}
+    {},
+    optional={
+        "user_id": _INTS | _TEXTS,
+        "age": st.integers(0, 99),
+        "country": _TEXTS,
+        "seen": _LISTS,
+    },
 )
-_CANDIDATES = st.fixed_dictionaries({"item_id": _IDS}, optional={"price": _PRICES})
+_CANDIDATES = st.fixed_dictionaries(
+    {"item_id": _IDS}, optional={"price": _PRICES, "tags": st.lists(_LISTS, min_size=3, max_size=3)}
+)
 
 
 @settings(max_examples=80, deadline=None)
@@ -144,9 +160,15 @@ _BODIES = [
     for request in (
         packed_request({"user_id": 3, "country": "SE"}, {"item_id": [1, 2], "price": [0.5, 2.0]}),
         row_wise_request({"user_id": 3}, [{"item_id": 1, "price": 1.5}, {"country": "Åland"}]),
+        packed_request({"seen": [1, 300]}, {"tags": [["a|b", "c"], []], "price": [None, 2.0]}),
+        row_wise_request(
+            {"seen": [1.0, 2.0]}, [{"tags": ["a", "b"]}, {"tags": [True], "age": [3]}]
+        ),
     )
 ]
-_SLATE = pb.PredictRequest(places=300, explore={"ucb": {"deviations": 2}}).SerializeToString()
+_SLATE = pb.PredictRequest(
+    places=300, dry_run=True, explore={"ucb": {"deviations": 2}}
+).SerializeToString()
 _BODIES += [_BODIES[0] + _SLATE, _SLATE + _BODIES[1]]
 
 
@@ -191,6 +213,14 @@ def test_fast_path_agrees_with_protobuf_on_corrupted_bytes(data: st.DataObject) 
         packed_request({}, {"item_id": [1], "price": ["cheap"]}),
         row_wise_request({"item_id": 1}, [{"item_id": 1}]),
         row_wise_request({}, []),
+        *(
+            pb.PredictRequest(
+                packed={
+                    "candidates": [{"name": "tags", "ints": {"values": [1, 2]}, "lengths": lengths}]
+                }
+            )
+            for lengths in ([1], [3], [0, 0], [2, 1], [(1 << 32) - 1, 3])
+        ),
     ],
 )
 def test_invalid_request_falls_back_to_the_general_path_for_its_error(
@@ -200,3 +230,23 @@ def test_invalid_request_falls_back_to_the_general_path_for_its_error(
     assert WAYS["fm"].predict_fast_path(body) is None
     with pytest.raises(BadRequestError):
         WAYS["fm"].predict_standard_path(body)
+
+
+@pytest.mark.parametrize("body", _BODIES)
+def test_uncorrupted_requests_take_the_fast_path(body: bytes) -> None:
+    assert WAYS["logistic"].predict_fast_path(body) is not None
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_serving_predicts_what_training_does_for_the_same_records(kind: str) -> None:
+    context = {"user_id": 3, "age": None, "country": "SE", "seen": [*range(300)]}
+    own = {"item_id": [1, None, 3], "price": [1.5, 2.0, None], "tags": [["1|2", "2"], None, []]}
+    records = pa.record_batch({name: [value] * 3 for name, value in context.items()} | own)
+    times, predictor = np.full(3, NOW_US), WAYS[kind].predictor
+    extracted = SPEC.extract(records, times)
+    batch = Batch(3, extracted.columns, extracted.dense, times)
+    inputs, _ = predictor.inputs(batch, LookupBuilder(SPEC.tables))
+    # Saturated probabilities would hide a difference, so compare the logits.
+    with patch.object(predictor, "_build_prediction", lambda _, logits, *__: logits):
+        served = WAYS[kind].predict_fast_path(packed_request(context, own).SerializeToString())
+    np.testing.assert_allclose(served, predictor.make_model().uncorrected_logits(inputs), rtol=1e-4)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.serving.predict.fast_path import RequestFeatures
+    from trilith.serving.predict.cell_features import RequestFeatures
     from trilith.serving.predict.query import Query
     from trilith.serving.prediction import Prediction
 

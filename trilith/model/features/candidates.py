@@ -2,28 +2,104 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from itertools import pairwise
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 
+from trilith.base.arrays import as_kernel_input
 from trilith.model.batch import Batch, FidColumn, Inputs, Lookup
+from trilith.model.kernels.candidates import pool_entries
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.features import FeatureLayout
 
 
+class FieldIds(NamedTuple):
+    """The feature IDs of n candidates, as one entry for each shared field and then n for each other field.
+
+    order: Field indices. The first `shared` fields are the same for all candidates.
+    entries: The IDs of the entries. It has offsets if the layout has a multi-valued field.
+    """
+
+    layout: FeatureLayout
+    size: int
+    order: I64
+    shared: int
+    entries: FidColumn
+
+    def columns(self, fields: Iterable[int], *, repeat: bool = False) -> dict[str, FidColumn]:
+        """Return some fields' IDs by name. A shared field has a single example, unless `repeat` is set."""
+        layout, size, order, shared, entries = self
+        fids, offsets, columns = entries.fids, entries.offsets, {}
+        positions = dict(zip(order.tolist(), range(len(order)), strict=True))
+        for number in fields:
+            field, at = layout.fields[number], positions[number]
+            begin, count = (at, 1) if at < shared else (shared + (at - shared) * size, size)
+            if field.pooling:
+                column = entries.slice(slice(begin, begin + count))
+            else:
+                begin = begin if offsets is None else offsets.item(begin)
+                column = FidColumn(fids[begin : begin + count])
+            columns[field.name] = column.repeat(size) if repeat and count < size else column
+        return columns
+
+    def of_field(self, number: int) -> U64:
+        """Return a single-valued field's ID for each candidate, or one ID if the candidates share it."""
+        [column] = self.columns([number]).values()
+        return column.fids
+
+    def without(self, fields: list[int]) -> FieldIds:
+        """Return the IDs of all other fields."""
+        layout, size, order, shared, entries = self
+        is_kept = np.bincount(fields, minlength=len(layout.fields))[order] == 0
+        mask = np.concatenate([is_kept[:shared], is_kept[shared:].repeat(size)])
+        if entries.offsets is None:
+            entries = FidColumn(entries.fids[mask])
+        else:
+            lengths = entries.lengths
+            offsets = np.append(0, lengths[mask].cumsum())
+            entries = FidColumn(entries.fids[mask.repeat(lengths)], offsets)
+        return FieldIds(layout, size, order[is_kept], int(is_kept[:shared].sum()), entries)
+
+    def with_fields(self, columns: Mapping[int, FidColumn]) -> FieldIds:
+        """Return the IDs with further fields, by index. A column with a single example is shared."""
+        shared = {at: column for at, column in columns.items() if has_one_example(column)}
+        own = {at: column for at, column in columns.items() if at not in shared}
+        order = np.array([*shared, *self.order.tolist(), *own], np.int64)
+        entries = FidColumn.concatenate([*shared.values(), self.entries, *own.values()])
+        return FieldIds(self.layout, self.size, order, self.shared + len(shared), entries)
+
+
+def has_one_example(column: FidColumn) -> bool:
+    return len(column.fids) == 1 if column.offsets is None else len(column.offsets) == 2
+
+
+class Lists(NamedTuple):
+    """The embeddings of candidates before pooling. Entry e of FieldIds has rows[places[offsets[e]:offsets[e + 1]]].
+
+    poolings: Each field's pooling, as in model.kernels.candidates.
+    """
+
+    places: I64
+    offsets: I64
+    rows: F32
+    poolings: I64
+
+
 class Candidates(NamedTuple):
     """The model inputs for the n candidate items of a request, with shared features stored only once.
 
-    Requires a layout with a single embedding table and one feature ID per field.
+    Requires a layout with a single embedding table.
 
     order: Field indices (int64[fields]). The first `shared` fields are the same for all candidates.
     places: Indices into `fids` and `rows`: one per shared field, then n for each other field.
     rows: The embeddings (float32[u, width]) of the unique feature IDs in `fids` (uint64[u]).
     numbers: The numeric inputs, float32[n, dense_width].
+    lists: Set if a field is multi-valued. `rows` is then pooled, and only lists.places indexes `fids`.
     """
 
     layout: FeatureLayout
@@ -35,6 +111,7 @@ class Candidates(NamedTuple):
     rows: F32
     numbers: F32
     dense: Mapping[str, F32]
+    lists: Lists | None = None
 
     @property
     def has_labels(self) -> bool:
@@ -43,10 +120,19 @@ class Candidates(NamedTuple):
     def fids_of(self, feature: str) -> U64:
         """Return a feature's ID for each candidate, or a single ID if the candidates share it."""
         at = self.order.tolist().index(self.layout.field_names.index(feature))
-        if at < self.shared:
-            return self.fids[self.places[at], None]
-        begin = self.shared + (at - self.shared) * self.size
-        return self.fids[self.places[begin : begin + self.size]]
+        begin = at if at < self.shared else self.shared + (at - self.shared) * self.size
+        places = self.places
+        if self.lists is not None:
+            places, begin = self.lists.places, self.lists.offsets[begin]
+        return self.fids[places[begin : begin + (1 if at < self.shared else self.size)]]
+
+    def pooled(self, offsets: I64, poolings: I64) -> Candidates:
+        """Return the candidates with one temporary row for each list of `places`; see Lists."""
+        lists = Lists(self.places, offsets, as_kernel_input(self.rows), poolings)
+        rows = np.empty((len(offsets) - 1, self.rows.shape[1]), np.float32)
+        flat = lists._replace(rows=lists.rows.reshape(-1))
+        pool_entries(*flat, self.order, self.shared, self.size, rows.reshape(-1))
+        return self._replace(places=np.arange(len(rows)), rows=rows, lists=lists)
 
     def with_numbers(self, numbers: F32) -> Candidates:
         return self if numbers is self.numbers else self._replace(numbers=numbers)
@@ -54,19 +140,21 @@ class Candidates(NamedTuple):
     def to_inputs(self) -> Inputs:
         """Expand the candidates into regular inputs for a model's forward(), repeating the shared fields."""
         fields, n, shared = self.layout.fields, self.size, self.shared
+        places, rows = self.places, self.rows
         whole = np.empty((len(fields), n), np.int64)
-        whole[self.order[:shared]] = self.places[:shared, None]
-        whole[self.order[shared:]] = self.places[shared:].reshape(-1, n)
-        names = self.layout.field_names
-        lookup = Lookup(
-            self.fids,
-            np.bincount(whole.reshape(-1), minlength=len(self.fids)).astype(np.uint32),
-            dict(zip(names, whole, strict=True)),
-            whole.reshape(-1),
-        )
-        columns = {
-            name: FidColumn(self.fids[places]) for name, places in zip(names, whole, strict=True)
-        }
+        whole[self.order[:shared]] = places[:shared, None]
+        whole[self.order[shared:]] = places[shared:].reshape(-1, n)
+        places, offsets = whole.reshape(-1), np.arange(whole.size + 1)
+        if self.lists is not None:
+            repeated = FidColumn(self.lists.places.view(np.uint64), self.lists.offsets).take(places)
+            places, rows = repeated.fids.view(np.int64), self.lists.rows
+            offsets = cast("I64", repeated.offsets)
+        fids, inverse, columns = self.fids[places], {}, {}
+        for at, (begin, end) in enumerate(pairwise(offsets[::n].tolist())):
+            own = offsets[at * n : (at + 1) * n + 1] - begin if fields[at].pooling else None
+            inverse[fields[at].name] = places[begin:end]
+            columns[fields[at].name] = FidColumn(fids[begin:end], own)
+        counts = np.bincount(places, minlength=len(self.fids)).astype(np.uint32)
+        lookup, table = Lookup(self.fids, counts, inverse, places), fields[0].table
         batch = Batch(n, columns, self.numbers, np.zeros(n, np.int64))
-        table = fields[0].table
-        return Inputs(batch, {table: lookup}, {table: self.rows}, self.dense)
+        return Inputs(batch, {table: lookup}, {table: rows}, self.dense)

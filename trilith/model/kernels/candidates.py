@@ -1,4 +1,4 @@
-"""Factorization machine kernels that score many candidates and compute their shared fields only once."""
+"""Kernels that score many candidates and compute their shared fields only once."""
 
 from __future__ import annotations
 
@@ -14,6 +14,28 @@ from trilith.ps.kernels.sums import sum_of_squares
 _HALF = np.float32(0.5)
 _ONE = np.float32(1)
 _ZERO = np.float32(0)
+# The pooling of a field. A single ID counts as a sum.
+SUM, MEAN, ATTENTION = 0, 1, 2
+
+
+@gil_kernel
+def pool_entries(
+    places: I64, offsets: I64, rows: F32, poolings: I64, order: I64, shared: Int, n: Int, out: F32
+) -> None:
+    """Write the sum or mean of each entry's rows to `out` (float32[entries, width]); see features.candidates."""
+    thread = release_gil_if(len(places) > BRIEF)
+    width, entry = len(out) // (len(offsets) - 1), 0
+    for i in range(len(out)):
+        store(out, i, _ZERO)
+    for f in range(len(order)):
+        is_mean = poolings[order[f]] == MEAN
+        for _ in range(1 if f < shared else n):
+            begin, end = load(offsets, entry), load(offsets, entry + 1)
+            scale = np.float32(_ONE / max(end - begin, 1)) if is_mean else _ONE
+            for k in range(begin, end):
+                add_scaled(out, entry * width, scale, rows, load(places, k) * width, width)
+            entry += 1
+    restore_gil(thread)
 
 
 @kernel

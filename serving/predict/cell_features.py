@@ -1,0 +1,240 @@
+"""Extract a model's features from the cells of a parsed request.
+
+One kernel computes all IDs and lists, and another all numbers. Any other feature, or one with an unusual value,
+runs its own code on its own columns, so that it does not slow down the rest.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.batch import Batch, FidColumn
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.columns.numbers import NumericColumn, _missing_values, parse_numbers
+from trilith.model.errors import ModelError
+from trilith.model.features import MultiValued, Numeric
+from trilith.model.features.candidates import FieldIds, has_one_example
+from trilith.model.features.rows import InputRows
+from trilith.model.fids import _missing_integer_identities, aliases, text_identities
+from trilith.serving.kernels import wire
+from trilith.serving.kernels.ids import NO_SEPARATOR, TRANSFORMS, cells_to_fids, cells_to_inputs
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.base.arrays import F32
+    from trilith.model.columns.arrow import Column
+    from trilith.model.columns.missing import MissingStrings
+    from trilith.model.features import Feature, FeatureSpec, FidFeature
+    from trilith.serving.predict.cells import WireRequest
+
+# The kernel splits only strings, so its separators must not occur in an integer or a boolean, or open a list.
+_SEPARATORS = frozenset(" \t\n\x01\x02\x03!#$%&*+,./:;<=>?@\\^_|~")
+_NO_OFFSETS = np.empty(0, np.int64)
+
+
+class RequestFeatures(NamedTuple):
+    """The features of a request's n candidates. numbers: The dense inputs, float32[n, width]."""
+
+    ids: FieldIds
+    numbers: F32
+    event_ts_us: int
+
+    def to_batch(self) -> Batch:
+        """Expand the features to one example per candidate."""
+        size, columns = self.ids.size, self.ids.columns(range(len(self.ids.order)), repeat=True)
+        return Batch(size, columns, self.numbers, np.full(size, self.event_ts_us, np.int64))
+
+
+def general_path_reasons(spec: FeatureSpec) -> dict[str, str]:
+    """Return the features that slow down every Predict request, each with the reason."""
+    computed, reasons = {column.name for column in spec.computed}, {}
+    tables = Counter(field.table for field in spec.layout.fields).most_common()
+    elsewhere = {name for table, _ in tables[1:] for name in spec.tables[table]}
+    for feature in spec.input_features:
+        if not computed.isdisjoint(feature.columns):
+            reasons[feature.name] = "a computed column puts all features on the general path"
+        elif feature.name in elsewhere:
+            reasons[feature.name] = (
+                "with several tables, the context is repeated for each candidate"
+            )
+        elif not _is_constant(spec, feature) and (reason := _reason_without_kernel(feature)):
+            reasons[feature.name] = f"extracted one by one, because no kernel handles {reason}"
+    return reasons
+
+
+def _is_constant(spec: FeatureSpec, feature: Feature) -> bool:
+    """Return whether requests give no value for a feature, because it is fixed or filled in later."""
+    return feature.name in spec.held or (feature.reads == "values" and not feature.columns)
+
+
+def _reason_without_kernel(feature: Feature) -> str | None:
+    if type(feature) is MultiValued:
+        is_known = feature.separator is None or feature.separator in _SEPARATORS
+        return None if is_known else f"the separator {feature.separator!r}"
+    if type(feature) is Numeric:
+        return "date_format" if feature.date_format else None
+    return None if feature.reads == "id" else f"the kind {feature.kind}"
+
+
+class CellFeatures:
+    """The thread-safe feature extractor for requests whose columns begin with those of a specification."""
+
+    def __init__(self, spec: FeatureSpec, max_ids: int | None) -> None:
+        self._layout, self._missing, self._max_ids = spec.layout, spec.missing, max_ids
+        self._columns = {name: at for at, name in enumerate(spec.columns)}
+        self._fields = {name: at for at, name in enumerate(spec.layout.field_names)}
+        given = [feature for feature in spec.input_features if not _is_constant(spec, feature)]
+        compiled = {feature.name for feature in given if not _reason_without_kernel(feature)}
+        others = {feature.name for feature in given} - compiled
+
+        self._ids = [f for f in spec.fid_features if f.name in compiled]
+        self._other_ids = [f for f in spec.in_dependency_order if f.name in others]
+        members = {name for feature in self._other_ids for name in feature.member_names}
+        self._members = [self._fields[name] for name in members & compiled]
+        self._has_lists = any(field.pooling for field in spec.layout.fields)
+        # A byte of a request gives at most one ID to each list feature that reads its column.
+        readers = Counter(feature.columns for feature in self._ids if feature.has_many)
+        self._ids_per_byte = max(readers.values(), default=0)
+        identities = text_identities(["false", "true", ""], spec.missing).view(np.uint64)
+        self._id_rules = (
+            np.array([*map(self._id_rule, self._ids)], np.int64).reshape(-1, 5),
+            np.append(identities, _missing_integer_identities(spec.missing)),
+            aliases(spec.missing),
+        )
+
+        self._numbers = [f for f in spec.dense if isinstance(f, Numeric) and f.name in compiled]
+        self._other_numbers = [f for f in spec.dense if f.name in others]
+        self._number_rules = (
+            np.array([*map(self._number_rule, self._numbers)], np.float64),
+            np.array(_missing_values(spec.missing), np.float64),
+        )
+
+        nulls = pa.RecordBatch.from_pydict(dict.fromkeys(("\0", *spec.columns), pa.nulls(1)))
+        empty, fixed = InputRows(nulls, np.zeros(1, np.int64)), spec.fixed_inference_rows
+        constant = [feature for feature in spec.fid_features if _is_constant(spec, feature)]
+        self._constant_ids = {f.name: f.extract(fixed.get(f.name, empty), {}) for f in constant}
+        self._constant_count = sum(max(len(ids.fids), 1) for ids in self._constant_ids.values())
+        self._defaults = np.full((1, spec.dense_width), np.nan, np.float32)
+        for number in spec.dense[: len(spec.dense) - len(spec.counted_feature_names)]:
+            inputs = number.extract(fixed.get(number.name, empty))
+            self._defaults[:, spec.layout.dense_slices[number.name]] = inputs
+
+    def _id_rule(self, feature: FidFeature) -> tuple[int, ...]:
+        separator, longest = NO_SEPARATOR, 0
+        if isinstance(feature, MultiValued):
+            separator = ord(feature.separator) if feature.separator else NO_SEPARATOR
+            longest = feature.max_values if feature.attribute_of else wire.LOW_HALF
+        column = self._columns[feature.columns[0]]
+        return column, self._fields[feature.name], feature.slot, separator, longest
+
+    def _number_rule(self, feature: Numeric) -> tuple[float, ...]:
+        place = self._columns[feature.column], self._layout.dense_slices[feature.name].start
+        scaling = TRANSFORMS.index(feature.transform), feature.mean or 0.0, feature.scale or 1.0
+        return *place, *scaling, feature.is_required and not feature.normalised
+
+    def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
+        """Return a request's features, or None if it is invalid or has too many IDs."""
+        size, count = request.size, len(self._ids)
+        body = np.frombuffer(request.body, np.uint8)
+        cells = request.kinds, request.words, request.firsts, request.varies
+        order, unusual = np.empty(count, np.int64), np.empty(count + len(self._numbers), np.int64)
+        offsets = np.zeros(count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
+        fids = np.empty(count * size + self._ids_per_byte * len(body), np.uint64)
+        shared, total, flagged = map(
+            int, cells_to_fids(body, *cells, size, *self._id_rules, order, offsets, fids, unusual)
+        )
+        ends = offsets[: shared + (count - shared) * size + 1] if self._has_lists else None
+        ids = FieldIds(self._layout, size, order, shared, FidColumn(fids[:total], ends))
+        redone = [self._ids[at] for at in unusual[:flagged]] if flagged else []
+        numbers, others = self._defaults.repeat(size, axis=0), self._other_numbers
+        if self._numbers and (
+            bad := cells_to_inputs(*cells, *self._number_rules, numbers, unusual)
+        ):
+            others = [*others, *(self._numbers[at] for at in unusual[:bad])]
+        if not (redone or others or self._other_ids or self._constant_ids):
+            return None if self._spare_ids(ids) < 0 else RequestFeatures(ids, numbers, event_ts_us)
+        rows = _CellRows(request, self._columns, self._missing, event_ts_us)
+        try:
+            completed = self._add_other_ids(ids, redone, rows)
+            for number in others:
+                if number.is_vector and not request.firsts[self._columns[number.columns[0]]]:
+                    continue
+                rows.resize_for(number)
+                if self._max_ids is not None:
+                    number.check_request(rows)
+                inputs = number.extract(rows).reshape(rows.size, -1)
+                numbers[:, self._layout.dense_slices[number.name]] = inputs
+        except ModelError:
+            return None  # the general path reports it
+        if completed is None or rows.rejections:
+            return None
+        return RequestFeatures(completed, numbers, event_ts_us)
+
+    def _spare_ids(self, ids: FieldIds) -> float:
+        """Return how many more IDs the request may have. Shared IDs count once for each candidate."""
+        offsets = ids.entries.offsets
+        repeats = (ids.shared if offsets is None else offsets.item(ids.shared)) * (ids.size - 1)
+        count = len(ids.entries.fids) + repeats + self._constant_count * ids.size
+        return (self._max_ids or np.inf) - count
+
+    def _add_other_ids(
+        self, ids: FieldIds, redone: Sequence[FidFeature], rows: _CellRows
+    ) -> FieldIds | None:
+        """Add the features that the kernel left out or flagged. Return None if there are too many IDs."""
+        size, done = ids.size, dict(self._constant_ids)
+        compiled = ids.columns(self._members) if self._members else {}
+        if redone:
+            ids = ids.without([self._fields[feature.name] for feature in redone])
+        spare = self._spare_ids(ids)
+        for feature in (*redone, *self._other_ids):
+            if spare < 0:  # before a cross repeats a long list
+                return None
+            members = {name: done.get(name) or compiled[name] for name in feature.member_names}
+            shared = {name: column for name, column in members.items() if has_one_example(column)}
+            rows.resize_for(feature, varies=len(shared) < len(members))
+            if rows.size > 1:
+                members |= {name: column.repeat(size) for name, column in shared.items()}
+            column = done[feature.name] = feature.extract(rows, members)
+            spare -= max(len(column.fids) * size // rows.size, size if members else 0)
+        added = {self._fields[name]: column for name, column in done.items()}
+        return None if spare < 0 else ids.with_fields(added)
+
+
+class _CellRows(InputRows):
+    """A parsed request's values as input to a feature's own code."""
+
+    def __init__(
+        self, request: WireRequest, places: Mapping[str, int], missing: MissingStrings, time_us: int
+    ) -> None:
+        self.missing = missing
+        self.rejections = {}
+        self._request = request
+        self._places = places
+        self._times_us = np.full(request.size, time_us, np.int64)
+
+    def resize_for(self, feature: Feature, *, varies: bool = False) -> None:
+        """Present a row for each candidate if the feature differs between them, and otherwise a single row."""
+        varies = varies or any(self._request.varies[self._places[name]] for name in feature.columns)
+        self.size = self._request.size if varies else 1
+        self.event_ts_us = self._times_us[: self.size]
+
+    def isolated_view(self) -> InputRows:
+        return self  # a rejection only sends the request to the general path
+
+    def column(self, feature: str, name: str) -> Column:  # noqa: ARG002
+        return self._request.column(self._places[name], self.size)
+
+    def numeric_column(self, feature: str, name: str) -> NumericColumn:
+        request, at = self._request, self._places[name]
+        begin, count = request.firsts.item(at), self.size if request.varies[at] else 1
+        kinds, words = request.kinds[begin : begin + count], request.words[begin : begin + count]
+        if wire.TEXT in kinds.tobytes() or self.missing != USUAL_MISSING:
+            return parse_numbers(self.column(feature, name), self.missing)
+        integers = np.where(kinds, words, np.nan)
+        values = np.where(kinds == wire.NUMBER, words.view(np.float64), integers)
+        return NumericColumn(values if count == self.size else values.repeat(self.size))
