@@ -106,9 +106,9 @@ def _split_column(body: U8, at: Int, end: Int) -> tuple[Int, Int, Int, Int, Int]
         tag = np.int64(body[at])
         begin, at = _read_delimited_span(body, at + 1, end)
         if tag == 0x32 and lengths == 0 and begin < at:
-            lengths, lengths_end = begin, at
+            lengths, lengths_end = np.int64(begin), np.int64(at)
         elif 0x12 <= tag <= 0x2A and tag & 7 == 2 and kind == NOTHING and begin >= 0:
-            kind, values, values_end = 1 << (tag >> 3) - 2, begin, at
+            kind, values, values_end = 1 << (tag >> 3) - 2, np.int64(begin), np.int64(at)
         else:
             kind, at = np.int64(NOTHING), end
     return kind, values, values_end, lengths, lengths_end

@@ -15,13 +15,13 @@ import pytest
 from tests.serving.server.test_models import CANDIDATE, make_other_predictor
 from tests.serving.world import CONTEXT, DEADLINE_S, DIM, MODEL, SPEC, TWO, World, make_world
 from trilith.base.rpc.metadata import truncate_error
-from trilith.model.features import FeatureSpec, MultiValued
 from trilith.model.models.registry import build_model
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.config import ImpressionSettings, ServingConfig
 from trilith.serving.errors import ServingError, TooLateError
 from trilith.serving.exploration.messages import encode_exploration
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore
+from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.requests import packed_request, row_wise_request
 from trilith.serving.server.impressions import ImpressionSink
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.model.features import FeatureSpec
     from trilith.serving.predict.cell_features import RequestFeatures
     from trilith.serving.predict.query import Query
     from trilith.serving.prediction import Prediction
@@ -41,9 +42,6 @@ pytestmark = pytest.mark.system
 
 MANY = {"item_id": list(range(40, 60)), "price": [2.5] * 20}
 # Requests for these go the direct way.
-PLAIN = FeatureSpec(
-    tuple(feature for feature in SPEC.features if not isinstance(feature, MultiValued))
-)
 
 
 @dataclass
@@ -68,7 +66,7 @@ class Failing(Predictor):
         return super().predict(query, wanted)
 
     def predict_from_features(self, features: RequestFeatures, wanted=None) -> Prediction:
-        assert features.size != 3, "secret of the server"
+        assert features.ids.size != 3, "secret of the server"
         return super().predict_from_features(features, wanted)
 
 
@@ -163,15 +161,16 @@ REQUESTS: dict[str, tuple[str, Callable[[], Any]]] = {
 }
 
 
-@pytest.mark.parametrize("spec", [SPEC, PLAIN], ids=["ordinary way", "direct way"])
+@pytest.mark.parametrize("is_fast", [False, True], ids=["general path", "fast path"])
 def test_responses_rejections_and_counts_match_with_and_without_grpc(
-    spec: FeatureSpec, world: World, monkeypatch: pytest.MonkeyPatch
+    is_fast: bool, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(FastPathReader, "can_read", lambda _: is_fast)
     monkeypatch.setattr(
         uuid, "uuid4", lambda: uuid.UUID(int=7)
     )  # of faults, and of requests without an id
     seen = set[str]()
-    with both_ways(world, spec) as both:
+    with both_ways(world) as both:
         for name, (method, make) in REQUESTS.items():
             found, counted = [], []
             for request in (both.by_grpc, both.without):

@@ -52,14 +52,14 @@ def served(world=None, **settings):
 @contextmanager
 def blocked_predictions(world, monkeypatch):
     """Predictions begin, and go on once the block has ended; gives what tells that one has begun."""
-    begun, go, predict = threading.Event(), threading.Event(), world.predictor.predict
+    begun, go, predict = threading.Event(), threading.Event(), world.predictor.predict_from_features
 
     def wait_then_predict(*given):
         begun.set()
         go.wait(DEADLINE_S)
         return predict(*given)
 
-    monkeypatch.setattr(world.predictor, "predict", wait_then_predict)
+    monkeypatch.setattr(world.predictor, "predict_from_features", wait_then_predict)
     try:
         yield begun
     finally:

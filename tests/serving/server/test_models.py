@@ -35,6 +35,7 @@ from trilith.serving import predict_pb2 as pb
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
 from trilith.serving.errors import PredictError
+from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import TableStore
@@ -204,8 +205,14 @@ def make_counting_predictor(world: World, name: str, key: str | None) -> Predict
 
 
 @pytest.mark.parametrize("key", [None, "user"])
-@pytest.mark.parametrize("more", [{}, {f"only_{MODEL}": "x"}], ids=["fast path", "general path"])
-def test_impressions_have_the_statistics_of_every_model(world: World, key, more) -> None:
+@pytest.mark.parametrize(
+    ("more", "is_fast"),
+    [({}, True), ({f"only_{MODEL}": "x"}, True), ({f"only_{MODEL}": "x"}, False)],
+)
+def test_impressions_have_the_statistics_of_every_model(
+    world: World, key, more, is_fast, monkeypatch
+) -> None:
+    monkeypatch.setattr(FastPathReader, "can_read", lambda _: is_fast)
     live, challenger = (
         make_counting_predictor(world, MODEL, "item"),
         make_counting_predictor(world, CANDIDATE, key),

@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from trilith.serving.predict.query import Query
     from trilith.serving.prediction import Prediction
 
 pytestmark = pytest.mark.system
@@ -153,11 +152,11 @@ class BlockingPredictor(Predictor):
         self.entered = threading.Semaphore(0)
         self.resume = threading.Event()
 
-    def predict(self, query: Query, wanted=None) -> Prediction:
-        if query.size > 1:
+    def predict_from_features(self, features, wanted=None) -> Prediction:
+        if features.ids.size > 1 and wanted is None:  # the warm-up wants a slate
             self.entered.release()
             assert self.resume.wait(DEADLINE_S)
-        return super().predict(query, wanted)
+        return super().predict_from_features(features, wanted)
 
 
 def test_stop_finishes_in_flight_calls_and_rejects_new_calls(world: World) -> None:

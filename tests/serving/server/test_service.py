@@ -176,10 +176,10 @@ def test_more_candidates_than_allowed_are_rejected(world: World) -> None:
 class FailingPredictor(Predictor):
     """Fails for more than one candidate."""
 
-    def predict(self, query: Query, wanted=None) -> Prediction:
-        if query.size > 1:
+    def predict_from_features(self, features, wanted=None) -> Prediction:
+        if features.ids.size > 1 and wanted is None:  # the warm-up wants a slate
             raise RuntimeError("secret of the server")
-        return super().predict(query, wanted)
+        return super().predict_from_features(features, wanted)
 
 
 def test_internal_error_is_logged_with_an_id_and_leaks_no_details(
