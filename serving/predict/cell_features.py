@@ -16,7 +16,7 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.numbers import NumericColumn, _missing_values, parse_numbers
 from trilith.model.errors import ModelError
-from trilith.model.features import MultiValued, Numeric
+from trilith.model.features import FidFeature, MultiValued, Numeric
 from trilith.model.features.candidates import FieldIds, has_one_example
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import _missing_integer_identities, aliases, text_identities
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.columns.arrow import Column
     from trilith.model.columns.missing import MissingStrings
-    from trilith.model.features import Feature, FeatureSpec, FidFeature
+    from trilith.model.features import Feature, FeatureSpec
     from trilith.serving.predict.cells import WireRequest
 
 # The kernel splits only strings, so its separators must not occur in an integer or a boolean, or open a list.
@@ -59,11 +59,13 @@ def general_path_reasons(spec: FeatureSpec) -> dict[str, str]:
         if not computed.isdisjoint(feature.columns):
             reasons[feature.name] = "a computed column puts all features on the general path"
         elif feature.name in elsewhere:
-            reasons[feature.name] = (
-                "with several tables, the context is repeated for each candidate"
-            )
+            reasons[feature.name] = "a second table repeats the context for each candidate"
+        elif feature.is_vector or (
+            isinstance(feature, FidFeature) and feature.pooling == "attention"
+        ):
+            reasons[feature.name] = "vectors and attention repeat the context for each candidate"
         elif not _is_constant(spec, feature) and (reason := _reason_without_kernel(feature)):
-            reasons[feature.name] = f"extracted one by one, because no kernel handles {reason}"
+            reasons[feature.name] = f"no kernel handles {reason}"
     return reasons
 
 

@@ -52,6 +52,25 @@ def job_on(folder: Path, **changes: Any) -> Path:
 
 
 @pytest.mark.system
+def test_wide_job_is_summarized_and_its_slow_features_are_named(tmp_path: Path) -> None:
+    (tmp_path / "logs").mkdir()
+    write_log(tmp_path / "logs" / "day.csv", 0, ["1", "0"] * 20)
+    lists = [
+        {"name": f"list{n}", "kind": "multi_valued", "column": "user", "separator": "|"}
+        for n in range(60)
+    ]
+    slow = lists[0] | {"name": "path", "separator": "::"}
+    job = job_on(tmp_path, features=[*FEATURES, *lists, slow])
+    text, reason = run("job", "validate", job).stdout, "no kernel handles the separator '::'"
+    assert "list0 and 60 more" in text
+    assert "list59" not in text
+    assert f"path: slower in Predict requests, because {reason}" in text
+    result = json.loads(run("job", "validate", job, "--json").stdout)
+    assert result["general_path"] == {"path": reason}
+    assert len(result["features"]) == 63
+
+
+@pytest.mark.system
 def test_the_data_is_described_from_its_first_record_to_its_last(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     for day in range(5):

@@ -30,6 +30,9 @@ Examples:
   trilith job reference train.batch_size
 """
 
+# A table with more features than this is summarized. --json always lists all of them.
+_MOST_FEATURES = 50
+
 job_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
 
@@ -154,18 +157,29 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
     for heading in ("slot", "table", "ttl", "admission"):
         features.add_column(heading, justify="right" if heading == "slot" else "left")
-    for feature in facts.summarize_features(plan):
+    listed = facts.summarize_features(plan)
+    alike: dict[object, list[facts.FeatureFacts]] = {}
+    for feature in listed:
+        settings = feature.kind, feature.table, feature.ttl, feature.admission
+        alike.setdefault(settings if len(listed) > _MOST_FEATURES else feature, []).append(feature)
+    for feature, *others in alike.values():
         slot = "dense" if feature.slot is None else str(feature.slot)
         features.add_row(
-            feature.name,
+            f"{feature.name} and {len(others):,} more" if others else feature.name,
             feature.kind,
-            feature.reads,
-            slot,
+            "" if others else feature.reads,
+            "" if others and feature.table else slot,
             feature.table or "",
             feature.ttl,
             feature.admission,
         )
     screen.print(features)
+    if len(alike) < len(listed):
+        print_line("features", f"{len(listed):,} in all; --json lists each one")
+    reasons = _general_path_reasons(plan)
+    for reason in dict.fromkeys(reasons.values()):
+        names = ", ".join(name for name in reasons if reasons[name] == reason)
+        print_line("general path", f"{names}: slower in Predict requests, because {reason}")
     print_line("model", facts.describe_model(plan, model))
     show_recipe(screen, explained_decisions(plan.recipe, plan.mode))
     if counted := facts.describe_statistics(plan):
@@ -203,6 +217,12 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     print_line("admin", facts.describe_service(plan.admin))
     print_line("status page", facts.describe_service(plan.status_page))
     print_line("cluster", facts.describe_cluster(plan))
+
+
+def _general_path_reasons(plan: JobConfig) -> dict[str, str]:
+    from trilith.serving.predict.cell_features import general_path_reasons
+
+    return general_path_reasons(plan.examples.features) if "Predict" in plan.task.calls else {}
 
 
 def _print_data_summary(screen: Console, found: DataFacts) -> None:
@@ -254,6 +274,12 @@ def _print_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
     from rich.box import SIMPLE_HEAD
     from rich.table import Table
 
+    if (count := len(columns)) > _MOST_FEATURES:
+        columns = sorted(columns, key=lambda column: -column.missing)[:10]
+        screen.print(
+            f"  the 10 of {count:,} columns that are missing most often; --json lists all",
+            soft_wrap=True,
+        )
     table = Table("feature", "column", box=SIMPLE_HEAD)
     for heading in ("missing", "ids", "least", "most"):
         table.add_column(heading, justify="right")
@@ -280,6 +306,7 @@ def _validation_to_json(fitted: FittedPlan[JobConfig], found: DataFacts | None) 
         "job": plan.name,
         "recipe": explained_decisions(plan.recipe, plan.mode),
         "features": [asdict(feature) for feature in facts.summarize_features(plan)],
+        "general_path": _general_path_reasons(plan),
         "tables": [asdict(table) for table in facts.summarize_tables(plan)],
         "names": [feature.name for feature in plan.examples.named],
         "dense": [asdict(variable) for variable in facts.summarize_dense_vars(plan)],
