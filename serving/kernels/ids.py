@@ -20,8 +20,9 @@ NO_SEPARATOR = -1
 # The index of the missing value in `identities`. False and true precede it, and its integer markers follow it.
 _MISSING = 2
 _SPACE = 0x20
-# Numeric features clip, extend or reject no value within these limits.
-_LARGEST, _LOG1P_EDGE = 1e12, -0.999
+# As in model.features.numeric: fixed scaling rejects inputs beyond _LARGEST, learned scaling clips values at
+# _CLIP, and log1p is extended below its edge.
+_LARGEST, _CLIP, _LOG1P_EDGE = 1e12, 1e14, -0.999
 
 
 @inlined
@@ -154,14 +155,15 @@ def cells_to_inputs(
 ) -> Int:
     """Write numeric features to `out` (float32[size, width]), which holds the inputs of missing values.
 
-    rules: float64[features, 6], each feature's column, input, index in TRANSFORMS, mean, scale, and whether a
-        missing value is invalid. markers: The numbers that count as missing.
+    rules: float64[features, 7], each feature's column, input, index in TRANSFORMS, mean, scale, whether a
+        missing value is invalid, and whether the scaling is learned.
+    markers: The numbers that count as missing.
     unusual: Receives indices of `rules`, whose number is returned.
     """
     thread, flagged = release_gil_if(len(words) > BRIEF), 0
     for feature in range(len(rules)):
         column, place, transform = int(rules[feature, 0]), int(rules[feature, 1]), rules[feature, 2]
-        is_usual = True
+        is_usual, is_learned = True, rules[feature, 6] != 0
         for i in range(len(out)):
             if i and not varies[column]:
                 out[i, place] = out[0, place]
@@ -175,6 +177,8 @@ def cells_to_inputs(
             if is_missing:
                 is_usual &= rules[feature, 5] == 0
                 continue
+            if is_learned and _CLIP < abs(x) < math.inf:
+                x = np.float64(math.copysign(_CLIP, x))
             value = float(x)
             if transform == 1:
                 value = math.log1p(x) if x >= _LOG1P_EDGE else math.nan
@@ -183,7 +187,7 @@ def cells_to_inputs(
             elif transform == 3:
                 value = math.sqrt(x)
             out[i, place] = value = (value - rules[feature, 3]) / rules[feature, 4]
-            is_usual &= bool(abs(x) < _LARGEST and abs(value) < _LARGEST)
+            is_usual &= bool(abs(value) <= (_CLIP if is_learned else _LARGEST))
         unusual[flagged] = feature
         flagged += not is_usual
     restore_gil(thread)

@@ -137,7 +137,7 @@ class CellFeatures:
     def _number_rule(self, feature: Numeric) -> tuple[float, ...]:
         place = self._columns[feature.column], self._layout.dense_slices[feature.name].start
         scaling = TRANSFORMS.index(feature.transform), feature.mean or 0.0, feature.scale or 1.0
-        return *place, *scaling, feature.is_required and not feature.normalised
+        return *place, *scaling, feature.is_required and not feature.normalised, feature.normalised
 
     def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         """Return a request's features, or None if it is invalid or has too many IDs."""

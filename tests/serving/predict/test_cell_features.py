@@ -131,7 +131,7 @@ def test_usual_values_need_no_code_of_their_features(monkeypatch):
     reader = FastPathReader(spec, 9, None)
     for kind in (Categorical, MultiValued, Numeric):
         monkeypatch.setattr(kind, "extract", None)
-    own = {"id": [True, None], "list": [["a | b", "ひら"], []], "x": [None, 2.5]}
+    own = {"id": [True, None], "list": [["a | b", "ひら"], []], "x": [None, 1 << 60]}
     assert read(reader, packed_request({"few": [1.0, 2.0], "z": 4}, own))[1] is not None
 
 
