@@ -1,6 +1,6 @@
 """Serialize Arrow and NumPy columns as Column messages, without creating a Python object for each value.
 
-All columns of one type are encoded together, into the bytes that protobuf would write
+All columns of one type are encoded together in protobuf's wire format
 (https://protobuf.dev/programming-guides/encoding). This uses no kernel, because a client must not wait for a compiler.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import suppress
 from functools import lru_cache
-from itertools import accumulate, compress, pairwise
+from itertools import compress, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -17,17 +17,19 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import as_lists, is_list
+from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import I32, I64
+    from trilith.base.arrays import I32, I64, U8, U64
 
 # The field numbers in Column, and that of the values within Strings, Ints and Numbers.
 _STRINGS, _INTS, _NUMBERS, _LENGTHS, _VALUES = 2, 3, 4, 6, 1
 # Protobuf encodes fewer single values than this faster, because each array operation has a fixed cost.
 _FEWEST_VALUES = 1_500
+# Varints of equal length are much faster to encode. Up to this share are padded for that, which suits hashed IDs.
+_MOST_PADDED = 0.05
 ARROW_ARRAYS: Any = (pa.Array, pa.ChunkedArray)
 _LIST_TYPES = (pa.ListType, pa.LargeListType, pa.FixedSizeListType)
 
@@ -79,85 +81,120 @@ def encode_arrays(columns: Sequence[Any]) -> dict[int, bytes]:
     return encoded
 
 
-def _concatenate(columns: list[Any]) -> Any:
-    """Join columns of one type into an Arrow array. Raises TypeError or ValueError for unusual values."""
-    if not isinstance(columns[0], np.ndarray):
-        chunks = ([column] if isinstance(column, pa.Array) else column.chunks for column in columns)
-        return pa.concat_arrays([chunk for several in chunks for chunk in several])
-    values: Any = np.concatenate(columns)
-    offsets: Any = np.arange(len(values) + 1) * values.shape[1] if values.ndim == 2 else None
-    if values.dtype == object:
-        cells = values.tolist()
-        if set(map(type, cells)) - {type(None)} != {np.ndarray}:
-            raise TypeError
-        lengths = [0 if cell is None else len(cell) for cell in cells]
-        offsets = np.fromiter(accumulate(lengths, initial=0), np.int64)
-        values = np.concatenate([*compress(cells, lengths)], casting="no")
-    else:
-        values = values.ravel()
-    if values.dtype.kind not in "iuf":
+def _flatten_arrow(columns: list[Any]) -> tuple[Any, I64 | None, bool]:
+    """Return all values, their count in each row unless it is always 1, and whether the rows are lists.
+
+    The values are Arrow strings or a NumPy array. Raises TypeError or ValueError for unusual values.
+    """
+    chunks = ([column] if isinstance(column, pa.Array) else column.chunks for column in columns)
+    values: Any = to_simplest_type(pa.concat_arrays([chunk for part in chunks for chunk in part]))
+    lengths, has_lists = None, is_list(values.type)
+    if type(values) in (pa.ListArray, pa.LargeListArray) and not values.null_count:
+        # Concatenation has removed any values outside the lists.
+        values, lengths = to_simplest_type(values.values), np.diff(values.offsets.to_numpy())
+    elif has_lists or values.null_count:
+        lists = as_lists(values)
+        values, lengths = lists.values, np.diff(lists.offsets)
+    if values.null_count:
         raise TypeError
-    return pa.array(values) if offsets is None else pa.LargeListArray.from_arrays(offsets, values)
+    return values if pt.is_string(values.type) else values.to_numpy(), lengths, has_lists
+
+
+def _flatten_numpy(columns: list[Any]) -> tuple[Any, I64 | None, bool]:
+    """Flatten NumPy columns like _flatten_arrow()."""
+    values: Any = np.concatenate(columns)
+    if values.ndim == 2:
+        return values.ravel(), np.full(len(values), values.shape[1]), True
+    if values.dtype != object:
+        return values, None, False
+    cells = values.tolist()
+    if set(map(type, cells)) - {type(None)} != {np.ndarray}:
+        raise TypeError
+    lengths = [0 if cell is None else len(cell) for cell in cells]
+    values = np.concatenate([*compress(cells, lengths)], casting="no")
+    return values, np.fromiter(lengths, np.int64, len(lengths)), True
 
 
 def _encode_group(columns: list[Any]) -> list[bytes]:
-    """Serialize columns of one type and length. Raises like _concatenate()."""
-    whole, rows = _concatenate(columns), len(columns[0])
-    lists = as_lists(whole)
-    values: Any = lists.values
-    bounds = lists.offsets[::rows]
-    if values.null_count:
-        raise TypeError
-    if pt.is_integer(values.type):
-        number, (data, offsets) = _INTS, _encode_varints(values.cast(pa.int64()).to_numpy())
-        parts = _split(data, offsets[bounds])
-    elif pt.is_floating(values.type):
-        number, parts = _NUMBERS, _split(values.to_numpy().astype("<f8").tobytes(), 8 * bounds)
-    elif pt.is_string(values.type):
+    """Serialize columns of one type and length. Raises TypeError or ValueError for unusual values."""
+    flatten = _flatten_numpy if isinstance(columns[0], np.ndarray) else _flatten_arrow
+    values, lengths, has_lists = flatten(columns)
+    bounds = rows = np.arange(len(columns) + 1) * len(columns[0])
+    if lengths is not None:
+        bounds = np.append(0, lengths.reshape(len(columns), -1).sum(axis=1).cumsum())
+    if not isinstance(values, np.ndarray):
         number, parts = _STRINGS, _encode_strings(values, bounds)
+    elif values.ndim > 1:
+        raise TypeError
+    elif values.dtype.kind == "f":
+        number, parts = _NUMBERS, _split(values.astype("<f8").view(np.uint8), 8 * bounds)
+    elif values.dtype.kind == "i" or (values.dtype.kind == "u" and int(values.max()) < 1 << 63):
+        number, parts = _INTS, _split(*_encode_varints(values, bounds))
     else:
         raise TypeError
     messages = [_values_header(number, len(part)) + part for part in parts]
-    if (has_lists := is_list(whole.type)) or len(values) < len(whole):
-        data, offsets = _encode_varints(np.diff(lists.offsets))
-        for at, lengths in enumerate(_split(data, offsets[::rows])):
-            if has_lists or 0 in lengths:
-                messages[at] += field_header(_LENGTHS, len(lengths)) + lengths
+    if lengths is not None:
+        for at, part in enumerate(_split(*_encode_varints(lengths, rows))):
+            if has_lists or 0 in part:
+                messages[at] += field_header(_LENGTHS, len(part)) + part
     return messages
 
 
-def _split(data: bytes, bounds: I32 | I64) -> list[bytes]:
-    return [data[begin:end] for begin, end in pairwise(bounds.tolist())]
+def _split(data: Any, bounds: I32 | I64) -> list[memoryview]:
+    view = memoryview(data)
+    return [view[begin:end] for begin, end in pairwise(bounds.tolist())]
 
 
-def _encode_varints(values: I64) -> tuple[bytes, I64]:
-    """Return the varints of n integers, and their n + 1 offsets."""
+def _encode_varints(values: Any, bounds: I64) -> tuple[U8, I64]:
+    """Return the varints of integers, and the byte offset of each index in `bounds`."""
     rest = values.astype(np.uint64)
-    width = max(1, (int(rest.max(initial=0)).bit_length() + 6) // 7)
+    width = (int(rest.max(initial=0)).bit_length() + 6) // 7
+    if width <= 1:
+        return rest.astype(np.uint8), bounds
+    # A varint has seven bits in each byte, and the top bit says that more bytes follow.
+    if width < 10 and np.count_nonzero(rest < np.uint64(1 << 7 * (width - 1))) < _MOST_PADDED * len(
+        rest
+    ):
+        return _pad_varints(rest, width), width * bounds
     digits = np.empty((len(rest), width), np.uint8)
     sizes = np.ones(len(rest), np.uint8)
-    offsets = np.zeros(len(rest) + 1, np.int64)
     for at in range(width):
         digit = rest.astype(np.uint8)
         rest >>= np.uint64(7)
         has_more = rest.astype(np.bool_).view(np.uint8)
         digits[:, at] = digit | has_more * np.uint8(0x80)
         sizes += has_more
+    offsets = np.zeros(len(rest) + 1, np.int64)
+    offsets[1:] = sizes
     is_used = digits != 0
     is_used[:, 0] = True
-    offsets[1:] = sizes
-    return digits[is_used].tobytes(), offsets.cumsum(out=offsets)
+    return digits[is_used], offsets.cumsum(out=offsets)[bounds]
 
 
-def _encode_strings(values: Any, bounds: I64) -> list[bytes]:
+def _pad_varints(values: U64, width: int) -> U8:
+    """Return varints that all have `width` bytes, at most 9. This overwrites `values`."""
+    varints = np.empty(len(values), [("low", "<u8"), ("high", "u1")])
+    moved = values >> np.uint64(56)
+    varints["high"] = moved
+    values &= np.uint64((1 << 56) - 1)
+    # Move the halves of the 56 bits apart, then the quarters, then the eighths.
+    for mask, shift in (0x00FFFFFFF0000000, 4), (0x0FFFC0000FFFC000, 2), (0x3F803F803F803F80, 1):
+        values ^= np.bitwise_and(values, np.uint64(mask), out=moved)
+        values |= np.left_shift(moved, np.uint64(shift), out=moved)
+    values |= np.uint64(int.from_bytes(b"\x80" * (width - 1)))
+    varints["low"] = values
+    return varints.view(np.uint8).reshape(-1, 9)[:, :width].ravel()
+
+
+def _encode_strings(values: Any, bounds: I64) -> list[memoryview]:
     """Return a Strings message for each range of values."""
     sizes = pc.call_function("binary_length", [values]).to_numpy()
-    data, offsets = _encode_varints(sizes)
+    data, offsets = _encode_varints(sizes, np.arange(len(sizes) + 1))
     # Each string follows a tag and its size.
-    data = np.insert(np.frombuffer(data, np.uint8), offsets[:-1], _VALUES << 3 | 2).tobytes()
+    data = np.insert(data, offsets[:-1], _VALUES << 3 | 2)
     offsets += np.arange(len(offsets))
-    buffers: Any = [None, pa.py_buffer(offsets.astype(np.int32).data), pa.py_buffer(data)]
+    buffers: Any = [None, pa.py_buffer(offsets.astype(np.int32).data), pa.py_buffer(data.data)]
     headers = pa.Array.from_buffers(pa.binary(), len(values), buffers)
     fields = pc.call_function("binary_join_element_wise", [headers, values.view(pa.binary()), b""])
     _, ends, joined = fields.buffers()
-    return _split(joined.to_pybytes(), np.frombuffer(ends, np.int32)[bounds])
+    return _split(joined, np.frombuffer(ends, np.int32)[bounds])

@@ -18,7 +18,6 @@ from trilith.serving.requests import (
     compact_request,
     packed_request,
     row_wise_request,
-    serialize_packed,
 )
 from trilith.serving.server.json_requests import PredictDecoder
 
@@ -94,7 +93,7 @@ def reference_column(name, values):
     return pb.Column(name=name, lengths=lengths, **{field: {"values": flat}})
 
 
-def test_arrays_are_serialized_as_protobuf_would(rng):
+def test_arrays_give_the_same_message_as_python_values(rng):
     for _ in range(150):
         batch = random_table(rng)
         plain, context = batch.to_pydict(), batch.to_pylist()[0]
@@ -102,12 +101,20 @@ def test_arrays_are_serialized_as_protobuf_would(rng):
             context=[reference_column(name, [v]) for name, v in context.items() if v is not None],
             candidates=[reference_column(*column) for column in plain.items()],
         )
-        expected = pb.PredictRequest(packed=packed).SerializeToString()
-        assert serialize_packed(context, batch) == expected
-        assert serialize_packed(context, pa.Table.from_batches([batch[:1], batch[1:]])) == expected
+        expected = pb.PredictRequest(packed=packed)
+        assert packed_request(context, batch) == expected
+        assert packed_request(context, pa.Table.from_batches([batch[:1], batch[1:]])) == expected
         for convert in (pa.Array.to_pylist, as_numpy, lambda column: column):
             columns = {name: convert(batch[name]) for name in plain}
-            assert serialize_packed({name: columns[name][0] for name in plain}, columns) == expected
+            assert packed_request({name: columns[name][0] for name in plain}, columns) == expected
+
+
+@pytest.mark.parametrize("bits", range(7, 64, 7))
+def test_a_few_short_integers_among_long_ones_keep_their_values(rng, bits):
+    values = [0, 1, *(rng.getrandbits(bits) for _ in range(500))]
+    array = np.array(values, np.uint64)
+    [column] = packed_request({}, {"id": array}).packed.candidates
+    assert column.ints.values == values == array.tolist()
 
 
 def test_usual_arrays_are_not_converted_to_python_values():
