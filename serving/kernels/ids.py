@@ -100,6 +100,7 @@ def cells_to_fids(
     thread = release_gil_if(len(words) > BRIEF)
     at: Int = np.int64(0)
     fields = shared = entries = flagged = 0
+    is_plain = len(offsets) == 0 and len(identities) == _MISSING + 1
     for side in range(2):
         shared = fields
         for feature in range(len(rules)):
@@ -109,7 +110,12 @@ def cells_to_fids(
             order[fields] = rules[feature, 1]
             fields += 1
             prefix, is_list, is_unusual = np.uint64(rules[feature, 2] << 48), longest > 0, False
-            for cell in range(firsts[column], firsts[column] + (size if side else 1)):
+            start, stop = firsts[column], firsts[column] + (size if side else 1)
+            # Plain integers are the most common values, and take a fraction of the time in a loop of their own.
+            while is_plain and start < stop and load(kinds, start) == INTEGER:
+                store(fids, at, prefix | integer_identity(np.uint64(load(words, start))))
+                start, at = start + 1, at + 1
+            for cell in range(start, stop):
                 before, first, last = at, cell, cell + 1
                 if load(kinds, cell) & LIST:
                     first, last = words[cell] >> 32, words[cell] & LOW_HALF

@@ -147,11 +147,11 @@ class CellFeatures:
         order, unusual = np.empty(count, np.int64), np.empty(count + len(self._numbers), np.int64)
         offsets = np.zeros(count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
         fids = np.empty(count * size + self._ids_per_byte * len(body), np.uint64)
-        shared, total, flagged = map(
-            int, cells_to_fids(body, *cells, size, *self._id_rules, order, offsets, fids, unusual)
+        shared, total, flagged = cells_to_fids(
+            body, *cells, size, *self._id_rules, order, offsets, fids, unusual
         )
         ends = offsets[: shared + (count - shared) * size + 1] if self._has_lists else None
-        ids = FieldIds(self._layout, size, order, shared, FidColumn(fids[:total], ends))
+        ids = FieldIds(self._layout, size, order, int(shared), FidColumn(fids[:total], ends))
         redone = [self._ids[at] for at in unusual[:flagged]] if flagged else []
         numbers, others = self._defaults.repeat(size, axis=0), self._other_numbers
         if self._numbers and (

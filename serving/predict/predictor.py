@@ -19,6 +19,7 @@ from trilith.model.columns.values import format_scalar
 from trilith.model.errors import ModelError
 from trilith.model.explanation import explain
 from trilith.model.features.candidates import Candidates, FieldIds
+from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
@@ -114,10 +115,14 @@ class Predictor:
         self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
         keys = {name for enricher in spec.enrichers for name in enricher.key_features}
         filled = {name for enricher in spec.enrichers for name in enricher.id_columns}
-        keys.update(filled, *(f.member_names for f in spec.features if f.name in filled))
+        # Unlike counts, histories and attributes need a time and their IDs for each candidate.
+        stored = (own for own in spec.enrichers if not isinstance(own, CountingEnricher))
+        repeated = {name for enricher in stored for name in enricher.key_features}
+        repeated.update(filled, *(f.member_names for f in spec.features if f.name in filled))
+        keys -= repeated
         self._key_fields = [at for at, field in enumerate(fields) if field.name in keys]
+        self._repeated_fields = [at for at, field in enumerate(fields) if field.name in repeated]
         self._filled_fields = {at: f.name for at, f in enumerate(fields) if f.name in filled}
-        self._has_stored_inputs = any(feature.is_stateful for feature in spec.input_features)
         self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
 
     @cached_property
@@ -335,9 +340,10 @@ class Predictor:
     ) -> tuple[FieldIds, ServedFeatures]:
         """Fill in the stateful numbers in place, and return the completed IDs and the values to log."""
         ids, times = features.ids, _NO_TIMES
-        if self._has_stored_inputs:  # unlike counts, they need a time and an ID for each candidate
+        keys = ids.columns(self._key_fields)
+        if self._repeated_fields:
+            keys |= ids.columns(self._repeated_fields, repeat=True)
             times = np.full(ids.size, features.event_ts_us, np.int64)
-        keys = ids.columns(self._key_fields, repeat=self._has_stored_inputs)
         batch = Batch(ids.size, keys, features.numbers, times)
         now_us = weights.version.newest_event_ts_us
         examples = Examples(batch, lookups, now_us=now_us, is_scratch=True)
