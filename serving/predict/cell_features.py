@@ -142,7 +142,7 @@ class CellFeatures:
     def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         """Return a request's features, or None if it is invalid or has too many IDs."""
         size, count = request.size, len(self._ids)
-        body = np.frombuffer(request.body, np.uint8)
+        body = request.data
         cells = request.kinds, request.words, request.firsts, request.varies
         order, unusual = np.empty(count, np.int64), np.empty(count + len(self._numbers), np.int64)
         offsets = np.zeros(count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
@@ -159,7 +159,12 @@ class CellFeatures:
         ):
             others = [*others, *(self._numbers[at] for at in unusual[:bad])]
         if not (redone or others or self._other_ids or self._constant_ids):
-            return None if self._spare_ids(ids) < 0 else RequestFeatures(ids, numbers, event_ts_us)
+            # Without lists, the parser's limit on candidates also limits the IDs.
+            return (
+                None
+                if self._has_lists and self._spare_ids(ids) < 0
+                else RequestFeatures(ids, numbers, event_ts_us)
+            )
         rows = _CellRows(request, self._columns, self._missing, event_ts_us)
         try:
             completed = self._add_other_ids(ids, redone, rows)

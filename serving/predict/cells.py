@@ -35,6 +35,7 @@ class WireRequest(NamedTuple):
     dry_run: bool
     explore: pb.Explore | None
     columns: tuple[str, ...]
+    data: U8  # a view of `body`
     kinds: U8
     words: I64
     firsts: I64
@@ -44,6 +45,11 @@ class WireRequest(NamedTuple):
     def to_protobuf(self) -> pb.PredictRequest:
         """Decode the request into a regular protobuf message."""
         return pb.PredictRequest.FromString(self.body)
+
+    def for_log(self, now_us: int) -> WireRequest:
+        """Return the request with its time, and without the unused capacity of its cells."""
+        time_us = now_us if self.event_ts_us is None else self.event_ts_us
+        return self._replace(event_ts_us=time_us, kinds=self.kinds.copy(), words=self.words.copy())
 
     def sizes(self) -> tuple[int, int]:
         """Return the approximate number of bytes in the context, and in all candidates."""

@@ -314,8 +314,8 @@ class ModelHandlers:
                 query = self._parse_query(request, now_us)
                 found = self._predictor.predict(query, wanted)
             if self._impressions is not None and not request.dry_run:
-                if isinstance(query, WireRequest) and query.event_ts_us is None:
-                    query = query._replace(event_ts_us=now_us)
+                if isinstance(query, WireRequest):
+                    query = query.for_log(now_us)
                 request_id = self._impressions.enqueue(
                     query,
                     found,

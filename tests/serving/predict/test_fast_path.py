@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
@@ -250,3 +251,13 @@ def test_serving_predicts_what_training_does_for_the_same_records(kind: str) -> 
     with patch.object(predictor, "_build_prediction", lambda _, logits, *__: logits):
         served = WAYS[kind].predict_fast_path(packed_request(context, own).SerializeToString())
     np.testing.assert_allclose(served, predictor.make_model().uncorrected_logits(inputs), rtol=1e-4)
+
+
+def test_warm_up_requests_reach_the_kernels_for_small_and_large_inputs() -> None:
+    ways = Ways(FastPathReader(SPEC, 10_000, None), WAYS["logistic"].predictor)
+    with cProfile.Profile() as profile:
+        assert all(map(ways.predict_fast_path, ways.reader.warm_up_requests()))
+    called = {getattr(entry.code, "co_name", "") for entry in profile.getstats()}
+    assert {"read_cells", "cells_to_fids", "cells_to_inputs", "pool_entries"} <= called
+    for name in ("unique_fids", "add_weights", "normal_scores"):
+        assert {name, f"{name}_small"} <= called
