@@ -9,7 +9,7 @@ import pytest
 from tests.more import extra_cases
 from tests.seeds import seed_of
 from trilith.ingest.arrow import concat_batches
-from trilith.ingest.sources import delimited_text
+from trilith.ingest.sources import delimited_text, id_fields, records
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.files import find_files
@@ -127,3 +127,24 @@ def test_fast_id_parser_handles_simple_csv_lines(quote, line_end):
     columns = ids.parse(data.encode(), len(values), ",", '"', ["at", "id"], ["id", "at"])
     assert columns["id"].to_pylist() == [value_identity(text) for text in values]
     assert columns["at"].to_pylist() == [str(at) for at in range(len(values))]
+
+
+def test_copied_substrings_equal_slices():
+    print("seed", seed := seed_of(0))
+    rng = np.random.default_rng(seed)
+    for size in range(70):
+        text = rng.integers(32, 127, size, np.uint8).tobytes()
+        begins, ends = np.sort(rng.integers(0, size + 1, (2, size % 9), np.int32), axis=0)
+        expected = [text[begin:end].decode() for begin, end in zip(begins, ends, strict=True)]
+        assert id_fields._substrings(text, begins, ends).to_pylist() == expected
+
+
+@pytest.mark.parametrize("alphabet", [b"\n", b"a", b'a,"\r\n\0\x8a'])
+def test_newline_kernel_finds_every_newline(monkeypatch, alphabet):
+    monkeypatch.setattr(records, "BLOCK_BYTES", 0)
+    print("seed", seed := seed_of(0))
+    rng = random.Random(seed)  # noqa: S311  # test data
+    for size in range(200):
+        text = bytes(rng.choices(alphabet, k=size))
+        expected = [at for at, byte in enumerate(text) if byte == ord("\n")]
+        assert records._find_newlines(np.frombuffer(text, np.uint8)).tolist() == expected

@@ -76,6 +76,18 @@ def find_field_ends(text: U8, delimiter: Int, quote: Int, out: I32) -> Int:
     return count
 
 
+@with_signature(read_only="text")
+@kernel
+def copy_substrings(text: U8, begins: I32, starts: I32, out: U8) -> None:
+    """Fill out[starts[i]:starts[i + 1]] with the bytes of `text` from begins[i], for each i."""
+    for i in range(len(begins)):
+        shift = load(begins, i) - load(starts, i)
+        at, end = np.int64(load(starts, i)), load(starts, i + 1)
+        while at < end:
+            store(out, at, load(text, at + shift))
+            at += 1
+
+
 @with_signature(matrices="before ends out", read_only="text")
 @kernel
 def compute_field_ids(

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.ingest.arrow import arrow_array
-from trilith.ingest.kernels.fields import LANES, compute_field_ids, find_field_ends
+from trilith.ingest.kernels.fields import LANES, compute_field_ids, copy_substrings, find_field_ends
 from trilith.ingest.stream.events import line_column_name
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.fids import MISSING_IDENTITY, aliases, column_fids
@@ -106,9 +106,12 @@ def warm_up_id_fields() -> None:
 
 
 def _substrings(text: bytes, begins: Any, ends: Any) -> Any:
-    # Every second string is the text between two values.
-    starts = np.stack([begins, ends], axis=1, dtype=np.int32).ravel()
-    return _string_array(starts, text).take(np.arange(0, len(starts), 2))
+    """Return text[begins[i]:ends[i]] for each i, as an Arrow array. Both arguments are int32[n]."""
+    starts = np.zeros(len(begins) + 1, np.int32)
+    np.cumsum(ends - begins, dtype=np.int32, out=starts[1:])
+    values = np.empty(starts[-1], np.uint8)
+    copy_substrings(np.frombuffer(text, np.uint8), begins, starts, values)
+    return _string_array(starts, values.tobytes())
 
 
 def _string_array(starts: Any, text: bytes) -> Any:

@@ -17,7 +17,7 @@ from trilith.ingest.stream.events import RejectedRecord
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
 
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import I64, U8
     from trilith.ingest.sources.files import DataFile
 
 _NONE = np.empty(0, np.int64)
@@ -313,12 +313,22 @@ def _split_block(data: bytes, framing: Framing, limit: int) -> Generator[_Record
         data = data[line_end + 1 :]
 
 
+def _find_newlines(text: U8) -> I64:
+    # Previews and small files have no full block, so they never wait for the kernel to compile.
+    if BLOCK_BYTES <= len(text) <= _MAX_CHUNK_BYTES:
+        from trilith.ingest.kernels.fields import LANES, find_field_ends
+
+        ends = np.empty(len(text) + LANES, np.int32)
+        return ends[: find_field_ends(text, _NEWLINE, 0, ends)].astype(np.int64)
+    return np.flatnonzero(text == _NEWLINE)
+
+
 def _record_boundaries(
     data: bytes, framing: Framing, *, is_whole: bool = False
 ) -> tuple[I64, I64, int]:
     """Return the start and end offsets of the complete non-blank records, and where leftover bytes begin."""
     raw = np.frombuffer(data, np.uint8)
-    ends = np.flatnonzero(raw == _NEWLINE)
+    ends = _find_newlines(raw)
     if framing.quote is not None and framing.quote.encode() in data:
         ends = find_record_ends(data, ends, framing.quote, framing.delimiter, is_whole=is_whole)
     if not len(ends):
