@@ -50,14 +50,19 @@ class FeatureDescription:
 Features = tuple[FeatureDescription, ...]
 
 
-def prefix_feature_names(features: Features | None, table: str, slot: int, settings: str) -> str:
-    """Prefix a description of a slot's settings with the names of the features in that slot."""
-    names = [
-        feature.name if feature.in_use else f"{feature.name} (no longer in the job)"
-        for feature in features or ()
-        if feature.slot == slot and feature.table == table
-    ]
-    return f"{', '.join(names)}: {settings}" if names else settings
+def prefix_feature_names(
+    features: Features | None, table: str, settings: Mapping[int, str]
+) -> dict[int, str]:
+    """Prefix the description of each slot's settings with the names of the features in that slot."""
+    names: dict[int | None, list[str]] = {}
+    for feature in features or ():
+        if feature.table == table:
+            name = feature.name if feature.in_use else f"{feature.name} (no longer in the job)"
+            names.setdefault(feature.slot, []).append(name)
+    return {
+        slot: f"{', '.join(names[slot])}: {text}" if slot in names else text
+        for slot, text in settings.items()
+    }
 
 
 def resolve_slot(features: Features | None, name: str, table: str | None = None) -> tuple[int, str]:
@@ -164,11 +169,10 @@ def describe_changes(
         lines.append(
             f"features reordered: {', '.join(listed)}; this has no effect, as they are stored by name"
         )
-    added = [
-        feature for feature in job if feature.in_use and feature.name not in in_use | renamed.keys()
-    ]
+    known = in_use | renamed.keys()
+    added = [feature for feature in job if feature.in_use and feature.name not in known]
     new = [feature for feature in added if feature.name not in before or feature.is_reset(reset)]
-    back = [feature for feature in added if feature not in new]
+    back = [feature for feature in added if feature.name in before and not feature.is_reset(reset)]
     if new:
         lines.append(
             f"features added: {_format_features(new)}; the other features keep their weights"

@@ -91,7 +91,7 @@ def _matching_tables(shard: Shard, slot: int, table: str | None) -> list[TableSp
 
 def _table_status(spec: TableSpec, shard: Shard) -> TableStatus:
     stats = shard.table(spec.name).stats()
-    features = shard.spec.features
+    settings = {policy.slot: slot_settings(policy) for policy in spec.slots}
     initializer = spec.initializer
     return TableStatus(
         name=spec.name,
@@ -105,12 +105,7 @@ def _table_status(spec: TableSpec, shard: Shard) -> TableStatus:
         rows_by_shard=[stats.rows],
         capacity_rows=spec.capacity_rows,
         **asdict(stats),
-        slots={
-            policy.slot: prefix_feature_names(
-                features, spec.name, policy.slot, slot_settings(policy)
-            )
-            for policy in spec.slots
-        },
+        slots=prefix_feature_names(shard.spec.features, spec.name, settings),
     )
 
 
@@ -174,9 +169,8 @@ def _inspect_table_slot(
         settings=prefix_feature_names(
             shard.spec.features,
             spec.name,
-            slot,
-            "default settings" if policy is None else slot_settings(policy),
-        ),
+            {slot: "default settings" if policy is None else slot_settings(policy)},
+        )[slot],
         rows=here.size,
         oldest_seen_s=int(seen_s.min()) if here.size else None,
         newest_seen_s=int(seen_s.max()) if here.size else None,

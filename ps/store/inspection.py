@@ -134,9 +134,8 @@ def inspect_slot(
             settings=prefix_feature_names(
                 manifest.description.features,
                 name,
-                slot,
-                _slot_settings(manifest, name, slot) or "default settings",
-            ),
+                {slot: _slot_settings(manifest, name, slot) or "default settings"},
+            )[slot],
             rows=counts[name],
             oldest_seen_s=min(seen[name], default=None),
             newest_seen_s=max(seen[name], default=None),

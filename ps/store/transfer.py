@@ -148,10 +148,12 @@ def _optimizer_changes(
 def _changed_slots(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str]
 ) -> tuple[str, ...]:
+    described = {
+        name: prefix_feature_names(job.features, name, table.slots)
+        for name, table in job.tables.items()
+    }
     return tuple(
-        "changed settings for "
-        f"{prefix_feature_names(job.features, name, slot, job.tables[name].slots[slot])}; previously "
-        f"{settings}"
+        f"changed settings for {described[name][slot]}; previously {settings}"
         for name, table in sorted(stored.tables.items())
         if name in job.tables and name not in stored.state_tables and name not in reset
         for slot, settings in sorted(table.slots.items())

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections import Counter
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+T = TypeVar("T")
 
 UNKNOWN = "–"
 # The most characters in a progress line.
 LINE_COLUMNS = 100
 REASONS_SHOWN = 3
+# A list of up to this many lines fits on a screen, and is shown in full.
+LINES_SHOWN = 40
 
 
 def format_number(value: float | None, digits: int = 0) -> str:
@@ -110,6 +114,22 @@ def pack_lines(
     return lines
 
 
+def limit_similar(lines: Sequence[T], key: Callable[[T], object]) -> list[tuple[T, list[T]]]:
+    """Return the lines to show, each with the omitted lines that would follow it.
+
+    A list that is longer than a screen is grouped by key, and only the first three of a large group are shown.
+    """
+    groups: dict[object, list[T]] = {}
+    for at, line in enumerate(lines):
+        groups.setdefault(key(line) if len(lines) > LINES_SHOWN else at, []).append(line)
+    shown: list[tuple[T, list[T]]] = []
+    for group in groups.values():
+        count = REASONS_SHOWN if len(group) > 2 * REASONS_SHOWN else len(group)
+        shown += [(line, []) for line in group[: count - 1]]
+        shown.append((group[count - 1], group[count:]))
+    return shown
+
+
 def limit_reasons(reasons: Iterable[str]) -> list[str]:
     """Return the first three reasons of a problem, followed by the number of the others."""
     found = list(reasons)
@@ -122,12 +142,14 @@ def summarize_reasons(reasons: Iterable[str], separator: str = "; ") -> str:
     return separator.join(limit_reasons(reasons))
 
 
-def limit_reason_counts(counts: Mapping[str, int]) -> list[tuple[str, int]]:
-    """Return the three most frequent reasons with their counts, followed by the total of the others."""
+def limit_reason_counts(
+    counts: Mapping[str, int], shown: int = REASONS_SHOWN
+) -> list[tuple[str, int]]:
+    """Return the most frequent reasons with their counts, followed by the total of the others."""
     ranked = Counter(counts).most_common()
-    if others := [count for _, count in ranked[REASONS_SHOWN:]]:
+    if others := [count for _, count in ranked[shown:]]:
         what = f"one of {len(others):,} other reasons" if others[1:] else "one other reason"
-        ranked[REASONS_SHOWN:] = [(what, sum(others))]
+        ranked[shown:] = [(what, sum(others))]
     return ranked
 
 

@@ -195,3 +195,16 @@ def test_snapshot_list_and_its_alias(server: AdminServer) -> None:
         assert "v1" in result.output
         found = json.loads(run(*command, "-t", server.address, "--json").stdout)
         assert found == {"checkpoints": as_json([asdict(checkpoint) for checkpoint in CHECKPOINTS])}
+
+
+def test_tables_command_summarizes_slots_with_equal_settings(
+    server: AdminServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slots = {slot: f"f{slot}: never expires" for slot in range(400)} | {250: "user: ttl 7d"}
+    monkeypatch.setattr(RecordingJob, "tables", lambda _: [replace(TABLES[0], slots=slots)])
+    output = run("tables", "-t", server.address).output
+    assert "and 396 more with these settings" in output
+    assert "user: ttl 7d" in output
+    assert len(output.splitlines()) < 20
+    [table] = json.loads(run("tables", "-t", server.address, "--json").stdout)["tables"]
+    assert table["slots"] == as_json(slots)

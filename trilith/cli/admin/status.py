@@ -107,7 +107,11 @@ def _render_tables(tables: Sequence[TableStatus]) -> Any:
             f"{table.occurrences_refused:,} occurrences not admitted"
         )
         slots = screen.make_table("slot", "settings", text=("settings",))
-        for slot, settings in table.slots.items():
+        for (slot, settings), omitted in formatting.limit_similar(
+            sorted(table.slots.items()), lambda entry: entry[1].rpartition(": ")[2]
+        ):
             slots.add_row(str(slot), settings)
+            if omitted:
+                slots.add_row("", f"and {len(omitted):,} more with these settings (see --json)")
         parts += [heading, Padding(Text(counts), (0, 2)), Padding(slots, (0, 2))]
     return Group(*parts)

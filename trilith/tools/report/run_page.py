@@ -318,7 +318,7 @@ def _source_table(run: Run) -> list[DataTable]:
 
 
 def _quarantine_table(run: Run) -> list[DataTable]:
-    reasons = sorted(run.final.quarantined.items(), key=lambda reason: -reason[1])
+    reasons = formatting.limit_reason_counts(run.final.quarantined, formatting.LINES_SHOWN)
     if not reasons:
         return []
     rows = tuple((reason, f"{count:,}") for reason, count in reasons)
