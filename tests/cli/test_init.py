@@ -248,3 +248,15 @@ def test_catalog_job_requires_stages_until_and_serve_recommend():
     ):
         with pytest.raises(JobFileError, match=message):
             resolve_plan(load_job("job.yaml", changes=change))
+
+
+def test_wide_log_is_summarized_on_screen_but_not_in_the_job():
+    ids = np.random.default_rng(0).integers(5, size=(45, 60))
+    header = ",".join(f"f{at}_id" for at in range(60)) + ",price,label"
+    table = np.column_stack([ids, ids[:, 0] / 2, np.arange(45) % 2])
+    np.savetxt("a.csv", table, "%g", ",", header=header, comments="")
+    output = run("init", "a.csv").stdout
+    assert "and 57 more categorical entries in job.yaml" in output
+    assert "price" in output
+    assert len(output.splitlines()) < 20
+    assert len(load_job("job.yaml").settings.features) == 61

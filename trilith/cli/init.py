@@ -256,7 +256,9 @@ def _parse_weight(given: str) -> tuple[str, float]:
 def _print_draft(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     from rich.text import Text
 
+    from trilith.base.formatting import limit_similar
     from trilith.cli.terminal.console import make_console
+    from trilith.tools.init.features import UNSURE
     from trilith.tools.init.job_text import (
         example_commands,
         excluded_column_lines,
@@ -298,11 +300,15 @@ def _print_draft(draft: Draft, output: Path, notes: list[str], command: str) -> 
         ),
     )
     runs = list(group_numbered_features(draft.features))
-    width = max(len(entry["name"]) for entry, _ in runs)
-    for at, (entry, reason) in enumerate(runs):
+    shown = limit_similar(runs, lambda run: (run[0]["kind"], run[1].endswith(UNSURE)))
+    width = max(len(entry["name"]) for (entry, _), _ in shown)
+    for at, ((entry, reason), omitted) in enumerate(shown):
         print_line(
             "" if at else "features", f"{entry['name']:{width}}  {entry['kind']:12}  {reason}"
         )
+        if omitted:
+            noun = "guesses" if reason.endswith(UNSURE) else "entries"
+            print_line("", f"  and {len(omitted):,} more {entry['kind']} {noun} in {output}")
     for at, text in enumerate(excluded_column_lines(draft)):
         print_line("" if at else "left out", text)
     print_line("model", f"{sections['model']['kind']}: {reasons['model']}")

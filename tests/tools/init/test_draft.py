@@ -13,7 +13,9 @@ import pytest
 from trilith.job.data_notes.data_facts import profile_data
 from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import parse_job
+from trilith.model.columns.values import as_strings
 from trilith.tools.init import job_text, sample
+from trilith.tools.init.columns import ColumnProfile
 from trilith.tools.init.draft import add_pair_counts, draft_job
 from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError, NoLabelError
@@ -349,3 +351,22 @@ def test_rare_class_at_the_end_of_a_sorted_file_is_sampled(tmp_path, monkeypatch
     draft = draft_job(str(tmp_path / "log.csv"), Options())
     assert draft.sections["label"]["positive_if"] == "== yes"
     assert {*draft.sample.records["site"].to_pylist()} == {"s0", "s1", "s2"}
+
+
+def test_hashes_are_ids_whatever_their_name(tmp_path):
+    rng = random(5)
+    bits = {"i_brand_l2": 32, "age_level": 48, "price_bucket": 63}
+    columns = {name: rng.choice(rng.integers(2**size, size=99), N) for name, size in bits.items()}
+    columns["views_bucket"] = columns["price_bucket"] * (rng.random(N) < 0.3)
+    amounts = {"I1": rng.integers(9, size=N), "i_price": columns["i_brand_l2"]}
+    inferred = kinds(draft_from_columns(tmp_path, columns | amounts)[0])
+    assert {inferred[name] for name in columns} == {"categorical"}
+    assert {inferred[name] for name in amounts} == {"numeric"}
+
+
+@pytest.mark.parametrize("largest", [999_999_999.0, 1e10, np.inf])
+def test_profile_of_floats_equals_that_of_their_strings(largest):
+    floats = pa.array([0.0, -0.0, None, np.nan, 12.0, 0.1, -1 / 3, 12.0, largest])
+    typed, written = ColumnProfile("x", floats), ColumnProfile("x", as_strings(floats)[0])
+    assert typed.values == written.values
+    assert typed.codes.tolist() == written.codes.tolist()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from functools import cached_property
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W\d_]+")
 _LISTS_SAMPLED = 3_000
+_MISSING = frozenset(USUAL)
 # Strings that mean a missing value among numbers, in addition to the defaults.
 _BLANKS = frozenset(
     {"?", "-", "--", ".", "unknown", "missing", "none", "na", "n.a.", "nil", "undefined"}
@@ -76,15 +77,15 @@ class ColumnProfile:
         self.column = to_simplest_type(column)
         self.is_typed_list = is_list(self.column.type)
         self.is_nested = pt.is_nested(self.column.type) and not self.is_typed_list
-        strings: Any = as_strings(self.column)[0]
-        encoded = strings.dictionary_encode()
-        found: list[str] = encoded.dictionary.to_pylist()
-        is_value = np.array(
-            [value not in USUAL and bool(value.strip()) for value in found], np.bool_
-        )
+        self.is_typed_number = pt.is_integer(self.column.type) or pt.is_floating(self.column.type)
+        encoded = _to_strings(self.column).dictionary_encode()
+        distinct: list[str] = encoded.dictionary.to_numpy(zero_copy_only=False).tolist()
+        is_value = np.ones(len(distinct), np.bool_)
+        if not self.is_typed_number:
+            is_value[:] = [value not in _MISSING and bool(value.strip()) for value in distinct]
         renumbered = np.append(np.where(is_value, np.cumsum(is_value) - 1, -1), -1)
         self.codes: I64 = renumbered[encoded.indices.fill_null(-1).to_numpy()]
-        self.values = [value for value, is_kept in zip(found, is_value, strict=True) if is_kept]
+        self.values = list(compress(distinct, is_value.tolist()))
         self.present: Bool = self.codes >= 0
         self.counts: I64 = np.bincount(self.codes[self.present], minlength=len(self.values))
 
@@ -119,6 +120,8 @@ class ColumnProfile:
     @cached_property
     def missing_markers(self) -> list[str]:
         """The values such as "?" that a numeric column uses for a missing number."""
+        if self.is_typed_number:
+            return []
         return [
             value for value in self.values if value.strip().lower() in _BLANKS and value != "NA"
         ]
@@ -132,8 +135,9 @@ class ColumnProfile:
         if np.isnan(head).mean() > 0.7:
             return None
         parsed = parse_numbers(pa.array(self.values, pa.string())).values
-        is_blank = np.isin(np.array(self.values, object), [*self.missing_markers, "NA"])
-        invalid = self.counts[~np.isfinite(parsed) & ~is_blank].sum()
+        blanks = {*self.missing_markers, "NA"}
+        unparsed = np.flatnonzero(~np.isfinite(parsed))
+        invalid = sum(self.counts[at] for at in unparsed if self.values[at] not in blanks)
         if invalid > 0.02 * self.counts.sum() or not np.isfinite(parsed).any():
             return None
         found: F64 = np.append(np.where(np.isfinite(parsed), parsed, np.nan), np.nan)[self.codes]
@@ -186,9 +190,18 @@ class ColumnProfile:
             None if self.is_typed_list else split_values(as_strings(head)[0], self.list_separator)
         )
         found = as_lists(head) if parts is None else parts.lists
-        flat: list[Any] = as_strings(found.values)[0].to_pylist()
+        flat: list[Any] = as_strings(found.values)[0].to_numpy(zero_copy_only=False).tolist()
         edges = found.offsets.tolist()
-        return [[value for value in flat[a:b] if value] for a, b in pairwise(edges)]
+        return [[*filter(None, flat[a:b])] for a, b in pairwise(edges)]
+
+
+def _to_strings(column: Column) -> Any:
+    if pt.is_floating(column.type):
+        numbers = parse_numbers(column).values + 0.0  # the sum turns -0 into 0
+        # Arrow formats floats far faster than Python, but writes large integers with an exponent.
+        if not (np.abs(numbers) >= 1e9).any():
+            return pa.array(numbers, mask=np.isnan(numbers)).cast(pa.string())
+    return as_strings(column)[0]
 
 
 def profile_columns(records: pa.RecordBatch) -> dict[str, ColumnProfile]:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 KINDS = ("categorical", "numeric", "multi_valued", "text")
 _QUANTITIES = word_set(
     "count counts cnt num n total sum age price cost amount days minutes seconds hours ms duration length "
-    "size distance score rate ratio views clicks visits quantity qty income balance weight height i"
+    "size distance score rate ratio views clicks visits quantity qty income balance weight height"
 )
 _CATEGORIES = word_set(
     "type category cat class group country region city device os app channel brand"
@@ -38,6 +38,8 @@ _HASHES = word_set("hash hashed gtin ean upc barcode isbn")
 _POSITIONS = word_set("position pos slot")
 # An integer column with at most this many values is treated as categorical.
 _FEW = 24
+# Hashes of 48 or more bits are mostly larger than this, and quantities rarely are, whatever their name.
+_HUGE = 2**46
 # Ends the reason for a kind that the data does not decide.
 UNSURE = "; a guess, which --kind overrides"
 
@@ -166,14 +168,14 @@ def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
         if column.values and _is_prose(column):
             return "multi_valued", f"text, split into words (kind: text uses an encoder){UNSURE}"
         return typed["kind"], distinct
-    is_padded = any(re.fullmatch(r"0\d+", value) for value in column.values[:1_000])
+    is_padded = any(map(re.compile(r"0\d+").fullmatch, column.values[:1_000]))
     if not is_decided and (column.is_id or is_padded):
         return "categorical", f"IDs, {distinct}"
     given = numbers[~np.isnan(numbers)]
     spread = f"from {given.min():g} to {given.max():g}"
     if (given % 1 != 0).any() or pt.is_duration(column.column.type):
         return "numeric", f"numbers {spread}"
-    is_quantity = column.name_has_any_word(_QUANTITIES) and column.words[-1] not in _LAST_OF_IDS
+    is_quantity = _has_quantity_name(column) and np.median(np.abs(np.unique(given))) < _HUGE
     if not is_quantity and _are_hashes(column, given):
         return "categorical", f"hashed IDs, {distinct}"
     if is_quantity and len(column.values) > 2:
@@ -187,6 +189,13 @@ def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
     ):
         return "categorical", distinct + (UNSURE if typed["kind"] == "numeric" else "")
     return "numeric", f"integers {spread}{UNSURE}"
+
+
+def _has_quantity_name(column: ColumnProfile) -> bool:
+    # Criteo's counts are I1 to I13. In other names, "i" usually means the item.
+    if re.fullmatch(r"[Ii]_?\d+", column.name):
+        return True
+    return column.name_has_any_word(_QUANTITIES) and column.words[-1] not in _LAST_OF_IDS
 
 
 def _are_hashes(column: ColumnProfile, numbers: F64) -> bool:

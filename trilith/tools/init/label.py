@@ -220,12 +220,14 @@ def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -
     """Return the label of a log that lists the items shown in each record, or None for any other log."""
     own = column.lists
     flat = [item for items in own for item in items]
+    is_flags = {value.lower() for value in flat} <= {"0", "1", "-1", "true", "false"}
+    if is_flags and not column.is_list:
+        return None
     lists = [
         column
         for column in others
         if column.is_list and any(len(items) > 1 for items in column.lists)
     ]
-    is_flags = {value.lower() for value in flat} <= {"0", "1", "-1", "true", "false"}
     if has_labeled_items(column):
         explode = _explode_section(column, lists) | {"label_after": flat[0][-2]}
         return Label(column, "each item ends with its label", section=None, explode=explode)
@@ -233,7 +235,7 @@ def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -
         lists, key=lambda column: -len({item for row in column.lists for item in row})
     ):
         pairs = list(zip(own, shown.lists, strict=True))
-        if is_flags and column.is_list and _list_lengths_match(column, shown):
+        if is_flags and _list_lengths_match(column, shown):
             explode = _explode_section(shown, lists)
             explode["columns"][column.name] = column.name
             reason = f"a label for each item of {shown.name}"

@@ -89,8 +89,10 @@ def _detect_one_class_leak(column: ColumnProfile, is_positive: Bool, known: Bool
         present = lengths.fill_null(0).to_numpy() > 0
     else:
         present = column.present
-    is_default = [value.strip().lower() in NEGATIVE for value in column.values]
-    is_set = present & ~np.append(is_default, False).astype(np.bool_)[column.codes]
+    is_set = present.copy()
+    if column.numbers is None or not column.is_typed_number:
+        is_default = [value.strip().lower() in NEGATIVE for value in column.values]
+        is_set &= ~np.append(is_default, False).astype(np.bool_)[column.codes]
     if column.numbers is not None:
         is_set &= column.numbers > 0 if np.nanmin(column.numbers) == -1 else column.numbers != 0
     if _is_set_only_for_class(is_set[known], is_positive, 0.02) or _is_set_only_for_class(
