@@ -17,6 +17,7 @@ from trilith.job import load_job
 from trilith.job.data_notes import ids
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.planner import resolve_plan
+from trilith.model.features import Categorical, FeatureSpec
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -200,3 +201,15 @@ def test_a_job_trains_only_on_the_current_files_of_a_delta_table(tmp_path: Path)
         result = CliRunner().invoke(app, [str(part) for part in command])
         assert result.exit_code == 0, result.output
     assert json.loads(metrics.read_text())["examples"] == len(rows)
+
+
+def test_a_problem_of_many_columns_is_explained_three_times() -> None:
+    names = [f"c{at}" for at in range(50)]
+    features = (Categorical(name, name, slot) for slot, name in enumerate(names, 1))
+    sample = ids.IdSample(FeatureSpec(tuple(features)))
+    sample.add(pa.record_batch({name: [*range(30), *[-1] * 9] for name in names}))
+    sample.add(pa.record_batch({name: [-1] for name in names} | {"c0": ["-1"], "c49": [" a"]}))
+    *placeholders, spaces = sample.warnings()
+    assert ["'-1' in 10 of 40" in note for note in placeholders] == [True] * 3
+    assert placeholders[-1].endswith(f"the same problem: {', '.join(names[3:])}")
+    assert spaces.startswith("c49 has spaces")

@@ -31,7 +31,7 @@ from trilith.worker.stream.reader import StreamReader
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F64
+    from trilith.base.arrays import F64, U64
     from trilith.ingest.stream.events import Source
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureSpec
@@ -274,7 +274,7 @@ class _ColumnStats:
         self.unsteady: dict[str, None] = {}
         self._examples = 0
         self._missing: Counter[tuple[str, str]] = Counter()
-        self._ids: dict[tuple[str, str], set[int]] = {}
+        self._ids: dict[tuple[str, str], list[U64]] = {}
         self._ranges: dict[tuple[str, str], tuple[float, float]] = {}
 
     def add(self, records: MicroBatch) -> None:
@@ -308,7 +308,7 @@ class _ColumnStats:
                     absent = fids == missing_fid(slot_prefix(feature.name, feature.slot))
                     lacks = absent if offsets is None else np.diff(offsets) == 0
                     self._missing[at] += int(lacks.sum())
-                    self._ids.setdefault(at, set()).update(fids[~absent].tolist())
+                    self._ids.setdefault(at, []).append(fids[~absent])
 
     def _update_range(self, at: tuple[str, str], values: F64) -> None:
         if values.size:
@@ -330,10 +330,15 @@ class _ColumnStats:
                     missing=self._missing[at] / max(1, self._examples),
                     least=least,
                     most=most,
-                    distinct=None if ids is None else len(ids),
+                    distinct=None if ids is None else _count_distinct(ids),
                 )
             )
         return found
+
+
+def _count_distinct(parts: list[U64]) -> int:
+    fids = np.sort(np.concatenate(parts))
+    return len(fids) - int(np.count_nonzero(fids[1:] == fids[:-1]))
 
 
 def _summarize_rejections(blamed: Mapping[tuple[str, str | None], int]) -> list[ReasonFacts]:

@@ -11,9 +11,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilith.base.formatting import limit_similar
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL
-from trilith.model.columns.values import SHOWN_CHARS, as_strings
+from trilith.model.columns.values import SHOWN_CHARS, as_strings, unify_types
 from trilith.model.errors import FeatureError
 from trilith.model.features import History, MultiValued, ValueFeature
 from trilith.model.features.entries import is_missing
@@ -28,8 +29,10 @@ if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
 
-# The number of records per partition that are checked before training.
-_MOST_RECORDS = 10_000
+# The number of records per partition that are checked before training. Within these limits, the sample
+# has a fixed size in bytes, so that wide records do not delay the start.
+_FEWEST_RECORDS, _MOST_RECORDS = 500, 10_000
+_SAMPLE_BYTES = 4 << 20
 _PLACEHOLDERS = frozenset(text.casefold() for text in (*PLACEHOLDERS, *USUAL))
 # Placeholders that can also be ordinary categories. They are reported only if unusually frequent.
 _SUSPECTS = re.compile(
@@ -57,7 +60,8 @@ def check_ids(poll: DataPreview) -> Iterator[str]:
     """Yield warnings about suspicious IDs in the first records, such as placeholders or stray spaces."""
     sample, explode = IdSample(poll.examples.features), poll.examples.explode
     for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
-        first = records.slice(0, _MOST_RECORDS)
+        fitting = _SAMPLE_BYTES * len(records) // max(records.nbytes, 1)
+        first = records.slice(0, min(max(fitting, _FEWEST_RECORDS), _MOST_RECORDS))
         yield from check_rounded_ids(poll.examples.features, first)
         with suppress(FeatureError):  # Training reports a missing column.
             sample.add(first if explode is None else explode.explode(first).columns)
@@ -94,7 +98,9 @@ class IdSample:
         for column, feature in self._features.items():
             if column in rows:
                 fids, values = feature.fids_and_values(rows)
-                present = as_strings(take_rows(values, np.flatnonzero(~is_missing(fids))))[0]
+                present = take_rows(values, np.flatnonzero(~is_missing(fids)))
+                if not pa.types.is_integer(present.type):
+                    present = as_strings(present)[0]
                 self._values.setdefault(column, []).append(present)
 
     def warnings(self) -> Iterator[str]:
@@ -105,30 +111,43 @@ class IdSample:
         owned = {
             column for feature in features if feature.name in owners for column in feature.columns
         }
-        for column, parts in self._values.items():
-            counted: Any = pc.call_function("value_counts", [pa.concat_arrays(parts)])
-            values, counts = counted.field("values"), counted.field("counts").to_numpy()
-            # Filter in Arrow first, because most IDs are ordinary.
-            is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
-            odd = dict(zip(values.filter(is_odd).to_pylist(), counts[is_odd].tolist(), strict=True))
-            yield from _check_lookalike_ids(column, odd)
-            longest = int(np.asarray(pc.call_function("binary_length", [values])).max(initial=0))
-            if longest > MOST_NAME_BYTES and self._features[column].name == self._spec.recommended:
-                yield (
-                    f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
-                    "so give them shorter IDs"
-                )
-            found = {text: count for text, count in odd.items() if _is_placeholder(text)}
-            if (at := _dominant_id_index(counts)) is not None:
-                text = values[at].as_py()
-                if column in owned or _SUSPECTS.fullmatch(text.lower()):
-                    found[text] = int(counts[at])
-            if worst := sorted(found, key=lambda text: -found[text])[:5]:
-                yield (
-                    f"{column} seems to have placeholders: {', '.join(map(_quote_truncated, worst))} in "
-                    f"{sum(found[text] for text in worst):,} of {counts.sum():,} sampled values; list "
-                    "those that stand for no ID under `missing` in the job file"
-                )
+        notes = [
+            (column, note)
+            for column in self._values
+            for note in self._check_column(column, is_owner=column in owned)
+        ]
+        for (_, note), omitted in limit_similar(
+            notes, lambda entry: tuple(entry[1].removeprefix(entry[0]).split()[:2])
+        ):
+            others = ", ".join(column for column, _ in omitted)
+            yield f"{note}. These columns have the same problem: {others}" if others else note
+
+    def _check_column(self, column: str, *, is_owner: bool) -> Iterator[str]:
+        sampled = pa.concat_arrays(unify_types(self._values[column]))
+        counted: Any = pc.call_function("value_counts", [sampled])
+        values = counted.field("values").cast(pa.string())
+        counts = counted.field("counts").to_numpy()
+        # Filter in Arrow first, because most IDs are ordinary.
+        is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
+        odd = dict(zip(values.filter(is_odd).to_pylist(), counts[is_odd].tolist(), strict=True))
+        yield from _check_lookalike_ids(column, odd)
+        longest = int(np.asarray(pc.call_function("binary_length", [values])).max(initial=0))
+        if longest > MOST_NAME_BYTES and self._features[column].name == self._spec.recommended:
+            yield (
+                f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
+                "so give them shorter IDs"
+            )
+        found = {text: count for text, count in odd.items() if _is_placeholder(text)}
+        if (at := _dominant_id_index(counts)) is not None:
+            text = values[at].as_py()
+            if is_owner or _SUSPECTS.fullmatch(text.lower()):
+                found[text] = int(counts[at])
+        if worst := sorted(found, key=lambda text: -found[text])[:5]:
+            yield (
+                f"{column} seems to have placeholders: {', '.join(map(_quote_truncated, worst))} in "
+                f"{sum(found[text] for text in worst):,} of {counts.sum():,} sampled values; list "
+                "those that stand for no ID under `missing` in the job file"
+            )
 
 
 def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[str]:
