@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def serving(job: Path) -> Iterator[tuple[int, str]]:
+def serving(job: Path, *options: str) -> Iterator[tuple[int, str]]:
     """The process of a job that serves, and its address."""
-    command = [sys.executable, "-m", "trilith", "serve", str(job), "--plain"]
+    command = [sys.executable, "-m", "trilith", "serve", str(job), "--plain", *options]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
     assert process.stderr is not None  # noqa: S101  # it is a pipe
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import sys
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import psutil
@@ -12,6 +13,8 @@ import pytest
 
 from benchmarks.__main__ import NAMES, run
 from benchmarks.peers import __main__ as peers
+from benchmarks.peers.ranker import HISTORY, ranker_job
+from benchmarks.peers.ranker.log import ranker_log, with_row_numbers
 from benchmarks.peers.rows import job_of, parse_row, steady_us
 from tests.conditions import until
 from trilith.job import parse_job
@@ -75,3 +78,16 @@ def test_missing_baseline_library_is_reported_with_its_install_command(
     with pytest.raises(SystemExit):
         peers.main()
     assert f"scripts/install_peers.sh {tmp_path} tfra" in capsys.readouterr().err
+
+
+def test_ranker_and_its_peer_get_the_documented_features(tmp_path: Path) -> None:
+    features = parse_job(json.dumps(ranker_job()), folder=tmp_path).settings.features
+    kinds = Counter(feature.kind for feature in features)
+    assert kinds == {"categorical": 200, "multi_valued": 101, "numeric": 100}
+    log = ranker_log(50)
+    assert {feature.name for feature in features} < set(log.column_names)
+    ids, rows = (
+        table[HISTORY].chunk(0).values.to_pylist() for table in (log, with_row_numbers(log))
+    )
+    assert len(ids) == 50 * 200
+    assert len(set(ids)) == len(set(zip(ids, rows, strict=True))) == max(rows) + 1

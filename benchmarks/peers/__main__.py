@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import sys
 from contextlib import nullcontext
 from pathlib import Path
@@ -36,7 +35,7 @@ from zlib import crc32
 from benchmarks.harness import medians, notify
 from benchmarks.other_tree import ROOT, ChildError, Tree, TreeError, this_tree, tree_of
 from benchmarks.peers import BATCH, has_bf16
-from benchmarks.peers.rows import measure, parse_row, python_of
+from benchmarks.peers.rows import measure, parse_row, python_of, use_one_core
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -192,12 +191,7 @@ def main() -> None:
     """Run the benchmark."""
     options, rows = _parse_arguments()
     folder = options.folder
-    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    threads = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "TORCHINDUCTOR_COMPILE_THREADS")
-    os.environ |= dict.fromkeys(threads, "1") | {
-        "TORCHINDUCTOR_CACHE_DIR": str(folder / "inductor")
-    }
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    use_one_core(folder)
     notify(
         f"{options.examples:,} examples on one core, which has {'' if has_bf16() else 'no '}bf16"
     )

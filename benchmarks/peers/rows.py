@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 import tempfile
@@ -56,6 +57,15 @@ def parse_row(name: str) -> Row:
 def python_of(row: Row, folder: Path) -> str:
     """Return the interpreter of a row, given the folder of the peers' environments."""
     return str(folder / row.kind / "bin" / "python") if row.is_peer else sys.executable
+
+
+def use_one_core(folder: Path) -> None:
+    """Confine this process and its children to one core, and let them keep their compiled code."""
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    threads = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "TORCHINDUCTOR_COMPILE_THREADS")
+    os.environ |= dict.fromkeys(threads, "1")
+    os.environ["TORCHINDUCTOR_CACHE_DIR"] = str(folder / "inductor")
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
 def job_of(row: Row, log: Path) -> dict[str, Any]:

@@ -20,16 +20,16 @@ torchrec: Any = importlib.import_module("torchrec")
 _WIDTH = DIM + 4
 
 
-def fused_tables(sizes: list[int], *, rowwise: bool) -> Any:
+def fused_tables(sizes: list[int], *, rowwise: bool, rate: float = peers.EMBEDDING_RATE) -> Any:
     """Return the operator of a fused collection. Calling it directly avoids Python work for each feature."""
     tables = [
-        torchrec.EmbeddingBagConfig(size, _WIDTH, name, feature_names=[name])
-        for name, size in zip(IDS, sizes, strict=True)
+        torchrec.EmbeddingBagConfig(size, _WIDTH, f"t{at}", feature_names=[f"f{at}"])
+        for at, size in enumerate(sizes)
     ]
     modules: Any = importlib.import_module("torchrec.modules.fused_embedding_modules")
     optimizer = torchrec.optim.RowWiseAdagrad if rowwise else torch.optim.Adagrad
     collection = modules.FusedEmbeddingBagCollection(
-        tables, optimizer, {"lr": peers.EMBEDDING_RATE}, device=torch.device("cpu")
+        tables, optimizer, {"lr": rate}, device=torch.device("cpu")
     )
     operator = collection._emb_modules[0]._emb_module  # noqa: SLF001  # it has no public accessor
     for weights in operator.split_embedding_weights():

@@ -2,6 +2,7 @@
 
     python -m benchmarks.scaling --plot scaling.png               six default jobs, up to 32 workers
     python -m benchmarks.scaling --jobs init --shapes 1x1 8x4 --layout one-file --rate 100
+    python -m benchmarks.scaling --jobs ranker --shapes 1x1 8x4            DeepFM with 400 features
     python -m benchmarks.scaling --jobs feed --shapes 4x4 --slow 10        validate the replay
     python -m benchmarks.scaling --job-file job.yaml --after 2000000       use your own job and log
 
@@ -33,7 +34,7 @@ from pathlib import Path
 from benchmarks.harness import check_installed, notify
 from benchmarks.interactions import EVENTS_PER_S
 from benchmarks.scaling import report
-from benchmarks.scaling.jobs import JOBS, LAYOUTS, LogOptions, prepare, run_trilith
+from benchmarks.scaling.jobs import JOBS, LAYOUTS, USUAL_JOBS, LogOptions, prepare, run_trilith
 from benchmarks.scaling.measurement import MATURE_EXAMPLES, Shape, Subject
 from benchmarks.scaling.replay import TraceError
 from tests.home import use_temporary_home
@@ -89,7 +90,7 @@ def _parse_options() -> argparse.Namespace:
     for option in synthetic:
         if options.job_file and getattr(options, option.dest) != option.default:
             parser.error(f"--{option.dest} does not apply to --job-file")
-    options.jobs = options.jobs or (["feed"] if options.quick else list(JOBS))
+    options.jobs = options.jobs or (["feed"] if options.quick else USUAL_JOBS)
     shapes = [*map(_shape, _SHAPES.split())]
     options.shapes = options.shapes or (shapes[:2] if options.quick else shapes)
     return options

@@ -1,4 +1,4 @@
-"""Prepare the six default jobs: write a seeded log, and train on its first part."""
+"""Prepare the default jobs: write a seeded log, and train on its first part."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ import pyarrow.parquet as pq
 import yaml
 
 from benchmarks.interactions import EVENTS_PER_S, LABEL, TIME, click_log
+from benchmarks.peers.ranker import ranker_job
+from benchmarks.peers.ranker.log import ranker_log
 from benchmarks.scaling.replay import TraceError
 
 if TYPE_CHECKING:
@@ -29,7 +31,10 @@ JOBS = {
     "slates": (100_000, 160_000),
     "recommender": (130_000, 60_000),
     "feed": (20_000, 40_000),
+    "ranker": (16_384, 49_152),
 }
+# The ranker takes minutes for each shape, so it runs only on request.
+USUAL_JOBS = [name for name in JOBS if name != "ranker"]
 LAYOUTS = ("by-user", "by-time", "one-file")
 _MOST_WORKERS, _FILES, _ROW_GROUP = 32, 16, 65_536
 _TOPICS, _ITEMS_PER_TOPIC, _SLATE = 50, 400, 10
@@ -60,7 +65,10 @@ def prepare(name: str, file_format: str, folder: Path) -> None:
     before, measured = JOBS[name]
     examples = before + measured * _MOST_WORKERS // 8
     is_table = name in ("fm", "deepfm", "init")
-    log = click_log(examples, ids=10, counts=0) if is_table else _site_log(name, examples)
+    if name == "ranker":
+        log = ranker_log(examples)
+    else:
+        log = click_log(examples, ids=10, counts=0) if is_table else _site_log(name, examples)
     cut = len(log) * before // examples
     _replace_log(folder, {"first": log[:cut]}, file_format)
     file = folder / "job.yaml"
@@ -69,6 +77,8 @@ def prepare(name: str, file_format: str, folder: Path) -> None:
         label = LABEL if is_table else "items_clicked"
         run_trilith("init", folder / "log", "--label", label, "--time", TIME, "-o", file, "--force")
         job = yaml.safe_load(file.read_text())
+    elif name == "ranker":
+        job = ranker_job(file_format)
     else:
         ids = [column for column in log.column_names if column not in (TIME, LABEL, "position")]
         recommender = {"kind": "recommender", "user": "user_id", "item": "item_id"}
@@ -85,13 +95,14 @@ def prepare(name: str, file_format: str, folder: Path) -> None:
     job["store"] = {"url": "store", "checkpoint_every": "1h"}
     file.write_text(json.dumps(job | {"admin": "off", "status_page": "off"}))
     run_trilith("train", file, "--no-report")
-    pq.write_table(log[cut:], folder / "rest.parquet")
+    pq.write_table(log[cut:], folder / "rest.parquet", use_dictionary=False)
 
 
 def write_measured_log(folder: Path, options: LogOptions, workers: int) -> int:
     """Replace a prepared job's input with enough new records for these workers, and return their examples."""
-    log = pq.read_table(folder / "rest.parquet")
-    log = log[: max(1, int(options.length * len(log) * max(workers, 8) / _MOST_WORKERS))]
+    with pq.ParquetFile(folder / "rest.parquet") as rest:
+        size = int(options.length * rest.metadata.num_rows * max(workers, 8) / _MOST_WORKERS)
+        log = pa.Table.from_batches([next(rest.iter_batches(max(1, size)))])
     times = log[TIME].to_numpy()
     times = times[0] + (times - times[0]) * EVENTS_PER_S / options.rate
     log = log.set_column(0, TIME, pa.array(times))
