@@ -31,7 +31,7 @@ JOBS = {
     "slates": (100_000, 160_000),
     "recommender": (130_000, 60_000),
     "feed": (20_000, 40_000),
-    "ranker": (16_384, 49_152),
+    "ranker": (16_000, 64_000),
 }
 # The ranker takes minutes for each shape, so it runs only on request.
 USUAL_JOBS = [name for name in JOBS if name != "ranker"]
