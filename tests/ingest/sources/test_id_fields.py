@@ -139,7 +139,7 @@ def test_copied_substrings_equal_slices():
         assert id_fields._substrings(text, begins, ends).to_pylist() == expected
 
 
-@pytest.mark.parametrize("alphabet", [b"\n", b"a", b'a,"\r\n\0\x8a'])
+@pytest.mark.parametrize("alphabet", [b"\n", b"a", b"\n" + 4 * b'a,"\r\0\x8a'])
 def test_newline_kernel_finds_every_newline(monkeypatch, alphabet):
     monkeypatch.setattr(records, "BLOCK_BYTES", 0)
     print("seed", seed := seed_of(0))

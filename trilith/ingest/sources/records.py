@@ -318,8 +318,9 @@ def _find_newlines(text: U8) -> I64:
     if BLOCK_BYTES <= len(text) <= _MAX_CHUNK_BYTES:
         from trilith.ingest.kernels.fields import LANES, find_field_ends
 
-        ends = np.empty(len(text) + LANES, np.int32)
-        return ends[: find_field_ends(text, _NEWLINE, 0, ends)].astype(np.int64)
+        ends = np.empty(len(text) // 16 + LANES, np.int32)  # NumPy handles shorter lines
+        if (count := find_field_ends(text, _NEWLINE, 0, ends)) >= 0:
+            return ends[:count].astype(np.int64)
     return np.flatnonzero(text == _NEWLINE)
 
 
