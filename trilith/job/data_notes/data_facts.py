@@ -43,6 +43,8 @@ SAMPLE_RECORDS = 1_000
 _PARTITIONS_OF_A_KIND, _MOST_KINDS = 3, 8
 # The total number of samples, and the minimum per partition.
 _SAMPLES, _LEAST_SAMPLES = 12, 3
+# A job with more columns than this takes fewer samples, in proportion.
+_MANY_COLUMNS = 100
 # An offset beyond the end of any partition.
 _BEYOND = 1 << 40
 _DIGITS = re.compile(r"\d+")
@@ -109,7 +111,8 @@ def profile_data(plan: Plan) -> DataFacts:
     """
     names = plan.source.partitions()
     chosen = partitions_to_sample(names)
-    count = max(_LEAST_SAMPLES, _SAMPLES // max(1, len(chosen)))
+    samples = _SAMPLES * _MANY_COLUMNS // max(len(plan.examples.columns), _MANY_COLUMNS)
+    count = max(_LEAST_SAMPLES, samples // max(1, len(chosen)))
     total: int | None = 0
     failure: SourceError | None = None
     seen = _SampleTotals(plan)

@@ -127,8 +127,10 @@ class IdSample:
         counted: Any = pc.call_function("value_counts", [sampled])
         values = counted.field("values").cast(pa.string())
         counts = counted.field("counts").to_numpy()
-        # Filter in Arrow first, because most IDs are ordinary.
-        is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
+        # Filter in Arrow first, because most IDs are ordinary. Integers always are.
+        is_odd = np.zeros(len(values), np.bool_)
+        if not pa.types.is_integer(sampled.type):
+            is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
         odd = dict(zip(values.filter(is_odd).to_pylist(), counts[is_odd].tolist(), strict=True))
         yield from _check_lookalike_ids(column, odd)
         longest = int(np.asarray(pc.call_function("binary_length", [values])).max(initial=0))
