@@ -21,7 +21,7 @@ from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import CLOCK_S, EVICTED, LIVE, find_row, grow_index
 from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
-from trilith.ps.kernels.lookup import GROUP, RING, STAGES, advance, verified_row
+from trilith.ps.kernels.lookup import GROUP, RING, STAGES, advance, prefetch_tail, verified_row
 from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
 from trilith.ps.kernels.push import create_row_if_admitted
 from trilith.ps.kernels.rows import is_live, mark_row_dirty
@@ -68,6 +68,7 @@ def _probe_row_cache(
             row = np.int64(0) if is_miss else np.int64(entry)
             store(rows, i, row)
             prefetch_line(t.words, row * stride)
+            prefetch_tail(t, stride, stride, row)
             misses |= np.int64(is_miss) << (i - begin)
         while misses:
             i = begin + lowest_bit(misses)

@@ -24,7 +24,7 @@ from trilith.ps.kernels.kalman import (
     KALMAN_WEIGHT,
     kalman_factor_variance,
 )
-from trilith.ps.kernels.lanes import LANES, broadcast, store_lanes
+from trilith.ps.kernels.lanes import LANES, USUAL_DIM, broadcast, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import prefetch_tail
 from trilith.ps.kernels.losses import (
@@ -36,7 +36,7 @@ from trilith.ps.kernels.losses import (
 )
 from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient
 from trilith.ps.kernels.policy import SlotPolicies, policy_index
-from trilith.ps.kernels.rows import mark_seen
+from trilith.ps.kernels.rows import copy_floats, mark_seen
 
 _ONE = np.float32(1.0)
 _ZERO = np.float32(0.0)
@@ -53,6 +53,25 @@ _LARGEST_MOVE = np.float32(0.1)
 _LEAST_GAIN, _LARGEST_GAIN = np.float32(0.05), np.float32(7.5)
 # The decay rate of the mean square that normalizes gain updates, after the first 1,000 examples.
 _GAIN_MEMORY = np.float32(1e-3)
+
+
+@inlined
+def _number_fields(starts: I64, field_of: I64) -> None:
+    """Write the field of each ID of an example, given the start of each field and the end of the last.
+
+    A loop over each field's IDs would be slower, because the CPU cannot predict the lengths of lists.
+    """
+    begin = load(starts, 0)
+    length = load(starts, starts.shape[0] - 1) - begin
+    for i in range(length):
+        store(field_of, i, np.int64(0))
+    for f in range(starts.shape[0] - 1):
+        if load(starts, f) - begin < length:
+            store(field_of, load(starts, f) - begin, np.int64(f))
+    field = np.int64(0)
+    for i in range(length):
+        field = max(field, load(field_of, i))
+        store(field_of, i, field)
 
 
 @inlined
@@ -78,11 +97,10 @@ def _read_rows(
 
 
 @inlined
-def _read_values_and_priors(policies: SlotPolicies, fids: U64, values: F32, columns: F32) -> None:
-    """Copy one example's values and initial variances to `columns`. Empty `values` mean that all are 1."""
+def _read_priors(policies: SlotPolicies, fids: U64, columns: F32) -> None:
+    """Copy the initial variances of one example's IDs to `columns`."""
     height = columns.shape[0] // COLUMNS
     for i in range(fids.shape[0]):
-        store(columns, _VALUE * height + i, load(values, i) if values.shape[0] else _ONE)
         slot = policy_index(policies, load(fids, i)) * HYPER_WIDTH
         store(columns, _FIRST * height + i, load(policies.hyper, slot + KALMAN_WEIGHT))
 
@@ -213,7 +231,7 @@ def learn_examples(
     for i in range(field_of.shape[0]):
         store(field_of, i, np.int64(i))
     # Most jobs have the same values and initial variances in every example, so fill in those columns once.
-    first, is_uniform = load(policies.hyper, KALMAN_WEIGHT), values.shape[0] == 0
+    first, is_uniform = load(policies.hyper, KALMAN_WEIGHT), True
     for setting in range(KALMAN_WEIGHT, policies.hyper.shape[0], HYPER_WIDTH):
         is_uniform &= load(policies.hyper, setting) == first
     for i in range(_VALUE * height, COLUMNS * height):
@@ -269,13 +287,13 @@ def learn_examples(
                 own,
                 columns,
             )
-        for f in range(fields if field_offsets.shape[0] else 0):
-            at = example * fields + f
-            for i in range(load(field_offsets, at), load(field_offsets, at + 1)):
-                store(field_of, i - begin, np.int64(f))
+        if field_offsets.shape[0]:
+            _number_fields(field_offsets[example * fields : (example + 1) * fields + 1], field_of)
         _read_rows(t, layout, own, field_of, gains, columns)
         if not is_uniform:
-            _read_values_and_priors(policies, own_fids, values[begin:end], columns)
+            _read_priors(policies, own_fids, columns)
+        if values.shape[0]:
+            copy_floats(columns, _VALUE * height, values, begin, length)
         own_values = columns[_VALUE * height :]
 
         # Compute the prediction and its uncertainty.
@@ -292,10 +310,12 @@ def learn_examples(
             logit += load(columns, _WEIGHT * height + i) * value
             variance = load(columns, _GAIN * height + i) * load(columns, _VARIANCE * height + i)
             uncertainty += variance * value * value
+        vectors = own, field_of, own_values, pooled, distances
         if dim:
-            product, uncertainty = pool_vectors(
-                t, layout, own, field_of, own_values, pooled, distances, uncertainty
-            )
+            if dim == USUAL_DIM:
+                product, uncertainty = pool_vectors(t, layout, *vectors, uncertainty, USUAL_DIM)
+            else:
+                product, uncertainty = pool_vectors(t, layout, *vectors, uncertainty, dim)
             logit += _HALF * product
         prediction = logit_to_prediction(loss, logit, base_rate)
         store(probabilities, step, prediction)
@@ -336,20 +356,12 @@ def learn_examples(
             _step_gains(gains, slopes, error, max(_GAIN_MEMORY, _ONE / (seen + _ONE)), gain_rate)
         _step_weights(policies.hyper, columns, length, damped, flat, fading)
         _write_rows(t, layout, own, columns, now_s, epoch, are_given)
-        if dim:
+        if dim == USUAL_DIM:
             step_vectors(
-                t,
-                layout,
-                own,
-                field_of,
-                own_values,
-                pooled,
-                distances,
-                damped,
-                flat,
-                variance_floor,
-                factor_variance,
+                t, layout, *vectors, damped, flat, variance_floor, factor_variance, USUAL_DIM
             )
+        elif dim:
+            step_vectors(t, layout, *vectors, damped, flat, variance_floor, factor_variance, dim)
         store(dense_grads, 0, damped)
         for j in range(k):
             store(dense_grads, 1 + j, damped * load(inputs, example * k + j))

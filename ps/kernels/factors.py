@@ -58,23 +58,23 @@ def pool_vectors(
     pooled: F32,
     distances: F32,
     uncertainty: np.float32,
+    dim: Int,
 ) -> tuple[np.float32, np.float32]:
     """Pool an example's embeddings by field. Return 2 * the pairwise term, and the updated logit variance."""
-    dim, fields = layout.width - 1, distances.shape[0]
+    fields = distances.shape[0]
     whole = dim // LANES * LANES
     sums_at, squares_at = fields * dim, (fields + 1) * dim
     for d in range(pooled.shape[0]):
         store(pooled, d, _ZERO)
-    # Loop over dimensions on the outside, so that the inner loops are long and not nested.
+    for i in range(rows.shape[0]):
+        row = load(rows, i)
+        if row >= 0:
+            at, vector_at = load(field_of, i) * dim, row * layout.stride + layout.weights_at + 1
+            value = broadcast(load(values, i))
+            for d in range(0, whole, LANES):
+                scaled = value * load_lanes(t.words, vector_at + d)
+                store_lanes(pooled, at + d, load_lanes(pooled, at + d) + scaled)
     for d in range(0, whole, LANES):
-        for i in range(rows.shape[0]):
-            row = load(rows, i)
-            if row >= 0:
-                vector = load_lanes(t.words, row * layout.stride + layout.weights_at + 1 + d)
-                at = load(field_of, i) * dim + d
-                store_lanes(
-                    pooled, at, load_lanes(pooled, at) + broadcast(load(values, i)) * vector
-                )
         sums = squares = broadcast(_ZERO)
         for f in range(fields):
             own = load_lanes(pooled, f * dim + d)
@@ -124,12 +124,12 @@ def step_vectors(
     flat: np.float32,
     floor: np.float32,
     initial: np.float32,
+    dim: Int,
 ) -> None:
     """Apply the Kalman update to an example's embeddings and their variances. Call pool_vectors() first.
 
     floor, initial: The variance floor and the initial variance of an embedding.
     """
-    dim = layout.width - 1
     sums_at = distances.shape[0] * dim
     for i in range(rows.shape[0]):
         row = load(rows, i)

@@ -75,17 +75,6 @@ def store(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
 
 
 @intrinsic
-def load_word(typingctx: Any, address: Any) -> Any:
-    """Read the uint64 at a raw memory address (int64). The caller must keep the memory alive."""
-    sig = types.uint64(types.int64)
-
-    def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        return builder.load(builder.inttoptr(args[0], ir.IntType(64).as_pointer()), align=8)
-
-    return sig, codegen
-
-
-@intrinsic
 def load_bytes(typingctx: Any, data: Any, index: Any) -> Any:
     """Read a little-endian uint64 from a contiguous uint8 array at any in-bounds offset."""
     sig = types.uint64(data, types.int64)

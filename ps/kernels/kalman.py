@@ -12,7 +12,7 @@ import numpy as np
 from trilith.base.arrays import Int
 from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.sums import sum_of_squares
+from trilith.ps.kernels.sums import add_scaled, sum_of_squares
 
 # Indices into the packed hyperparameters: initial variance of the linear weight and of embedding products;
 # variance added per occurrence (in units of the squared initial variance); speed-up of variance decay;
@@ -123,8 +123,7 @@ def kalman_step(
         floor = load(hyper, h_at + KALMAN_FLOOR) * initial
         rate = step_variance(variance, floor)
         scale = rate / (together + rate * squares)
-        for i in range(1, width):
-            store(words, w_at + i, load(words, w_at + i) - scale * load(grads, g_at + i))
+        add_scaled(words, w_at + 1, -scale, grads, g_at + 1, width - 1)
         lowered = variance / (_ONE + rate * squares / np.float32(width - 1))
         if lowered < MATURE_VARIANCE * floor:
             alignment = _ZERO

@@ -9,6 +9,7 @@ from __future__ import annotations
 import operator
 from typing import Any
 
+import numpy as np
 from llvmlite import ir
 from numba import extending as _extending
 from numba.core import types
@@ -16,6 +17,8 @@ from numba.core import types
 from trilith.ps.kernels.intrinsics import address_of, intrinsic, splat
 
 LANES = 8
+# The default embedding size. A kernel passes it to a helper as a constant, so that LLVM unrolls the helper's loops.
+USUAL_DIM = np.int64(16)
 
 _VECTOR = ir.VectorType(ir.FloatType(), LANES)
 # numba has no type annotations for these modules.
@@ -70,6 +73,20 @@ def extract_lane(typingctx: Any, lanes: Any, index: Any) -> Any:
     """Extract one float from a SIMD vector."""
     signature = types.float32(_lanes, types.int64)
     return signature, lambda _context, builder, _, args: builder.extract_element(*args)
+
+
+@intrinsic
+def sum_lanes(typingctx: Any, lanes: Any) -> Any:
+    """Return the sum of a SIMD vector, by adding its two halves until one float is left."""
+
+    def codegen(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        total, i32 = args[0], ir.IntType(32)
+        for half in (4, 2, 1):
+            swap = ir.Constant(ir.VectorType(i32, LANES), [lane ^ half for lane in range(LANES)])
+            total = builder.fadd(total, builder.shuffle_vector(total, total, swap))
+        return builder.extract_element(total, i32(0))
+
+    return types.float32(_lanes), codegen
 
 
 def _define_lane_operator(operation: Any, instruction: str) -> None:

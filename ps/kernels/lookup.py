@@ -56,10 +56,14 @@ _WORDS_PER_LINE = 16
 @inlined
 def prefetch_tail(t: HasRows, stride: Int, reach: Int, row: Int) -> None:
     """Prefetch the cache lines of a row after the first."""
-    for word in range(_WORDS_PER_LINE, reach, _WORDS_PER_LINE):
+    if reach <= _WORDS_PER_LINE:
+        return
+    # Most rows end on their second line, and setting up a loop would take longer than this prefetch.
+    prefetch_line(t.words, row * stride + _WORDS_PER_LINE)
+    for word in range(2 * _WORDS_PER_LINE, reach, _WORDS_PER_LINE):
         prefetch_line(t.words, row * stride + word)
     # Rows are not cache-aligned, so the last word may be on one more line. (The last two share a line.)
-    if reach > _WORDS_PER_LINE and (reach - 1) % _WORDS_PER_LINE > 1:
+    if (reach - 1) % _WORDS_PER_LINE > 1:
         prefetch_line(t.words, row * stride + reach - 1)
 
 

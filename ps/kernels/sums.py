@@ -1,12 +1,13 @@
-"""Sums of squares, computed in a fixed order that vectorizes."""
+"""Sums of squares and of scaled vectors, computed in a fixed order that vectorizes."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import Int
+from trilith.base.arrays import F32, Int
 from trilith.base.jit.decorators import inlined
-from trilith.ps.kernels.intrinsics import load
+from trilith.ps.kernels.intrinsics import add_16_floats, load, store
+from trilith.ps.kernels.lanes import LANES, broadcast, load_lanes, sum_lanes
 
 _ZERO = np.float32(0.0)
 
@@ -14,18 +15,32 @@ _ZERO = np.float32(0.0)
 @inlined
 def sum_of_squares(values: np.ndarray, at: Int, width: Int) -> np.float32:
     """Return the sum of squares of values[at:at + width], accumulated in eight lanes."""
-    a = b = c = d = e = f = g = h = _ZERO
-    whole = width - width % 8
-    for i in range(at, at + whole, 8):
-        a += load(values, i) * load(values, i)
-        b += load(values, i + 1) * load(values, i + 1)
-        c += load(values, i + 2) * load(values, i + 2)
-        d += load(values, i + 3) * load(values, i + 3)
-        e += load(values, i + 4) * load(values, i + 4)
-        f += load(values, i + 5) * load(values, i + 5)
-        g += load(values, i + 6) * load(values, i + 6)
-        h += load(values, i + 7) * load(values, i + 7)
-    total = ((a + e) + (c + g)) + ((b + f) + (d + h))
-    for i in range(at + whole, at + width):
-        total += load(values, i) * load(values, i)
+    squares = broadcast(_ZERO)
+    whole = width - width % LANES
+    for i in range(0, whole, LANES):
+        lanes = load_lanes(values, at + i)
+        squares = squares + lanes * lanes
+    total: np.float32 = sum_lanes(squares)
+    for i in range(whole, width):
+        total += load(values, at + i) * load(values, at + i)
     return total
+
+
+@inlined
+def add_scaled(
+    target: F32, target_at: Int, scale: np.float32, source: F32, source_at: Int, n: Int
+) -> None:
+    """Add `scale` times n floats from source[source_at:] to target[target_at:] in place."""
+    if (
+        n == 16
+    ):  # the default embedding size, for which setting up the loops would take most of the time
+        add_16_floats(target, target_at, scale, source, source_at)
+        return
+    done = np.int64(0)
+    while done + 16 <= n:
+        add_16_floats(target, target_at + done, scale, source, source_at + done)
+        done += 16
+    while done < n:
+        moved = load(target, target_at + done) + scale * load(source, source_at + done)
+        store(target, target_at + done, moved)
+        done += 1

@@ -39,7 +39,8 @@ class _IndexedRows:
         self._missing = missing
         self._order: I64 = np.argsort(fids)
         self._fids: U64 = fids[self._order]
-        self._weights: F32 = np.concatenate([weights for _, weights in parts])
+        weights = [weights for _, weights in parts]
+        self._weights: F32 = weights[0] if len(parts) == 1 else np.concatenate(weights)
 
     def pull(self, fids: U64) -> F32:
         weights = self._missing.pull(fids)

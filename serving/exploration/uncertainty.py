@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.kernels.candidates import ATTENTION, MEAN
+from trilith.model.kernels.pooling import ATTENTION, SUM
 from trilith.model.pipeline import Pipeline
 from trilith.ps.optimizers import GAINS
 from trilith.serving.exploration.kernels.normal import candidate_deviations
@@ -53,14 +53,21 @@ def candidates_uncertainty(
     gains = _step_size_gains(candidates.dense, len(fields))
     found = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
     if candidates.lists is None:
-        places, means = candidates.places, np.zeros(len(fields), np.bool_)
+        places, poolings = candidates.places, np.full(len(fields), SUM)
         offsets = np.arange(len(places) + 1)
     else:
         places, offsets, _, poolings = candidates.lists
-        means = poolings == MEAN
         gains[poolings == ATTENTION] = -1  # those weights are not part of the logit
     candidate_deviations(
-        evidence, prior, gains, candidates.order, candidates.shared, places, offsets, means, *found
+        evidence,
+        prior,
+        gains,
+        candidates.order,
+        candidates.shared,
+        places,
+        offsets,
+        poolings,
+        *found,
     )
     return found
 
@@ -97,7 +104,8 @@ def estimate_uncertainty(
         places, offsets = lookup.inverse[field.name], inputs.batch.columns[field.name].offsets
         variance = (1 + gain) * variances[field.table][places]
         if offsets is not None:
-            variance = _pooled_variance(variance, offsets, is_mean=field.pooling == "mean")
+            sums = np.diff(np.append(0.0, variance.cumsum())[offsets])
+            variance = sums / field.pooling_divisors(np.diff(offsets)) ** 2
         whole += variance
         if not has_identical_rows(places, offsets, n):
             own += variance
@@ -113,15 +121,6 @@ def _step_size_gains(dense: Mapping[str, F32], fields: int) -> F32:
 def _prior_variance(made: StoreFactory, fields: int) -> float:
     assert isinstance(made, TableStores)  # noqa: S101  # make_store_factories() returns only this type
     return made.table.spec.optimizer.prior_variance(fields)
-
-
-def _pooled_variance(variances: F64, offsets: I64, *, is_mean: bool) -> F64:
-    """Return the variance of the sum or mean of each example's values, as float64[n]."""
-    sums = np.concatenate([[0.0], np.cumsum(variances)])
-    found: F64 = sums[offsets[1:]] - sums[offsets[:-1]]
-    if is_mean:
-        found /= np.maximum(np.diff(offsets), 1) ** 2
-    return found
 
 
 def has_identical_rows(places: I64, offsets: I64 | None, n: int) -> bool:

@@ -14,12 +14,12 @@ import pyarrow as pa
 
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.columns.missing import USUAL_MISSING
-from trilith.model.columns.numbers import NumericColumn, _missing_values, parse_numbers
+from trilith.model.columns.numbers import NumericColumn, missing_numbers, parse_numbers
 from trilith.model.errors import ModelError
 from trilith.model.features import FidFeature, MultiValued, Numeric
 from trilith.model.features.candidates import FieldIds, has_one_example
 from trilith.model.features.rows import InputRows
-from trilith.model.fids import _missing_integer_identities, aliases, text_identities
+from trilith.model.fids import aliases, missing_integer_identities, text_identities
 from trilith.serving.kernels import wire
 from trilith.serving.kernels.ids import NO_SEPARATOR, TRANSFORMS, cells_to_fids, cells_to_inputs
 
@@ -105,7 +105,7 @@ class CellFeatures:
         identities = text_identities(["false", "true", ""], spec.missing).view(np.uint64)
         self._id_rules = (
             np.array([*map(self._id_rule, self._ids)], np.int64).reshape(-1, 5),
-            np.append(identities, _missing_integer_identities(spec.missing)),
+            np.append(identities, missing_integer_identities(spec.missing)),
             aliases(spec.missing),
         )
 
@@ -113,7 +113,7 @@ class CellFeatures:
         self._other_numbers = [f for f in spec.dense if f.name in others]
         self._number_rules = (
             np.array([*map(self._number_rule, self._numbers)], np.float64),
-            np.array(_missing_values(spec.missing), np.float64),
+            np.array(missing_numbers(spec.missing), np.float64),
         )
 
         nulls = pa.RecordBatch.from_pydict(dict.fromkeys(("\0", *spec.columns), pa.nulls(1)))

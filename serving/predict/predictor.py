@@ -23,7 +23,7 @@ from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
-from trilith.model.kernels.candidates import ATTENTION, MEAN, SUM
+from trilith.model.kernels.pooling import POOLING_CODES
 from trilith.model.labeling.heads import SingleHeadView
 from trilith.model.loss import Loss, finite_predictions
 from trilith.model.model import prepare_for_inference
@@ -110,8 +110,8 @@ class Predictor:
         self._table = next(iter(spec.tables), "")
         # Whether features that all candidates share can stay unexpanded (model.features.candidates).
         self._is_flat = len(spec.tables) == 1
-        codes, fields = {"mean": MEAN, "attention": ATTENTION}, spec.layout.fields
-        self._poolings = np.array([codes.get(f.pooling or "", SUM) for f in fields], np.int64)
+        fields = spec.layout.fields
+        self._poolings = np.array([POOLING_CODES[f.pooling] for f in fields], np.int64)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
         keys = {name for enricher in spec.enrichers for name in enricher.key_features}
         filled = {name for enricher in spec.enrichers for name in enricher.id_columns}

@@ -180,7 +180,7 @@ class Factoriser:
                     continue
                 lengths = more.columns[field.name].lengths
                 owners = np.repeat(np.arange(more.size), lengths)
-                divisors = lengths[owners, None] if field.pooling == "mean" else 1
+                divisors = field.pooling_divisors(lengths)[owners, None]
                 np.add.at(factors[:, 1:], owners, (rows / divisors).astype(np.float32))
         for name in self._own.intersection(self._layout.vectors):
             if (projection := inputs.dense.get(projection_variable_name(name))) is not None:

@@ -62,6 +62,15 @@ def test_batches_are_fixed_if_their_size_affects_predictions(changes):
     assert len(set(sizes_of(plan_of(**changes)))) == 1
 
 
+@pytest.mark.parametrize(
+    ("width", "first", "last"), [(255, 64, 4_096), (256, 128, 4_096), (600, 256, 1_024)]
+)
+def test_batches_of_a_wide_deepfm_start_larger_and_end_smaller(width, first, last):
+    features = [{**USER, "name": f"f{at}"} for at in range(width)]
+    sizes = sizes_of(plan_of(model={"kind": "deepfm"}, features=features))
+    assert (sizes[0], sizes[-1]) == (first, last)
+
+
 def test_batches_with_pair_counts_grow_after_a_million_records():
     size_at = batch_size_schedule(plan_of(model={"kind": "fm"}, pairs="auto").train, 1)
     assert [size_at(1 << bits) for bits in (19, 20, 21, 30)] == [1_024, 2_048, 4_096, 4_096]

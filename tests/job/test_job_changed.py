@@ -83,7 +83,7 @@ def with_changes(name: str, **changes: Any) -> list[dict[str, Any]]:
         ("price", {"boundaries": [5, 80.5]}, "buckets is [5, 80.5] in the job, [10, 50] in"),
         ("price", {"boundaries": None, "buckets": "log2"}, "buckets is log2 in the job"),
         ("tags", {"separator": ","}, "separator is ',' in the job, '|' in the store"),
-        ("tags", {"pooling": "mean"}, "pooling is mean in the job, sum in the store"),
+        ("tags", {"pooling": "mean"}, "pooling is mean in the job, sqrtn in the store"),
         ("age", {"scale": 100}, "scale is 100 in the job, 50 in the store"),
         ("age", {"transform": "sqrt"}, "transform is sqrt in the job, none in the store"),
         ("age", {"kind": "categorical", "missing": None, "scale": None}, "kind is categorical"),

@@ -87,8 +87,8 @@ def write_clicks(folder, count):
         (with_history(model={"kind": "deepfm"}), "mean"),
         (with_history({"pooling": "sum"}), "sum"),
         (with_history({"pooling": "attention"}), "attention"),
-        (with_history(model={"kind": "logistic"}), "sum"),
-        (with_history(negatives={"keep": 0.5}, label={"column": "click"}), "sum"),
+        (with_history(model={"kind": "logistic"}), "sqrtn"),
+        (with_history(negatives={"keep": 0.5}, label={"column": "click"}), "sqrtn"),
     ],
 )
 def test_a_history_defaults_to_mean_pooling_only_where_a_sum_can_diverge(job, pooling):

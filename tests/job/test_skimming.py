@@ -61,7 +61,7 @@ def _small_chunks(monkeypatch):
     monkeypatch.setitem(DelimitedReader.__init__.__kwdefaults__, "chunk_rows", 23)
     monkeypatch.setattr("trilith.ingest.sources.delimited_text._LEAST_FOR_IDS", 10)
     monkeypatch.setattr("trilith.worker.stream.reader._PARSED_AT_ONCE", 30)
-    monkeypatch.setattr(stream, "batches_per_read", lambda _: 1)
+    monkeypatch.setattr(stream, "batches_per_read", lambda *_: 1)
 
 
 def plan_of(folder, *, source=(), train=(), **sections):

@@ -23,7 +23,7 @@ LAYOUTS = {
         (FidField("a", 1, "t"), FidField("s", 2, "t", "sum"), FidField("m", 3, "t", "mean")), ("x",)
     ),
     "two tables, a shared slot, no numbers": FeatureLayout(
-        (FidField("a", 1, "t"), FidField("again", 1, "t", "mean"), FidField("b", 2, "other"))
+        (FidField("a", 1, "t"), FidField("again", 1, "t", "sqrtn"), FidField("b", 2, "other"))
     ),
 }
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {

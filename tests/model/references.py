@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 Options = Mapping[str, Any]
 Params = dict[str, "npt.NDArray[np.float64]"]
+LENGTH_POWERS = {"mean": 1, "sqrtn": 0.5}
 
 
 def example_batch(rng: np.random.Generator, layout: FeatureLayout, size: int) -> Batch:
@@ -97,7 +98,7 @@ class Reference:
         for i in range(len(out)):
             values = rows[offsets[i] : offsets[i + 1]]
             if len(values):
-                out[i] = values.mean(axis=0) if fid_field.pooling == "mean" else values.sum(axis=0)
+                out[i] = values.sum(axis=0) / len(values) ** LENGTH_POWERS.get(fid_field.pooling, 0)
         return out
 
     def _dcn(self, p: Params, x0: F64) -> F64:

@@ -293,7 +293,7 @@ def test_a_cross_has_an_id_for_each_value_of_a_multi_valued_member() -> None:
     assert column.offsets is not None
     assert column.offsets.tolist() == [0, 2, 2, 3]
     assert len(set(column.fids.tolist())) == 3
-    assert [f.pooling for f in spec.layout.fields] == [None, "sum", "mean"]
+    assert [f.pooling for f in spec.layout.fields] == [None, "sqrtn", "mean"]
 
 
 def test_missing_column_is_reported_by_name() -> None:

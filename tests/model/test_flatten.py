@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.features import FidField
-from trilith.model.features.flatten import flatten_fids
+from trilith.model.features.flatten import Flattener
 
-POOLINGS = [None, "sum", "mean"]
+POOLINGS = [None, "sum", "mean", "sqrtn"]
 
 
 def batch_of(size: int, poolings: list[str | None], seed: int) -> tuple[Batch, list[FidField]]:
@@ -38,7 +38,7 @@ def test_flattening_equals_a_loop_over_examples_and_fields(
     size: int, poolings: list[str | None], seed: int
 ) -> None:
     batch, fields = batch_of(size, poolings, seed)
-    fids, offsets, _, values = flatten_fids(batch, fields)
+    fids, offsets, _, values = Flattener(fields).flatten(batch)
     expected_fids: list[int] = []
     expected_values: list[float] = []
     expected_offsets = [0]
@@ -51,8 +51,8 @@ def test_flattening_equals_a_loop_over_examples_and_fields(
                 else column.fids[column.offsets[example] : column.offsets[example + 1]]
             )
             expected_fids += own.tolist()
-            mean = field.pooling == "mean"
-            expected_values += [1 / max(len(own), 1) if mean else 1.0] * len(own)
+            divisor = {"mean": len(own), "sqrtn": len(own) ** 0.5}.get(field.pooling, 1)
+            expected_values += [1 / divisor for _ in own]
         expected_offsets.append(len(expected_fids))
     assert fids.tolist() == expected_fids
     assert offsets.tolist() == expected_offsets

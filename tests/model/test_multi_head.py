@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tests.model.cases import LAYOUTS, flat
-from tests.model.references import example_batch, random_inputs
+from tests.model.references import LENGTH_POWERS, example_batch, random_inputs
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models import build_model
 
@@ -41,8 +41,10 @@ def reference(p: Params, layout: str, inputs: Inputs, experts: int | None) -> F6
         if offsets is not None:
             groups = [rows[a:b] for a, b in itertools.pairwise(offsets)]
             sums = [group.sum(axis=0) for group in groups]
-            if field.pooling == "mean":
-                sums = [total / max(len(many), 1) for total, many in zip(sums, groups, strict=True)]
+            power = LENGTH_POWERS.get(field.pooling, 0)
+            sums = [
+                total / max(len(many), 1) ** power for total, many in zip(sums, groups, strict=True)
+            ]
             rows = np.stack(sums)
         pooled.append(rows)
     whole = np.stack(pooled, axis=1)

@@ -84,7 +84,7 @@ def draw_job(
     for feature in ITEM_FEATURES:
         features += rng.choice([[], [feature], [{**feature, "attribute_of": "item"}]])
     if rng.random() < 0.6:
-        poolings = ["sum", "mean", *(["attention"] if "hidden" in model else [])]
+        poolings = ["sum", "mean", "sqrtn", *(["attention"] if "hidden" in model else [])]
         features.append({**BEFORE, "pooling": rng.choice(poolings)})
     job: dict[str, Any] = {
         "features": features,

@@ -14,10 +14,13 @@ FIDS = st.lists(st.one_of(st.integers(0, 9), st.integers(0, 2**64 - 1)), min_siz
 
 def batch_of(columns: dict[str, list[int]]) -> Batch:
     return Batch(
-        0,
-        {name: FidColumn(np.array(fids, np.uint64)) for name, fids in columns.items()},
-        np.empty((0, 0), np.float32),
-        np.empty(0, np.int64),
+        1,
+        {
+            name: FidColumn(np.array(fids, np.uint64), np.array([0, len(fids)]))
+            for name, fids in columns.items()
+        },
+        np.empty((1, 0), np.float32),
+        np.zeros(1, np.int64),
     )
 
 

@@ -11,7 +11,7 @@ from tests.model.pipelines import pipeline_of
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, reject_all
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError
-from trilith.model.features.flatten import flatten_fids
+from trilith.model.features.flatten import Flattener
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec
@@ -109,7 +109,7 @@ def test_deepfm_requires_the_kalman_optimizer() -> None:
     learner, _ = learner_of("deepfm")
     table = TableSpec(TABLE, 1, AdaGrad())
     shard = Shard(ShardSpec("m", (table,), (DenseSpec("linear", (2,), AdaGrad()),)))
-    flat = flatten_fids(FIRST.batch, FEATURES.layout.fields)
+    flat = Flattener(FEATURES.layout.fields).flatten(FIRST.batch)
     examples = learner.build_push(FIRST.batch, flat, inputs=FIRST.batch.dense)
     nothing = RowGradients(
         np.empty(0, np.uint64), np.empty((0, 1), np.float32), np.empty(0, np.uint32)

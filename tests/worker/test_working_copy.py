@@ -17,7 +17,7 @@ from trilith.job import parse_job
 from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up_learner
-from trilith.model.features.flatten import flat_lookup_indices, flatten_fids
+from trilith.model.features.flatten import Flattener
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
@@ -225,8 +225,8 @@ def test_no_shard_is_trained_in_place_if_one_is_not_the_leader():
 def test_flat_lookup_indices_map_unique_ids_back_to_example_ids(fields):
     batch, chosen = STREAM[0].batch, LAYOUT.fields[:fields]
     [lookup] = LookupBuilder(LAYOUT.tables).build(batch).values()
-    found = lookup.fids[flat_lookup_indices(batch, chosen, lookup)]
-    np.testing.assert_array_equal(found, flatten_fids(batch, chosen).fids)
+    found = lookup.fids[Flattener(chosen).lookup_indices(batch, lookup)]
+    np.testing.assert_array_equal(found, Flattener(chosen).flatten(batch).fids)
 
 
 def test_the_variance_of_labels_may_exceed_the_limit_of_gradients():

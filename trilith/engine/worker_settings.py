@@ -21,7 +21,8 @@ def worker_settings(spec: ModelSpec) -> WorkerSettings:
     recommend = spec.recommend
     can_stop = train.early_stopping and train.passes > 1
     # The number of prefetched batches is fixed, so it must also suit them after they have grown.
-    at_once = batches_per_read(max(train.batch_size, train.full_batch_size // 4))
+    size = max(train.batch_size, train.full_batch_size // 4)
+    at_once = batches_per_read(size, spec.examples.features.layout.values_per_example)
     return WorkerSettings(
         metrics=train.metrics,
         quarantine=train.quarantine,

@@ -24,6 +24,7 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.vector import EncodedText, Vector
+from trilith.model.fid_columns import PackedColumns
 from trilith.model.models.mlp import warm_up_layers
 from trilith.model.pipeline import Pipeline
 from trilith.model.recommender.clicks import CLICKS
@@ -41,6 +42,7 @@ from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.learning.learners import Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
+from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
@@ -215,7 +217,9 @@ def _warm_up_joiner() -> None:
 
 
 def _warm_up_extraction(plan: JobConfig) -> None:
-    """Extract features from the source's first rows, if reading them is cheap."""
+    """Prepare a synthetic batch, and extract features from the source's first rows if reading them is cheap."""
+    batch = _synthetic_batch(plan.examples.features.layout, 0)
+    row_hashes(select_rows(batch, np.arange(1)), is_timed=False)
     if not isinstance(plan, Plan):
         return
     if isinstance(getattr(plan.source, "reader", None), OrderedReader):
@@ -280,7 +284,7 @@ def _synthetic_batch(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
         columns[field.name] = FidColumn(fids, offsets)
     return Batch(
         size=_ROWS,
-        columns=columns,
+        columns=PackedColumns.pack(columns, _ROWS),
         dense=np.zeros((_ROWS, layout.dense_width), dtype=np.float32),
         event_ts_us=np.zeros(_ROWS, dtype=np.int64),
         labels=np.zeros((_ROWS, heads) if heads else _ROWS, dtype=np.float32),

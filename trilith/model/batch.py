@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.fid_columns import FidColumn as FidColumn  # noqa: PLC0414
+from trilith.model.fid_columns import PackedColumns
 from trilith.model.products import FLOAT32, LayerProducts
 
 if TYPE_CHECKING:
@@ -19,97 +21,8 @@ if TYPE_CHECKING:
     from trilith.model.calibration import NegativeSampling
     from trilith.ps.stream import Spans
 
-
-@dataclass(frozen=True, slots=True)
-class FidColumn:
-    """The feature IDs of one feature for every example of a batch.
-
-    fids: uint64[m]. offsets: int64[size + 1]; example i has fids[offsets[i]:offsets[i + 1]]. If offsets is
-        None, every example has exactly one fid, which is the common and fast case.
-    """
-
-    fids: U64
-    offsets: I64 | None = None
-
-    @staticmethod
-    def empty(size: int) -> FidColumn:
-        """Return a column of `size` examples that have no feature IDs."""
-        return FidColumn(np.empty(0, np.uint64), np.zeros(size + 1, np.int64))
-
-    def slice(self, rows: slice) -> FidColumn:
-        """Return a view of a contiguous range of examples."""
-        if self.offsets is None:
-            return FidColumn(self.fids[rows])
-        offsets = self.offsets[rows.start : rows.stop + 1]
-        return FidColumn(self.fids[offsets[0] : offsets[-1]], offsets - offsets[0])
-
-    @property
-    def lengths(self) -> I64:
-        """The number of feature IDs in each example, int64[size]."""
-        return np.ones(len(self.fids), np.int64) if self.offsets is None else np.diff(self.offsets)
-
-    def take(self, rows: I64, most: int | None = None) -> FidColumn:
-        """Select examples (int64[k]) in the given order, keeping at most the first `most` IDs of each."""
-        if self.offsets is None:
-            return FidColumn(self.fids[rows])
-        begins = self.offsets[rows]
-        lengths = self.offsets[rows + 1] - begins
-        lengths = lengths if most is None else np.minimum(lengths, most)
-        offsets = np.zeros(len(rows) + 1, np.int64)
-        np.cumsum(lengths, out=offsets[1:])
-        within = np.arange(offsets[-1]) - np.repeat(offsets[:-1], lengths)
-        return FidColumn(self.fids[np.repeat(begins, lengths) + within], offsets)
-
-    def repeat(self, size: int) -> FidColumn:
-        """Return `size` copies of the column's only example."""
-        if self.offsets is None:
-            return FidColumn(self.fids.repeat(size))
-        return FidColumn(np.tile(self.fids, size), np.arange(size + 1) * len(self.fids))
-
-    def filter_ids(self, kept: Bool) -> FidColumn:
-        """Return a multi-valued column with only the IDs that the mask `kept` (bool[m]) selects."""
-        if kept.all():
-            return self
-        before = np.zeros(len(kept) + 1, np.int64)
-        np.cumsum(kept, out=before[1:])
-        return FidColumn(self.fids[kept], before[self.offsets])
-
-    def with_rows_replaced(self, rows: Bool, other: FidColumn) -> FidColumn:
-        """Return the column with the IDs of `other` for the examples that the mask `rows` selects."""
-        return FidColumn.concatenate([self, other]).take(np.arange(len(rows)) + rows * len(rows))
-
-    @staticmethod
-    def concatenate(columns: Sequence[FidColumn]) -> FidColumn:
-        fids = np.concatenate([column.fids for column in columns])
-        if all(column.offsets is None for column in columns):
-            return FidColumn(fids)
-        lengths = np.concatenate([column.lengths for column in columns])
-        return FidColumn(fids, np.append(0, np.cumsum(lengths)))
-
-
-class ColumnSlices(Mapping[str, FidColumn]):
-    """Views of the same range of examples in each of a larger batch's columns, which are made on first use.
-
-    Per-example training reads the columns of `whole` directly (model.features.flatten), and so makes no views.
-    """
-
-    __slots__ = ("_views", "rows", "whole", "whole_size")
-
-    def __init__(self, whole: Mapping[str, FidColumn], whole_size: int, rows: slice) -> None:
-        self.whole, self.whole_size, self.rows = whole, whole_size, rows
-        self._views: dict[str, FidColumn] = {}
-
-    def __getitem__(self, name: str) -> FidColumn:
-        view = self._views.get(name)
-        if view is None:
-            view = self._views[name] = self.whole[name].slice(self.rows)
-        return view
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.whole)
-
-    def __len__(self) -> int:
-        return len(self.whole)
+# With fewer columns, a view of each is cheaper than packing them again.
+_MANY_COLUMNS = 16
 
 
 class IdTexts(NamedTuple):
@@ -161,6 +74,20 @@ class Batch:
     impressions: F32 | None = None
     cleared: npt.NDArray[np.void] | None = None
 
+    def packed_columns(self, names: tuple[str, ...] | None = None) -> PackedColumns:
+        """Return the named columns, by default all, in the form that kernels take."""
+        return PackedColumns.pack(self.columns, self.size, names)
+
+    def columns_with(self, changed: Mapping[str, FidColumn]) -> Mapping[str, FidColumn]:
+        """Return the batch's columns, some of which are replaced by those in `changed`."""
+        columns = self.columns
+        if not changed:
+            return columns
+        if not isinstance(columns, PackedColumns) or len(columns) < _MANY_COLUMNS:
+            return {**columns, **changed}
+        parts = [columns.compact(), PackedColumns.pack(changed, self.size)]
+        return PackedColumns.merge(parts, columns.names)
+
     def cleared_mask(self, attribute: str) -> Bool:
         """Return a mask of the examples that clear an attribute's stored value."""
         if self.cleared is None:
@@ -179,10 +106,14 @@ class Batch:
 
     def slice(self, rows: slice, spans: Spans) -> Batch:
         """Return a view of a contiguous range of examples. `spans` are the stream offsets of that range."""
-        columns = ColumnSlices(self.columns, self.size, rows)
+        columns: Mapping[str, FidColumn]
+        if isinstance(self.columns, PackedColumns):
+            columns = self.columns.slice(rows)
+        else:
+            columns = {name: column.slice(rows) for name, column in self.columns.items()}
         names = self.names
         if names is not None:
-            names = names.subset(np.concatenate([column.fids for column in columns.values()]))
+            names = names.subset(PackedColumns.pack(columns, rows.stop - rows.start).compact().fids)
         return Batch(
             size=rows.stop - rows.start,
             columns=columns,
@@ -203,6 +134,22 @@ class Batch:
         )
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class PackedIndices(Mapping[str, "I64"]):
+    """A lookup's inverse indices by feature. `columns` has them in place of the batch's feature IDs."""
+
+    columns: PackedColumns
+
+    def __getitem__(self, name: str) -> I64:
+        return self.columns[name].fids.view(np.int64)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.columns)
+
+    def __len__(self) -> int:
+        return len(self.columns)
+
+
 @dataclass(frozen=True, slots=True)
 class Lookup:
     """A batch's unique feature IDs for one embedding table, with indices that map back to the batch.
@@ -220,9 +167,18 @@ class Lookup:
 
     def inverse_index(self, names: Sequence[str]) -> I64:
         """Return the concatenated inverse indices of the named features. Do not modify the result."""
+        if isinstance(self.inverse, PackedIndices):
+            return self.inverse.columns.select(tuple(names)).compact().fids.view(np.int64)
         if self.whole is not None and [*names] == [*self.inverse]:
             return self.whole
         return np.concatenate([self.inverse[name] for name in names])
+
+    def packed_inverse(self, batch: Batch, names: tuple[str, ...]) -> PackedColumns:
+        """Return the named columns of the lookup's batch, with each ID replaced by its index into `fids`."""
+        if isinstance(self.inverse, PackedIndices):
+            return self.inverse.columns.select(names)
+        indices = np.array(self.inverse_index(names), np.uint64)
+        return batch.packed_columns(names).compact().with_fids(indices)
 
 
 @dataclass(frozen=True, slots=True)

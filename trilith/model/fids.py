@@ -110,7 +110,7 @@ def column_fids(prefix: np.uint64, column: Column, missing: MissingStrings = USU
         return np.full(len(column), missing_fid(prefix), np.uint64)
     else:
         fids = _text_fids(prefix, column, missing)
-    numbers = _missing_integer_identities(missing)
+    numbers = missing_integer_identities(missing)
     if len(numbers):
         fids[np.isin(fids, numbers | prefix)] = missing_fid(prefix)
     return fids
@@ -165,7 +165,7 @@ def _text_fids(prefix: np.uint64, column: Column, missing: MissingStrings) -> U6
 
 
 @cache
-def _missing_integer_identities(missing: MissingStrings) -> U64:
+def missing_integer_identities(missing: MissingStrings) -> U64:
     """Return the low 48 ID bits of the integers configured as missing values. The default is none."""
     whole = [canonical_text(text) for text in missing.texts]
     return np.array([_to_identity(text) for text in whole if is_integer_text(text)], np.uint64)

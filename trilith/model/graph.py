@@ -173,11 +173,11 @@ class GraphInputs(NamedTuple):
                 ),
                 graph.add_input(f"lengths:{name}", np.int64),
             )
-            rows[name] = (
-                own.rows.sum(1) * own.mean_pooling_weight
-                if field.pooling == "mean"
-                else own.rows.sum(1)
-            )
+            rows[name] = own.rows.sum(1)
+            if field.pooling == "mean":
+                rows[name] *= own.mean_pooling_weight
+            elif field.pooling == "sqrtn":
+                rows[name] *= own.mean_pooling_weight.apply("Sqrt")
         return cls(rows, lists, graph.add_input("numbers", np.float32, layout.dense_width), dense)
 
     def apply_model(self, model: object) -> Value:

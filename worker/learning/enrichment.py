@@ -201,19 +201,18 @@ def _new_item_updates(
 def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
     """Copy stateful feature values into the training batch. `rows` maps its examples to rows of `examples`."""
     if rows is None:
-        return replace(batch, columns=examples.columns, dense=examples.dense)
+        return replace(
+            batch, columns=examples.batch.columns_with(examples.columns), dense=examples.dense
+        )
     source = examples.batch
-    changed = {
-        n: column for n, column in examples.columns.items() if column is not source.columns[n]
-    }
-    filled = Batch(source.size, changed, examples.dense, source.event_ts_us)
+    filled = Batch(source.size, examples.columns, examples.dense, source.event_ts_us)
     if (rows < 0).any():
         # An example that was counted earlier gets no current state, which includes its own label.
         rows = np.where(rows < 0, source.size + np.arange(batch.size), rows)
         own = Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
         filled = concat_batches([filled, own])
     filled = select_rows(filled, rows)
-    return replace(batch, columns={**batch.columns, **filled.columns}, dense=filled.dense)
+    return replace(batch, columns=batch.columns_with(filled.columns), dense=filled.dense)
 
 
 def _drop_labels(prepared: PreparedBatch, dropped: I64, lost: I64) -> PreparedBatch:
@@ -233,7 +232,7 @@ def _drop_examples(prepared: PreparedBatch, places: I64) -> PreparedBatch:
         batch, np.append(rows, np.arange(batch.size - prepared.replayed, batch.size))
     )
     if batch.names is not None and kept.size:
-        fids = np.concatenate([column.fids for column in kept.columns.values()])
+        fids = kept.packed_columns().compact().fids
         kept = replace(kept, names=batch.names.subset(fids))
     return replace(
         prepared,

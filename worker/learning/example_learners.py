@@ -12,7 +12,7 @@ from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Inputs
-from trilith.model.features.flatten import flat_lookup_indices, flatten_fids
+from trilith.model.features.flatten import Flattener
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.slates import are_slates_contiguous
 from trilith.model.labeling.outliers import neutralize_outliers
@@ -87,6 +87,7 @@ class ExampleLearner(SynchronousLearner):
             )
         self._table = tables[0]
         self._fields = layout.fields
+        self._flattener = Flattener(layout.fields)
         # If each field has one fid and its own slot, no example can contain a fid twice.
         self._has_distinct_fids = all(field.pooling is None for field in layout.fields) and len(
             {field.slot for field in layout.fields}
@@ -228,7 +229,7 @@ class ExampleLearner(SynchronousLearner):
             vectors = RowGradients(lookup.fids, taught.rows[self._table], lookup.counts)
             if origin:
                 vectors = add_gradient_projections(vectors, pulled.rows[self._table])
-        flat = ready.flat or flatten_fids(batch, self._fields)
+        flat = ready.flat or self._flattener.flatten(batch)
         staged = {"inputs": inputs, "logits": logits, "statistics": updates, "vectors": vectors}
         return self.build_push(batch, flat, slates=ready.prepared.slates, origin=origin, **staged)
 
@@ -281,7 +282,7 @@ class CopyLearner(ExampleLearner):
         self, examples: ExamplePush, ready: Ready, pulled: PulledWeights, /
     ) -> tuple[F32, Push | None]:
         lookup = ready.lookups[self._table]
-        places = flat_lookup_indices(ready.prepared.batch, self._fields, lookup)
+        places = self._flattener.lookup_indices(ready.prepared.batch, lookup)
         return self._copy.train(examples, lookup.fids, lookup.counts, places, pulled)
 
 

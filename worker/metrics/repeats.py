@@ -8,6 +8,7 @@ import numpy as np
 from trilith.base.arrays import F32, U64
 from trilith.ingest.stream.hashing import salted_hash
 from trilith.model.batch import Batch
+from trilith.model.kernels.packed import hash_examples
 
 _SAMPLED = 512
 # With fewer distinct rows, in the rarer class and in all, a regular pattern of rows is no evidence.
@@ -16,18 +17,11 @@ _LEAST_OF_CLASS, _LEAST = 30, 128
 
 def row_hashes(batch: Batch, *, is_timed: bool) -> U64:
     """Return an unmixed hash of each example's features, and of its event time if that is real."""
-    words = [(batch.event_ts_us * is_timed).view(np.uint64)]
-    for column in batch.columns.values():
-        if column.offsets is None:
-            words.append(column.fids)
-        else:
-            sums = np.append(np.uint64(0), salted_hash(column.fids, 0).cumsum())
-            words.append(np.diff(sums[column.offsets]))
-    n, numbers = len(words), batch.dense.view(np.uint32)
+    n, numbers = 1 + len(batch.columns), batch.dense.view(np.uint32)
     factors = salted_hash(np.arange(n + numbers.shape[1], dtype=np.uint64), 0) | np.uint64(1)
     hashes: U64 = np.einsum("ij,j->i", numbers, factors[n:])
-    for word, factor in zip(words, factors, strict=False):
-        hashes += word * factor
+    hashes += (batch.event_ts_us * is_timed).view(np.uint64) * factors[0]
+    hash_examples(*batch.packed_columns().arrays, factors[1:n], hashes)
     return hashes
 
 

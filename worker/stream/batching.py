@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 # Small batches are read and prepared together, up to this many records, to amortize call overhead. More would
 # add latency for little gain. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
 _RECORDS_AT_ONCE = 8_192
+# The most IDs and numbers to process together. Larger arrays leave the cache, and each needs fresh memory pages.
+VALUES_AT_ONCE = 1 << 20
 
 
 class OffsetSizes(NamedTuple):
@@ -85,9 +87,9 @@ class BatchSizeGrowth(NamedTuple):
         return 2 * size if batch_size < size < self.doubled_below else size
 
 
-def batches_per_read(batch_size: int) -> int:
+def batches_per_read(batch_size: int, values_per_example: int = 1) -> int:
     """Return how many batches of this size to read and prepare together."""
-    return max(1, _RECORDS_AT_ONCE // batch_size)
+    return max(1, min(_RECORDS_AT_ONCE, VALUES_AT_ONCE // values_per_example) // batch_size)
 
 
 def iter_batches(

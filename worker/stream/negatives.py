@@ -38,7 +38,7 @@ def downsample(
         counts = sampling.sampling_weights(labels[rows])
         kept = replace(kept, weights=counts if kept.weights is None else kept.weights * counts)
     if batch.names is not None and len(rows):
-        fids = np.concatenate([column.fids for column in kept.columns.values()])
+        fids = kept.packed_columns().compact().fids
         kept = replace(kept, names=batch.names.subset(fids))
     return records.select_rows(rows), replace(kept, sampling=sampling), rows
 

@@ -384,7 +384,7 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
     )
     batch, seen = select_rows(prepared.batch, rows), prepared.seen
     if prepared.batch.names is not None and len(rows):
-        fids = np.concatenate([column.fids for column in batch.columns.values()])
+        fids = batch.packed_columns().compact().fids
         batch = replace(batch, names=prepared.batch.names.subset(fids))
     seen = None if seen is None else seen.with_training_rows(rows)
     return replace(prepared, records=records, batch=batch, seen=seen, arrivals=arrivals)

@@ -6,8 +6,9 @@ import math
 
 import numpy as np
 
-from trilith.base.arrays import F32, F64, I64, Bool, Int
+from trilith.base.arrays import F32, F64, I64, Int
 from trilith.base.jit.decorators import gil_kernel, inlined
+from trilith.model.kernels.pooling import pooling_weight
 from trilith.ps.kernels.intrinsics import load, store
 
 # Integration steps over the range of winning scores. Propensities are accurate to about 0.001.
@@ -85,13 +86,13 @@ def candidate_deviations(
     shared: Int,
     places: I64,
     offsets: I64,
-    means: Bool,
+    poolings: I64,
     whole: F64,
     own: F64,
 ) -> None:
     """Fill the zeroed `whole` and `own` as in exploration.uncertainty. See model.features.candidates for the layout.
 
-    gains: The gain of each field, minus 1. means: Whether each field averages its IDs.
+    gains: The gain of each field, minus 1. poolings: The pooling code of each field.
     """
     n, common, at = len(own), 0.0, 0
     for field in range(len(order)):
@@ -106,8 +107,7 @@ def candidate_deviations(
             begin, end, variance = offsets[at + i], offsets[at + i + 1], 0.0
             for k in range(begin, end):
                 variance += gain / (1 / prior + evidence[places[k]])
-            if means[order[field]] and end > begin:
-                variance /= (end - begin) * (end - begin)
+            variance *= float(pooling_weight(poolings[order[field]], end - begin)) ** 2
             if varies:
                 own[i] += variance
             else:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join_reason
-from trilith.job.recipe.examples import is_unstable_sum_pooling, unstable_sum_warning
+from trilith.job.recipe.pooling import is_unstable_sum_pooling, unstable_sum_warning
 from trilith.job.schema.join import JoinSection
 from trilith.job.tasks import task_of
 

@@ -226,7 +226,7 @@ def _make_stream_reader(
         batch_size=batch_size,
         max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
         sizes=sizes,
-        at_once=batches_per_read(batch_size)
+        at_once=batches_per_read(batch_size, features.layout.values_per_example)
         if merges_batches and _can_merge_batches(plan, stage)
         else 1,
         is_over=is_over,

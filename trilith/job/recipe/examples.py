@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any
 
 from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.job.recipe.pooling import DefaultPooling
 from trilith.job.recipe.recommender import selection_rules
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.events import EVENT_TIMES
@@ -19,13 +19,12 @@ from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.columns.computed import ComputedColumn, import_function
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.features import FeatureSpec, ValueFeature
-from trilith.model.features.history import History
 from trilith.model.features.numeric import STANDARDIZED, Numeric
 from trilith.model.features.vector import EncodedText
 from trilith.worker.stream.event_keys import UniqueEvents
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Sequence
 
     from trilith.job.model_spec import TrainedModel
     from trilith.job.recipe.feature_slots import FeatureSlots
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
     from trilith.model.features.availability import Availability
     from trilith.model.value import ValueFormula
     from trilith.ps.features import Features
-
-logger = logging.getLogger(__name__)
 
 _WITHOUT_LISTS = ("csv", "tsv")
 
@@ -53,7 +50,7 @@ def build_feature_spec(
 
     learned: The stored model, if any. Numeric features that were trained without scaling stay unscaled.
     stored: The features of the stored or base model, which fix the versions of text encoders, the
-        default pooling of histories and the kind of learned scaling.
+        default pooling of lists and the kind of learned scaling.
     """
     sections = job.settings.features
     names = [section.name for section in sections]
@@ -66,6 +63,7 @@ def build_feature_spec(
     }
     labels = job.settings.labels or [job.settings.label]
     is_squared = all(label is not None and label.loss == "squared" for label in labels)
+    pooling = DefaultPooling(job, learned, stored)
     features: dict[int, Feature] = {}
     for place, section in enumerate(sections):
         path = ("features", place)
@@ -98,8 +96,8 @@ def build_feature_spec(
         if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
             with errors.located_at(*path):
                 feature = feature.with_pinned_encoder(known.get(feature.name))
-        if is_unstable_sum_pooling(feature, job) and "pooling" not in section.model_fields_set:
-            feature = _with_default_pooling(feature, known, names)
+        if "pooling" not in section.model_fields_set:
+            feature = pooling.apply(feature)
         if isinstance(feature, Numeric) and feature.normalised:
             scale = known.get(feature.name, {}).get("scale")
             feature = replace(feature, standardised=scale == STANDARDIZED if scale else is_squared)
@@ -121,43 +119,6 @@ def build_feature_spec(
             selection=selection_rules(job, errors),
             value=resolve_value(job),
         )
-
-
-def is_unstable_sum_pooling(feature: Feature, job: LoadedJob) -> TypeGuard[History]:
-    """Return whether a feature is a sum-pooled history that can make the job's training diverge.
-
-    With drawn negatives, a sum of many embeddings saturates the logit. The loss then has no curvature to damp
-    the Kalman step, so the item and its history enlarge each other's embeddings without bound.
-    """
-    negatives, model = job.settings.negatives, job.settings.model
-    is_drawn = negatives is not None and negatives.draw is not None
-    is_summed = isinstance(feature, History) and feature.pooling == "sum"
-    return is_drawn and is_summed and model.by_example and not model.is_linear
-
-
-def unstable_sum_warning(name: str) -> str:
-    """Return the warning for a feature of which is_unstable_sum_pooling() is true."""
-    return (
-        f"feature {name} uses sum pooling, which can make training diverge with negatives.draw: "
-        "set pooling: mean on it, and train into a new store"
-    )
-
-
-def _with_default_pooling(
-    history: History, known: Mapping[str, Mapping[str, str]], names: Collection[str]
-) -> History:
-    """Return the history with mean pooling, unless the stored model was trained on its sum.
-
-    known: The settings of the stored features by name. names: The names of the job's features.
-    """
-    # A history that is new to the store may be a renamed one.
-    before = (
-        [history.name] if history.name in known else [name for name in known if name not in names]
-    )
-    if not any(known[name] == history.checkpointed_settings() for name in before):
-        return replace(history, pooling="mean")
-    logger.warning("%s", unstable_sum_warning(history.name))
-    return history
 
 
 def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:

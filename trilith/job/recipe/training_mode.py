@@ -14,7 +14,7 @@ from trilith.model.loss import LOGISTIC
 from trilith.ps.admission import AdmitAll
 from trilith.ps.optimizers import Kalman
 from trilith.worker.learning.grain import trains_per_example
-from trilith.worker.stream.batching import BatchSizeGrowth
+from trilith.worker.stream.batching import VALUES_AT_ONCE, BatchSizeGrowth
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -38,6 +38,9 @@ _HEADS_EXAMPLES = 32
 _COUNTED_EXAMPLES = 512
 # Each example changes an older model less. So the batches of layers double after 2**10 batches, up to 2**12 examples.
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
+# From this many values per example, the first layer no longer fits in the cache, and each of its steps is expensive.
+# The first batches are then twice as large, and four times as large from twice this number.
+_WIDE_VALUES = 256
 # For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (docs/design/tables.md#row-cache).
 _OF_EXAMPLES = BatchSizeGrowth(16, 2)
 # Pair counts are fresh in any batch, and the regression on them tolerates the steps of layers at the same age.
@@ -68,10 +71,10 @@ def decide_training_mode(
             # Embeddings that train per example stay fresh in a large batch, unless predictions precede it.
             is_fresh = grain.value == "example" and resolve_delay(job, given.errors) is None
             if is_fresh or (settings.statistics and is_grouped):
-                log2 = first.bit_length() - 1
-                growth = BatchSizeGrowth(log2 + _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 - log2)
-                if recipe.fast_layers and is_fresh:
-                    growth = growth._replace(doubled_below=_PUSH_EXAMPLES)
+                values = features.layout.values_per_example
+                first, growth = _layer_batches(
+                    first, values, is_fast=recipe.fast_layers and is_fresh
+                )
         elif per_example and _is_batch_size_invariant(given, features, tables):
             growth = _OF_EXAMPLES
         elif grain.value == "example" and features.pair_counts is not None:
@@ -90,6 +93,16 @@ def decide_training_mode(
     counted = () if features.statistics is None else features.statistics.counted
     counts_transitions = any(key.after for key in counted)
     return TrainingMode(updates, size, grain.value, growth, precision, counts_transitions)
+
+
+def _layer_batches(first: int, values: int, *, is_fast: bool) -> tuple[int, BatchSizeGrowth]:
+    """Return the first batch size of a model with layers, and its growth. An example has `values` IDs and numbers."""
+    if is_fast:
+        first = max(first, _STEP_EXAMPLES << min((values // _WIDE_VALUES).bit_length(), 2))
+    log2 = first.bit_length() - 1
+    most_log2 = max(log2, min(_LAYER_EXAMPLES_LOG2, (VALUES_AT_ONCE // values).bit_length() - 1))
+    doubled_below = min(_PUSH_EXAMPLES, 1 << most_log2) if is_fast else 0
+    return first, BatchSizeGrowth(log2 + _LAYER_BATCHES_LOG2, most_log2 - log2, doubled_below)
 
 
 def _decide_grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Grain]:

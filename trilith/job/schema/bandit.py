@@ -32,7 +32,7 @@ class _Added(FidFeatureSection):
 
     kind: str
     of: tuple[str, ...]
-    pooling: Pooling
+    pooling: Pooling = "sum"
 
     def to_feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Cross:
         del is_unscaled
@@ -113,15 +113,20 @@ def _generate_features(
 
 
 def _combined_feature(name: str, kind: str, table: str, *members: FidFeatureSection) -> _Added:
-    """Return a feature with the shortest TTL of its members, and the first of their admission rules."""
+    """Return a feature with the shortest TTL of its members, and the first of their admission rules.
+
+    If a member sets its pooling, the feature has the same.
+    """
+    pooling: dict[str, Any] = {}
+    for member in members:
+        if "pooling" in member.model_fields_set:
+            pooling = {"pooling": dict(member)["pooling"]}
     return _Added.model_construct(
         name=name,
         kind=kind,
         table=table,
         of=tuple(member.name for member in members),
-        pooling="mean"
-        if any(getattr(member, "pooling", "") == "mean" for member in members)
-        else "sum",
+        **pooling,
         ttl=min((member.ttl for member in members if member.ttl is not None), default=None),
         admission=next(
             (member.admission for member in members if member.admission is not None), None

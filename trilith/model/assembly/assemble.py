@@ -17,6 +17,7 @@ from trilith.model.features.categorical import Categorical, MultiValued
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import DRAWN_SLATE
+from trilith.model.fid_columns import PackedColumns
 from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
 
 if TYPE_CHECKING:
@@ -305,7 +306,9 @@ def select_rows(batch: Batch, rows: I64) -> Batch:
     labels: F32 | None = None if batch.labels is None else batch.labels[rows]
     return Batch(
         size=len(rows),
-        columns={name: column.take(rows) for name, column in batch.columns.items()},
+        columns=batch.columns.take(rows)
+        if isinstance(batch.columns, PackedColumns)
+        else {name: column.take(rows) for name, column in batch.columns.items()},
         dense=batch.dense[rows],
         event_ts_us=batch.event_ts_us[rows],
         labels=labels,

@@ -242,9 +242,11 @@ def _build_terms(
     values = np.ones(len(rows), np.float32)
     values[len(rows) - n * more :] = numbers.T.reshape(-1)
     for f, field in enumerate(fields):
-        if field.pooling == "mean":
+        if field.pooling:
             lengths = inputs.batch.columns[field.name].lengths
-            values[offsets[f * n] : offsets[f * n + n]] /= lengths.repeat(lengths)
+            values[offsets[f * n] : offsets[f * n + n]] /= field.pooling_divisors(lengths).repeat(
+                lengths
+            )
     return Terms(offsets, rows, values, priors.reshape(-1), own)
 
 

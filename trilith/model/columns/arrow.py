@@ -148,8 +148,12 @@ def as_lists(column: Column) -> ListColumn:
     offsets = np.zeros(len(column) + 1, np.int64)
     whole: Any = to_simplest_type(column)
     if is_list(whole.type):
-        lengths: Any = pc.call_function("list_value_length", [whole])
-        np.cumsum(lengths.fill_null(0).to_numpy(), out=offsets[1:])
+        if pt.is_list(whole.type) and len(whole) and not whole.null_count:
+            starts = whole.offsets.to_numpy()
+            np.subtract(starts, starts[0], out=offsets)
+        else:
+            lengths: Any = pc.call_function("list_value_length", [whole])
+            np.cumsum(to_int64_filled(lengths), out=offsets[1:])
         return ListColumn(offsets, to_simplest_type(whole.flatten()))
     np.cumsum(~null_mask(whole), out=offsets[1:])
     return ListColumn(offsets, whole.drop_null() if whole.null_count else whole)

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 NO_LIST = "is a list that was cut short, or an object"
 
-_BLANKS = (b" ", b"\t", b"\n", b"\r", b"\xa0")
 _BRACKETS = (b"[", b"{", b"(")
 _CLOSING = {"[": "]", "{": "}", "(": ")"}
 # The possible start of a list: a bracket, or a NumPy or Python wrapper such as array(.
@@ -101,8 +100,8 @@ def _column_bytes(column: Column) -> bytes:
 
 def _split_on_separator(column: Column, separator: str) -> ListColumn:
     parts = as_lists(pc.split_pattern(column, separator))
-    data = _column_bytes(column)
-    if not any(sign in data for sign in _BLANKS):
+    # As a signed byte, every ASCII blank and every part of a non-ASCII character is at most a space.
+    if (np.frombuffer(_column_bytes(column), np.int8) > ord(" ")).all():
         return parts
     trimmed: Column = pc.call_function("utf8_trim_whitespace", [parts.values])
     return ListColumn(parts.offsets, trimmed)

@@ -71,7 +71,7 @@ def parse_numbers(column: Column, missing: MissingStrings = USUAL_MISSING) -> Nu
         numbers = NumericColumn(to_float64_filled(narrow))
     else:
         return NumericColumn(np.full(len(column), np.nan), ~null_mask(column))
-    spelled = _missing_values(missing)
+    spelled = missing_numbers(missing)
     if spelled:
         absent = np.isin(numbers.values, spelled)
         return NumericColumn(np.where(absent, np.nan, numbers.values), numbers.unreadable)
@@ -146,7 +146,7 @@ def _missing_value_strings(missing: MissingStrings) -> Column:
 
 
 @cache
-def _missing_values(missing: MissingStrings) -> tuple[float, ...]:
+def missing_numbers(missing: MissingStrings) -> tuple[float, ...]:
     """Return the numbers configured as missing values. By default there are none."""
     numbers, _ = cast_or_null(_missing_value_strings(missing), pa.float64(), _NUMBER)
     return tuple(value for value in numbers.to_pylist() if value is not None and value == value)

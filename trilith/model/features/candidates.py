@@ -81,7 +81,7 @@ def has_one_example(column: FidColumn) -> bool:
 class Lists(NamedTuple):
     """The embeddings of candidates before pooling. Entry e of FieldIds has rows[places[offsets[e]:offsets[e + 1]]].
 
-    poolings: Each field's pooling, as in model.kernels.candidates.
+    poolings: Each field's pooling, as in model.kernels.pooling.
     """
 
     places: I64

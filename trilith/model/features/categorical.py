@@ -37,6 +37,7 @@ class Categorical(ValueFeature):
 
     kind = "categorical"
     reads = "id"
+    is_elementwise = True
 
     name: str
     column: str
@@ -67,6 +68,7 @@ class MultiValued(ValueFeature):
     kind = "multi_valued"
     reads = "values"
     has_many = True
+    is_elementwise = True
 
     name: str
     column: str

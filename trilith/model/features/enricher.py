@@ -52,6 +52,16 @@ class Enriched(NamedTuple):
     event_ts_us: int = 0
 
 
+class ChangedColumns(dict[str, "FidColumn"]):
+    """The columns that enrichers have replaced. Indexing with any other name reads the batch's column."""
+
+    def __init__(self, original: Mapping[str, FidColumn]) -> None:
+        self._original = original
+
+    def __missing__(self, name: str) -> FidColumn:
+        return self._original[name]
+
+
 @dataclass(slots=True)
 class Examples:
     """A batch whose stateful features are being filled in. Write to `columns` and `writable_dense()`.
@@ -82,11 +92,11 @@ class Examples:
     is_scratch: bool = False
     variables: Mapping[str, F32] = field(default_factory=dict)
     awaits_labels: bool = False
-    columns: dict[str, FidColumn] = field(init=False)
+    columns: ChangedColumns = field(init=False)
     dense: F32 = field(init=False)
 
     def __post_init__(self) -> None:
-        self.columns, self.dense = dict(self.batch.columns), self.batch.dense
+        self.columns, self.dense = ChangedColumns(self.batch.columns), self.batch.dense
 
     @classmethod
     def for_training(cls, batch: Batch, groups: I64 | U64, **options: Any) -> Examples:
@@ -120,7 +130,7 @@ class Examples:
 
     def to_batch(self) -> Batch:
         """Return the batch with the filled-in feature values."""
-        return replace(self.batch, columns=self.columns, dense=self.dense)
+        return replace(self.batch, columns=self.batch.columns_with(self.columns), dense=self.dense)
 
 
 class Enricher(ABC):

@@ -19,14 +19,17 @@ if TYPE_CHECKING:
     from trilith.model.features.rows import InputRows
 
 DEFAULT_TABLE = "embedding"
-Pooling = Literal["sum", "mean"]
-AnyPooling = Literal["sum", "mean", "attention"]
+Pooling = Literal["sum", "mean", "sqrtn"]
+AnyPooling = Literal["sum", "mean", "sqrtn", "attention"]
 
 
 def pooling_field() -> Any:
     """Return the job-file key `pooling`, which several feature kinds share."""
     return key(
-        "How to pool the embeddings of an example's IDs into one vector.", "mean", default="sum"
+        "How to pool the embeddings of an example's IDs into one vector. `sqrtn` divides their sum by the "
+        "square root of their number. If the key is omitted, a stored feature keeps its pooling.",
+        "mean",
+        default="sqrtn",
     )
 
 
@@ -62,6 +65,9 @@ class Feature:
     has_many: ClassVar[bool] = False
     # Whether its values are the numbers of one vector.
     is_vector: ClassVar[bool] = False
+    # Whether each row's result depends only on its value in `column`, and the slot sets only the IDs' prefix.
+    # Such features are extracted together (model.features.groups).
+    is_elementwise: ClassVar[bool] = False
     reads: ClassVar[Literal["id", "number", "time", "features", "values"]]
 
     if TYPE_CHECKING:

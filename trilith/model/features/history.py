@@ -63,10 +63,11 @@ class History(FidFeature):
         "Number of most recent items to keep in the history.", 20, ge=1, le=200, default=20
     )
     pooling: AnyPooling = key(
-        "How to pool the history's embeddings. `attention` weights each item by its relevance to the "
-        "candidate and by its recency. With `negatives.draw`, new `fm` and `deepfm` models default to `mean`.",
+        "How to pool the history's embeddings, as for a multi-valued feature. `attention` weights each item "
+        "by its relevance to the candidate and by its recency. With `negatives.draw`, new `fm` and `deepfm` "
+        "models default to `mean`.",
         "attention",
-        default="sum",
+        default="sqrtn",
     )
     slot: int = 0
     table: str = DEFAULT_TABLE

@@ -7,12 +7,18 @@ from functools import cached_property
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F64, I64
     from trilith.model.features.feature import AnyPooling, Feature
     from trilith.model.selection import SelectionRules
     from trilith.ps.dense.spec import Parts
+
+_LENGTH_POWERS: dict[str | None, float] = {"mean": 1.0, "sqrtn": 0.5}
+_USUAL_LIST_LENGTH = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +35,11 @@ class FidField:
     @property
     def uses_attention(self) -> bool:
         return self.pooling == "attention"
+
+    def pooling_divisors(self, lengths: I64) -> F64:
+        """Return the numbers by which pooling divides the sums of lists with these lengths."""
+        divisors: F64 = np.maximum(lengths, 1.0) ** _LENGTH_POWERS.get(self.pooling, 0.0)
+        return divisors
 
 
 @dataclass(frozen=True)
@@ -83,6 +94,12 @@ class FeatureLayout:
             + bool(self.counted)
         )
 
+    @cached_property
+    def values_per_example(self) -> int:
+        """A rough estimate of the number of IDs and numbers in a record, for sizing batches."""
+        lists = sum(member.pooling is not None for member in self.fields)
+        return self.feature_count + (_USUAL_LIST_LENGTH - 1) * lists
+
     @property
     def dense_width(self) -> int:
         return len(self.numbers)
@@ -95,7 +112,7 @@ class FeatureLayout:
     @property
     def tables(self) -> dict[str, tuple[str, ...]]:
         """The feature names grouped by embedding table, in order of appearance."""
-        named: dict[str, tuple[str, ...]] = {}
+        named: dict[str, list[str]] = {}
         for member in self.fields:
-            named[member.table] = (*named.get(member.table, ()), member.name)
-        return named
+            named.setdefault(member.table, []).append(member.name)
+        return {table: tuple(names) for table, names in named.items()}

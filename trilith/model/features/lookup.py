@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
-from trilith.model.batch import Lookup
+from trilith.model.batch import Lookup, PackedIndices
 from trilith.model.kernels.unique import unique_fids, unique_fids_small
 
 if TYPE_CHECKING:
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I32, I64, U32, U64
     from trilith.model.batch import Batch
+    from trilith.model.fid_columns import PackedColumns
 
 
 class LookupBuilder:
@@ -33,7 +34,7 @@ class LookupBuilder:
         The unique IDs are ordered by first occurrence, feature by feature, so the order is deterministic.
         """
         return {
-            table: self._build_lookup(names, [batch.columns[name].fids for name in names])
+            table: self._build_lookup(batch.packed_columns(names).compact())
             for table, names in self._tables.items()
         }
 
@@ -54,15 +55,10 @@ class LookupBuilder:
         hash_table = self._hash_table[: _next_power_of_two(2 * len(fids))]
         return number(fids, hash_table, self._unique, self._counts, inverse), inverse
 
-    def _build_lookup(self, names: tuple[str, ...], columns: list[U64]) -> Lookup:
-        fids = columns[0] if len(columns) == 1 else np.concatenate(columns)
-        u, inverse = self._deduplicate(fids)
-        by_name: dict[str, I64] = {}
-        begin = 0
-        for name, column in zip(names, columns, strict=True):
-            by_name[name] = inverse[begin : begin + len(column)]
-            begin += len(column)
-        return Lookup(self._unique[:u].copy(), self._counts[:u].copy(), by_name, inverse)
+    def _build_lookup(self, columns: PackedColumns) -> Lookup:
+        u, inverse = self._deduplicate(columns.fids)
+        indices = PackedIndices(columns.with_fids(inverse.view(np.uint64)))
+        return Lookup(self._unique[:u].copy(), self._counts[:u].copy(), indices)
 
     def _reserve(self, occurrences: int) -> None:
         self._hash_table: I32 = np.empty(_next_power_of_two(2 * occurrences), np.int32)

@@ -64,6 +64,7 @@ class Numeric(DenseFeature):
 
     kind = "numeric"
     reads = "number"
+    is_elementwise = True
 
     name: str
     column: str
@@ -297,6 +298,7 @@ class Bucketised(FidFeature):
 
     kind = "bucketised"
     reads = "number"
+    is_elementwise = True
 
     name: str
     column: str

@@ -18,12 +18,14 @@ from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Enricher, Enrichment
 from trilith.model.features.exact_numbers import Exact, read_exact_numbers
 from trilith.model.features.feature import DenseFeature, FidFeature
+from trilith.model.features.groups import FeatureGroups, GroupResults
 from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.numeric import Numeric
 from trilith.model.features.pair_counts import PairCounts
 from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import slate_keys
 from trilith.model.features.statistics import Statistics
+from trilith.model.fid_columns import PackedColumns
 from trilith.ps.features import FeatureDescription
 
 if TYPE_CHECKING:
@@ -325,7 +327,6 @@ class FeatureSpec:
         Raises FeatureError if a column is missing, or if the total number of IDs would exceed `max_ids`.
         """
         size = columns.num_rows
-        budget = _IdBudget(max_ids, size)
         per_row = InputRows(columns, event_ts_us, self.missing, shared)
         once = None if shared is None else InputRows(shared, event_ts_us[:1], self.missing)
         for computed in self.computed:
@@ -334,22 +335,11 @@ class FeatureSpec:
                     for kind, failed in computed.failure_masks(given).items():
                         rows.reject(failed, SUBJECT, computed.error_column, f"raised {kind}")
         held = self.fixed_inference_rows if requested else {}
-        done: dict[str, FidColumn] = {}
-        for feature in self.in_dependency_order:
-            shared_rows = held.get(feature.name, once)
-            if shared_rows is not None and _reads_only_columns(shared_rows, feature):
-                found = feature.extract(shared_rows, done)
-                budget.count_ids(feature.name, len(found.fids) * size)
-                done[feature.name] = found.repeat(size)
-            elif feature.member_names:
-                budget.count_ids(
-                    feature.name, max(len(done[name].fids) for name in feature.member_names)
-                )
-                done[feature.name] = feature.extract(per_row, done)
-            else:
-                found = feature.extract(per_row, done)
-                budget.count_ids(feature.name, len(found.fids))
-                done[feature.name] = found
+        grouped = GroupResults()
+        self._groups.extract(per_row, grouped, unless_in={*once.names} if once else ())
+        if once is not None:
+            self._groups.extract(once, grouped)
+        ids = self._extract_ids(per_row, once, held, grouped, _IdBudget(max_ids, size))
         dense = np.empty((size, self.dense_width), np.float32)
         numbers = self.dense
         if self._counting_enrichers:
@@ -358,7 +348,12 @@ class FeatureSpec:
             if names.isdisjoint(self.counted_feature_names):
                 numbers = numbers[: len(numbers) - len(self.counted_feature_names)]
                 dense[:, self.dense_width - len(self.counted_feature_names) :] = np.nan
-        for number, span in zip(numbers, self.layout.dense_slices.values(), strict=False):
+        spans = self.layout.dense_slices
+        for members, inputs in grouped.numbers:
+            dense[:, [spans[name].start for name in members]] = inputs
+        for number, span in zip(numbers, spans.values(), strict=False):
+            if number.name in grouped.valid:
+                continue
             shared_rows = held.get(number.name, once)
             is_shared = shared_rows is not None and _reads_only_columns(shared_rows, number)
             rows = shared_rows if shared_rows is not None and is_shared else per_row
@@ -370,9 +365,50 @@ class FeatureSpec:
         rejections = per_row.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])
-        if self.in_dependency_order is not self.fid_features:
-            done = {f.name: done[f.name] for f in self.fid_features}
-        return Extracted(size, done, dense, rejections)
+        return Extracted(size, ids, dense, rejections)
+
+    def _extract_ids(
+        self,
+        per_row: InputRows,
+        once: InputRows | None,
+        held: Mapping[str, InputRows],
+        grouped: GroupResults,
+        budget: _IdBudget,
+    ) -> PackedColumns:
+        """Return the IDs of all features: those in `grouped`, and the others extracted one at a time."""
+        size, parts = per_row.size, []
+        for part in grouped.ids:
+            budget.count_columns(part)
+            parts.append(part if part.size == size else part.take(np.zeros(size, np.int64)))
+        crossed = self._member_names
+        done = {name: part[name] for part in parts for name in crossed.intersection(part.names)}
+        for feature in self.in_dependency_order:
+            if feature.name in grouped.valid:
+                continue
+            shared_rows = held.get(feature.name, once)
+            if shared_rows is not None and _reads_only_columns(shared_rows, feature):
+                column = feature.extract(shared_rows, done)
+                budget.count_ids(feature.name, len(column.fids) * size)
+                done[feature.name] = column.repeat(size)
+            elif feature.member_names:
+                budget.count_ids(
+                    feature.name, max(len(done[name].fids) for name in feature.member_names)
+                )
+                done[feature.name] = feature.extract(per_row, done)
+            else:
+                done[feature.name] = column = feature.extract(per_row, done)
+                budget.count_ids(feature.name, len(column.fids))
+        return PackedColumns.merge(
+            [*parts, PackedColumns.pack(done, size)], self.layout.field_names
+        )
+
+    @cached_property
+    def _groups(self) -> FeatureGroups:
+        return FeatureGroups(f for f in self.input_features if f.name not in self.held)
+
+    @cached_property
+    def _member_names(self) -> frozenset[str]:
+        return frozenset(name for feature in self.fid_features for name in feature.member_names)
 
     @cached_property
     def fid_features(self) -> tuple[FidFeature, ...]:
@@ -391,8 +427,7 @@ class FeatureSpec:
     @cached_property
     def in_dependency_order(self) -> tuple[FidFeature, ...]:
         """The categorical features, ordered so that crosses and histories follow the features they use."""
-        ordered = tuple(sorted(self.fid_features, key=lambda f: bool(f.member_names)))
-        return self.fid_features if ordered == self.fid_features else ordered
+        return tuple(sorted(self.fid_features, key=lambda f: bool(f.member_names)))
 
 
 class _IdBudget:
@@ -406,6 +441,13 @@ class _IdBudget:
         self._max_ids = max_ids
         self._rows = rows
         self._spent = 0
+
+    def count_columns(self, columns: PackedColumns) -> None:
+        """Count the IDs of several features. Columns with a single example count once for every row."""
+        if self._max_ids is not None:
+            counts = columns.id_counts() * (self._rows // columns.size)
+            for feature, ids in zip(columns, counts.tolist(), strict=True):
+                self.count_ids(feature, ids)
 
     def count_ids(self, feature: str, ids: int) -> None:
         """Count a feature's IDs against the limit. Raises FeatureError if it is exceeded."""

@@ -16,8 +16,8 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.model.kernels.embedding import add_scaled
 from trilith.ps.kernels.intrinsics import add_16_floats, copy_16_floats, load, store
+from trilith.ps.kernels.sums import add_scaled
 
 # One SIMD vector.
 UNITS = 16

@@ -6,32 +6,30 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import BRIEF, gil_kernel, kernel
-from trilith.model.kernels.embedding import add_scaled
+from trilith.model.kernels.pooling import pooling_weight
 from trilith.ps.kernels.intrinsics import load, release_gil_if, restore_gil, store
 from trilith.ps.kernels.rows import copy_floats
-from trilith.ps.kernels.sums import sum_of_squares
+from trilith.ps.kernels.sums import add_scaled, sum_of_squares
 
 _HALF = np.float32(0.5)
 _ONE = np.float32(1)
 _ZERO = np.float32(0)
-# The pooling of a field. A single ID counts as a sum.
-SUM, MEAN, ATTENTION = 0, 1, 2
 
 
 @gil_kernel
 def pool_entries(
     places: I64, offsets: I64, rows: F32, poolings: I64, order: I64, shared: Int, n: Int, out: F32
 ) -> None:
-    """Write the sum or mean of each entry's rows to `out` (float32[entries, width]); see features.candidates."""
+    """Write each entry's pooled rows to `out` (float32[entries, width]); see features.candidates."""
     thread = release_gil_if(len(places) > BRIEF)
     width, entry = len(out) // (len(offsets) - 1), 0
     for i in range(len(out)):
         store(out, i, _ZERO)
     for f in range(len(order)):
-        is_mean = poolings[order[f]] == MEAN
+        pooling = poolings[order[f]]
         for _ in range(1 if f < shared else n):
             begin, end = load(offsets, entry), load(offsets, entry + 1)
-            scale = np.float32(_ONE / max(end - begin, 1)) if is_mean else _ONE
+            scale = pooling_weight(pooling, end - begin)
             for k in range(begin, end):
                 add_scaled(out, entry * width, scale, rows, load(places, k) * width, width)
             entry += 1

@@ -1,7 +1,7 @@
 """Kernels that gather embeddings per example and feature, and scatter their gradients back to unique rows.
 
-A row is [linear weight, if lead is 1 | embedding]. All arrays are flat and contiguous, whatever their
-documented shape. Offsets are those of a FidColumn. A pooled feature without values yields zeros. Gradients
+A row is [linear weight, if lead is 1 | embedding]. All arrays but `offsets` are flat and contiguous,
+whatever their documented shape. A pooled feature without values yields zeros. Gradients
 are added in batch order, so the result is deterministic.
 """
 
@@ -9,28 +9,21 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64, Int
-from trilith.base.jit.decorators import inlined, kernel
-from trilith.ps.kernels.intrinsics import add_16_floats, load, store
+from trilith.base.arrays import F32, I64, U8, U64, Int
+from trilith.base.jit.decorators import inlined, kernel, with_signature
+from trilith.model.kernels.pooling import pooling_weight
+from trilith.ps.kernels.intrinsics import load, prefetch_line, store
+from trilith.ps.kernels.lanes import LANES, broadcast, load_lanes, store_lanes
 from trilith.ps.kernels.rows import copy_floats
+from trilith.ps.kernels.sums import add_scaled, sum_of_squares
 
+# Wide models are processed in blocks of fields, so that the indices and rows of a block stay in the cache.
+FIELDS_AT_ONCE = 40
+# The prefetch distance in examples. In a wide model, each example's embeddings are on other memory pages.
+_AHEAD = 4
 _ONE = np.float32(1)
+_HALF = np.float32(0.5)
 _ZERO = np.float32(0)
-
-
-@inlined
-def add_scaled(
-    target: F32, target_at: Int, scale: np.float32, source: F32, source_at: Int, n: Int
-) -> None:
-    """Add `scale` times n floats from source[source_at:] to target[target_at:] in place."""
-    done = np.int64(0)
-    while done + 16 <= n:
-        add_16_floats(target, target_at + done, scale, source, source_at + done)
-        done += 16
-    while done < n:
-        moved = load(target, target_at + done) + scale * load(source, source_at + done)
-        store(target, target_at + done, moved)
-        done += 1
 
 
 @kernel
@@ -74,76 +67,108 @@ def scatter(
     if n == 0:
         return
     in_width = dvectors.shape[0] // n
-    for i in range(n):
-        for f in range(fields):
-            at = load(inverse, f * n + i) * width
-            if lead:
-                store(grads, at, load(grads, at) + load(dlinear, i))
-            column = load(columns, f)
-            if column >= 0:
-                add_scaled(grads, at + lead, times, dvectors, i * in_width + column, width - lead)
+    for first in range(0, fields, FIELDS_AT_ONCE):
+        for i in range(n):
+            for f in range(first, min(fields, first + FIELDS_AT_ONCE)):
+                at = load(inverse, f * n + i) * width
+                if lead:
+                    store(grads, at, load(grads, at) + load(dlinear, i))
+                column = load(columns, f)
+                if column >= 0:
+                    add_scaled(
+                        grads, at + lead, times, dvectors, i * in_width + column, width - lead
+                    )
 
 
+@inlined
+def _pool_rows(
+    rows: F32, width: Int, lead: Int, chosen: U64, scale: np.float32, out: F32, out_at: Int
+) -> np.float32:
+    """Write the scaled sum of the chosen rows' embeddings to `out`, and return the sum of their weights."""
+    weight = _ZERO
+    if width - lead == 2 * LANES:  # the default size, whose sum stays in registers
+        low = high = broadcast(_ZERO)
+        for k in range(chosen.shape[0]):
+            at = np.int64(load(chosen, k)) * width
+            weight += load(rows, at)
+            low = low + broadcast(scale) * load_lanes(rows, at + lead)
+            high = high + broadcast(scale) * load_lanes(rows, at + lead + LANES)
+        store_lanes(out, out_at, low)
+        store_lanes(out, out_at + LANES, high)
+    else:
+        for d in range(width - lead):
+            store(out, out_at + d, _ZERO)
+        for k in range(chosen.shape[0]):
+            at = np.int64(load(chosen, k)) * width
+            weight += load(rows, at)
+            add_scaled(out, out_at, scale, rows, at + lead, width - lead)
+    return weight if lead else _ZERO
+
+
+@with_signature(matrices="offsets")
 @kernel
 def gather_pooled(
     rows: F32,
     width: Int,
     lead: Int,
-    inverse: I64,
+    inverse: U64,
+    starts: I64,
+    lines: I64,
     offsets: I64,
-    mean: bool,
-    column: Int,
+    poolings: U8,
+    columns: I64,
     linear: F32,
+    sums: F32,
     out: F32,
 ) -> None:
-    """Gather the embeddings of a multi-valued feature, and sum or average them per example into `out`.
+    """Gather the embeddings of multi-valued features, and pool each list into `out`.
 
-    inverse: int64[m], the row of each value. offsets: int64[n + 1], the start of each example's values.
+    inverse, starts, lines, offsets: The row of each value, as PackedColumns. poolings: See POOLING_CODES.
+    sums: Empty, or float32[n, dim] to also add the terms of a factorization machine, as gather_pairs() does.
     """
     n, dim = linear.shape[0], width - lead
-    if n == 0:
-        return
-    out_width = out.shape[0] // n
-    for i in range(n):
-        out_at = i * out_width + column
-        for d in range(dim):
-            store(out, out_at + d, _ZERO)
-        begin, end = load(offsets, i), load(offsets, i + 1)
-        scale = np.float32(_ONE / max(end - begin, 1)) if mean else _ONE
-        weight = _ZERO
-        for k in range(begin, end):
-            at = load(inverse, k) * width
-            if lead:
-                weight += load(rows, at)
-            add_scaled(out, out_at, scale, rows, at + lead, dim)
-        store(linear, i, load(linear, i) + scale * weight)
+    for f in range(columns.shape[0] if n else 0):
+        start, first, out_width = load(starts, f), load(lines, f) * (n + 1), out.shape[0] // n
+        for i in range(n):
+            out_at = i * out_width + load(columns, f)
+            prefetch_line(out, out_at + _AHEAD * out_width + dim - 1)
+            begin, end = start + load(offsets, first + i), start + load(offsets, first + i + 1)
+            scale = pooling_weight(load(poolings, f), end - begin)
+            weight = _pool_rows(rows, width, lead, inverse[begin:end], scale, out, out_at)
+            total = load(linear, i) + scale * weight
+            if sums.shape[0]:
+                add_scaled(sums, i * dim, _ONE, out, out_at, dim)
+                total -= _HALF * sum_of_squares(out, out_at, dim)
+            store(linear, i, total)
 
 
+@with_signature(matrices="offsets")
 @kernel
 def scatter_pooled(
     dlinear: F32,
     dvectors: F32,
     times: np.float32,
-    column: Int,
-    inverse: I64,
+    inverse: U64,
+    starts: I64,
+    lines: I64,
     offsets: I64,
-    mean: bool,
+    poolings: U8,
+    columns: I64,
     width: Int,
     lead: Int,
     grads: F32,
 ) -> None:
-    """Backpropagate through gather_pooled(), adding the row gradients to `grads`."""
+    """Backpropagate through the pooling of gather_pooled(), adding the row gradients to `grads`."""
     n = dlinear.shape[0]
-    if n == 0:
-        return
-    in_width = dvectors.shape[0] // n
-    for i in range(n):
-        begin, end = load(offsets, i), load(offsets, i + 1)
-        scale = np.float32(_ONE / max(end - begin, 1)) if mean else _ONE
-        for k in range(begin, end):
-            at = load(inverse, k) * width
-            if lead:
-                store(grads, at, load(grads, at) + scale * load(dlinear, i))
-            add_scaled(
-                grads, at + lead, scale * times, dvectors, i * in_width + column, width - lead
-            )
+    for f in range(columns.shape[0] if n else 0):
+        start, first, in_width = load(starts, f), load(lines, f) * (n + 1), dvectors.shape[0] // n
+        for i in range(n):
+            in_at = i * in_width + load(columns, f)
+            prefetch_line(dvectors, in_at + _AHEAD * in_width + width - lead - 1)
+            begin, end = start + load(offsets, first + i), start + load(offsets, first + i + 1)
+            scale = pooling_weight(load(poolings, f), end - begin)
+            for k in range(begin, end):
+                at = np.int64(load(inverse, k)) * width
+                if lead:
+                    store(grads, at, load(grads, at) + scale * load(dlinear, i))
+                add_scaled(grads, at + lead, scale * times, dvectors, in_at, width - lead)

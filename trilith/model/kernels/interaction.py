@@ -14,13 +14,20 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.model.kernels.embedding import add_scaled
+from trilith.model.kernels.embedding import FIELDS_AT_ONCE
 from trilith.ps.kernels.intrinsics import add_scaled_sum_16, load, store
 from trilith.ps.kernels.rows import copy_floats
-from trilith.ps.kernels.sums import sum_of_squares
+from trilith.ps.kernels.sums import add_scaled, sum_of_squares
 
 _HALF = np.float32(0.5)
 _ONE = np.float32(1)
+
+
+@inlined
+def _own_term(rows: F32, r: Int, dim: Int) -> np.float32:
+    """Return the part of the logit that depends only on row r."""
+    at = r * (dim + 1)
+    return np.float32(load(rows, at) - _HALF * sum_of_squares(rows, at + 1, dim))
 
 
 @kernel
@@ -29,36 +36,26 @@ def gather_pairs(
 ) -> None:
     """Accumulate the factorization machine's `sums` and per-feature logit terms, and copy embeddings to `x`.
 
-    rows: float32[u, 1 + dim]. inverse: int64[fields, n]. own: float32[u], scratch. logits: float32[n]. sums:
-        float32[n, dim].
+    rows: float32[u, 1 + dim]. inverse: int64[fields, n]. logits: float32[n]. sums: float32[n, dim].
+    own: float32[u], scratch, or empty to compute a row's own term at each of its occurrences.
     """
     n, fields, width = logits.shape[0], columns.shape[0], dim + 1
     if n == 0:
         return
     x_width = x.shape[0] // n
     for r in range(own.shape[0]):
-        at = r * width
-        store(own, r, load(rows, at) - _HALF * sum_of_squares(rows, at + 1, dim))
-    for i in range(n):
-        total = load(logits, i)
-        for f in range(fields):
-            r = load(inverse, f * n + i)
-            total += load(own, r)
-            add_scaled(sums, i * dim, _ONE, rows, r * width + 1, dim)
-            column = load(columns, f)
-            if column >= 0:
-                copy_floats(x, i * x_width + column, rows, r * width + 1, dim)
-        store(logits, i, total)
-
-
-@kernel
-def add_pooled(x: F32, column: Int, dim: Int, logits: F32, sums: F32) -> None:
-    """Add a multi-valued field's pooled embeddings in `x` to the factorization machine's sums and logits."""
-    n = logits.shape[0]
-    for i in range(n):
-        at = i * (x.shape[0] // n) + column
-        add_scaled(sums, i * dim, _ONE, x, at, dim)
-        store(logits, i, load(logits, i) - _HALF * sum_of_squares(x, at, dim))
+        store(own, r, _own_term(rows, r, dim))
+    for first in range(0, fields, FIELDS_AT_ONCE):
+        for i in range(n):
+            total = load(logits, i)
+            for f in range(first, min(fields, first + FIELDS_AT_ONCE)):
+                r = load(inverse, f * n + i)
+                total += load(own, r) if own.shape[0] else _own_term(rows, r, dim)
+                add_scaled(sums, i * dim, _ONE, rows, r * width + 1, dim)
+                column = load(columns, f)
+                if column >= 0:
+                    copy_floats(x, i * x_width + column, rows, r * width + 1, dim)
+            store(logits, i, total)
 
 
 @kernel
@@ -120,11 +117,13 @@ def scatter_pairs(
 
 @kernel
 def pooled_gradient(
-    dlogits: F32, pulls: F32, x: F32, column: Int, dim: Int, share: np.float32, dx: F32
+    dlogits: F32, pulls: F32, x: F32, columns: I64, dim: Int, share: np.float32, dx: F32
 ) -> None:
-    """Backpropagate through add_pooled(): add a multi-valued field's gradient, times `share`, to `dx`."""
+    """Add the gradient of the multi-valued fields' pairwise terms, times `share`, to their columns of `dx`."""
     n = dlogits.shape[0]
     for i in range(n):
-        at = i * (x.shape[0] // n) + column
-        add_scaled(dx, at, share, pulls, i * dim, dim)
-        add_scaled(dx, at, -share * load(dlogits, i), x, at, dim)
+        first = i * (x.shape[0] // n)
+        for f in range(columns.shape[0]):
+            at = first + load(columns, f)
+            add_scaled(dx, at, share, pulls, i * dim, dim)
+            add_scaled(dx, at, -share * load(dlogits, i), x, at, dim)

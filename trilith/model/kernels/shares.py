@@ -9,8 +9,8 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import kernel
-from trilith.model.kernels.embedding import add_scaled
 from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.sums import add_scaled
 
 _ONE = np.float32(1)
 _ZERO = np.float32(0)

@@ -6,12 +6,46 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import gil_kernel, kernel
+from trilith.base.jit.decorators import gil_kernel, inlined, kernel
+from trilith.ps.kernels.intrinsics import load, store
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I32, I64, U32, U64
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio: Fibonacci hashing, Knuth vol. 3, 6.4
+_SLOT_SHIFT = np.uint64(48)
+_GROUP_FIDS = 1_024
+_EMPTY = np.int32(-1)
+
+
+@inlined
+def _number_fids(
+    fids: U64, table: I32, unique: U64, counts: U32, inverse: I64, u: np.int64
+) -> np.int64:
+    """Append the distinct IDs to the first u entries of `unique`, and return the new count."""
+    bits = 1
+    while 1 << bits < min(4 * len(fids), len(table)):
+        bits += 1
+    mask, shift = (1 << bits) - 1, np.uint64(64 - bits)
+    for i in range(mask + 1):
+        store(table, i, _EMPTY)
+    for i in range(len(fids)):
+        fid = load(fids, i)
+        at = np.int64((fid * _GOLDEN) >> shift)
+        number = np.int64(load(table, at))
+        while number != _EMPTY and load(unique, number) != fid:
+            at = (at + 1) & mask
+            number = np.int64(load(table, at))
+        if number == _EMPTY:
+            number = u
+            store(table, at, np.int32(u))
+            store(unique, u, fid)
+            store(counts, u, np.uint32(1))
+            u += 1
+        else:
+            store(counts, number, np.uint32(load(counts, number) + 1))
+        store(inverse, i, number)
+    return u
 
 
 @kernel
@@ -21,31 +55,18 @@ def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -
     fids: uint64[m]. table: int32[power of two >= 2 m], scratch. unique: uint64[>= m], counts: uint32[>= m];
         their first u entries are set. inverse: int64[m], such that unique[inverse[i]] == fids[i].
     """
-    mask = len(table) - 1
-    bits = 0
-    while (1 << bits) < len(table):
-        bits += 1
-    shift = np.uint64(64 - bits)
-    for i in range(len(table)):
-        table[i] = -1
-    u = 0
-    for i in range(len(fids)):
-        fid = fids[i]
-        at = np.int64((fid * _GOLDEN) >> shift)
-        number = table[at]
-        while number >= 0 and unique[number] != fid:
-            at = (at + 1) & mask
-            number = table[at]
-        if number < 0:
-            table[at] = u
-            unique[u] = fid
-            counts[u] = 1
-            inverse[i] = u
-            u += 1
-        else:
-            counts[number] += np.uint32(1)
-            inverse[i] = number
-    return u
+    descents = 0
+    for i in range(1, len(fids)):
+        descents += load(fids, i) >> _SLOT_SHIFT < load(fids, i - 1) >> _SLOT_SHIFT
+    # If the slots ascend, groups of whole slots share no ID, and each group's hash table fits in the cache.
+    u, begin = np.int64(0), 0
+    while begin < len(fids):
+        end = len(fids) if descents else min(begin + _GROUP_FIDS, len(fids))
+        while end < len(fids) and (load(fids, end) ^ load(fids, end - 1)) >> _SLOT_SHIFT == 0:
+            end += 1
+        u = _number_fids(fids[begin:end], table, unique, counts, inverse[begin:end], u)
+        begin = end
+    return int(u)
 
 
 @gil_kernel

@@ -2,23 +2,51 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.base.arrays import as_kernel_input
 from trilith.model.kernels.embedding import gather, gather_pooled, scatter, scatter_pooled
+from trilith.model.kernels.pooling import POOLING_CODES
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import F32, I64, U8
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
+
+_NO_SUMS = np.empty(0, np.float32)
+
+
+class FieldGroup(NamedTuple):
+    """Fields of one table that go through a kernel together: their positions in the layout, and their pooling codes."""
+
+    names: tuple[str, ...]
+    positions: I64
+    poolings: U8
+
+
+def group_fields(layout: FeatureLayout, *, pooled: bool) -> dict[str, FieldGroup]:
+    """Return each table's multi-valued fields if `pooled` is set, and otherwise its single-valued fields."""
+    by_table: dict[str, list[int]] = {table: [] for table in layout.tables}
+    for position, field in enumerate(layout.fields):
+        if bool(field.pooling) == pooled:
+            by_table[field.table].append(position)
+    return {
+        table: FieldGroup(
+            tuple(layout.fields[at].name for at in positions),
+            np.array(positions, np.int64),
+            np.array([POOLING_CODES[layout.fields[at].pooling] for at in positions], np.uint8),
+        )
+        for table, positions in by_table.items()
+        if positions
+    }
 
 
 class Embedding:
     """An embedding layer. Each row holds a linear weight (if `lead` is True) and `dim` embedding values.
 
-    Field f starts at output column f * dim. A multi-valued field is summed or averaged, or zero if empty.
+    Field f starts at output column f * dim. A multi-valued field is pooled, or zero if empty.
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, *, lead: bool) -> None:
@@ -28,34 +56,26 @@ class Embedding:
         # The number of output columns that forward() fills.
         self.width = len(layout.fields) * dim
         self._columns = np.arange(len(layout.fields), dtype=np.int64) * dim
-        self._pooled_fields = [(f, field) for f, field in enumerate(layout.fields) if field.pooling]
-        # The single-valued fields of a table go through the kernels together.
-        self._single_fields: dict[str, tuple[tuple[str, ...], I64]] = {}
-        for table in layout.tables:
-            fields = enumerate(layout.fields)
-            own = [
-                (field.name, f)
-                for f, field in fields
-                if (field.table, field.pooling) == (table, None)
-            ]
-            if own:
-                names, numbers = zip(*own, strict=True)
-                self._single_fields[table] = names, np.array(numbers, np.int64)
+        self._single_fields = group_fields(layout, pooled=False)
+        self._pooled_fields = group_fields(layout, pooled=True)
 
     def forward(self, inputs: Inputs, linear: F32, x: F32) -> None:
         """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width]."""
         rows = {table: as_kernel_input(found).reshape(-1) for table, found in inputs.rows.items()}
         width, lead, out = self.row_width, self._lead, x.reshape(-1)
         columns = self._columns
-        for table, (names, fields) in self._single_fields.items():
+        for table, (names, fields, _) in self._single_fields.items():
             inverse = inputs.lookups[table].inverse_index(names)
             gather(rows[table], width, lead, inverse, columns[fields], linear, out)
-        for f, field in self._pooled_fields:
-            inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets = field_id_offsets(inputs, field.name)
-            mean = field.pooling == "mean"
+        self._gather_lists(inputs, columns, linear, _NO_SUMS, out)
+
+    def _gather_lists(self, inputs: Inputs, columns: I64, linear: F32, sums: F32, x: F32) -> None:
+        """Pool all multi-valued fields into `x`, with one kernel call per table. The arrays are flat."""
+        for table, (names, fields, poolings) in self._pooled_fields.items():
+            rows = as_kernel_input(inputs.rows[table]).reshape(-1)
+            lists = inputs.lookups[table].packed_inverse(inputs.batch, names).arrays
             gather_pooled(
-                rows[field.table], width, lead, inverse, offsets, mean, columns[f], linear, out
+                rows, self.row_width, self._lead, *lists, poolings, columns[fields], linear, sums, x
             )
 
     def backward(
@@ -78,19 +98,27 @@ class Embedding:
         width, lead, dvectors = self.row_width, self._lead, as_kernel_input(dx).reshape(-1)
         columns = self._columns if columns is None else columns
         times = np.float32(scale)
-        for table, (names, fields) in self._single_fields.items():
+        for table, (names, fields, _) in self._single_fields.items():
             inverse = inputs.lookups[table].inverse_index(names)
             out = grads[table].reshape(-1)
             scatter(dlinear, dvectors, times, columns[fields], inverse, width, lead, out)
-        for f, field in self._pooled_fields:
-            inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets = field_id_offsets(inputs, field.name)
-            mean = field.pooling == "mean"
-            out = grads[field.table].reshape(-1)
-            scatter_pooled(
-                dlinear, dvectors, times, columns[f], inverse, offsets, mean, width, lead, out
-            )
+        self._scatter_lists(inputs, columns, dlinear, dvectors, times, grads)
         return grads
+
+    def _scatter_lists(
+        self,
+        inputs: Inputs,
+        columns: I64,
+        dlinear: F32,
+        dx: F32,
+        times: np.float32,
+        grads: dict[str, F32],
+    ) -> None:
+        """Backpropagate through the pooling of _gather_lists(), and add the row gradients to `grads`."""
+        for table, (names, fields, poolings) in self._pooled_fields.items():
+            lists = inputs.lookups[table].packed_inverse(inputs.batch, names).arrays
+            out = self.row_width, self._lead, grads[table].reshape(-1)
+            scatter_pooled(dlinear, dx, times, *lists, poolings, columns[fields], *out)
 
 
 def field_id_offsets(inputs: Inputs, name: str) -> I64:

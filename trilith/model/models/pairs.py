@@ -8,15 +8,13 @@ import numpy as np
 
 from trilith.base.arrays import as_kernel_input
 from trilith.model.kernels.candidates import add_pairs
-from trilith.model.kernels.embedding import gather_pooled, scatter_pooled
 from trilith.model.kernels.interaction import (
-    add_pooled,
     add_squares,
     gather_pairs,
     pooled_gradient,
     scatter_pairs,
 )
-from trilith.model.models.embedding import Embedding, field_id_offsets
+from trilith.model.models.embedding import Embedding
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
@@ -40,20 +38,16 @@ class PairEmbedding(Embedding):
         dim, flat = self._dim, x.reshape(-1)
         sums = np.zeros((inputs.batch.size, dim), np.float32)
         flat_sums = sums.reshape(-1)
-        for table, (names, fields) in self._single_fields.items():
+        for table, (names, fields, _) in self._single_fields.items():
             rows, places = (
                 as_kernel_input(inputs.rows[table]),
                 inputs.lookups[table].inverse_index(names),
             )
-            own = np.empty(len(rows), np.float32)
+            # With lists, most rows may belong to none of these fields.
+            own = np.empty(len(rows) if len(rows) < len(places) else 0, np.float32)
             chosen = columns[fields]
             gather_pairs(rows.reshape(-1), dim, places, chosen, own, logits, flat_sums, flat)
-        for f, field in self._pooled_fields:
-            rows = as_kernel_input(inputs.rows[field.table]).reshape(-1)
-            inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets, mean = field_id_offsets(inputs, field.name), field.pooling == "mean"
-            gather_pooled(rows, 1 + dim, 1, inverse, offsets, mean, columns[f], logits, flat)
-            add_pooled(flat, columns[f], dim, logits, flat_sums)
+        self._gather_lists(inputs, columns, logits, flat_sums, flat)
         add_squares(flat_sums, dim, logits)
         return sums
 
@@ -102,7 +96,7 @@ class PairEmbedding(Embedding):
             table: np.zeros((len(lookup.fids), 1 + dim), np.float32)
             for table, lookup in inputs.lookups.items()
         }
-        for table, (names, fields) in self._single_fields.items():
+        for table, (names, fields, _) in self._single_fields.items():
             rows, places = (
                 as_kernel_input(inputs.rows[table]),
                 inputs.lookups[table].inverse_index(names),
@@ -111,12 +105,7 @@ class PairEmbedding(Embedding):
             scatter_pairs(
                 dlogits, pulls, flat_dx, times, chosen, places, rows.reshape(-1), dim, out
             )
-        for f, field in self._pooled_fields:
-            inverse = inputs.lookups[field.table].inverse[field.name]
-            offsets, mean = field_id_offsets(inputs, field.name), field.pooling == "mean"
-            pooled_gradient(dlogits, pulls, flat, columns[f], dim, share, flat_dx)
-            out = grads[field.table].reshape(-1)
-            scatter_pooled(
-                dlogits, flat_dx, times, columns[f], inverse, offsets, mean, 1 + dim, 1, out
-            )
+        for group in self._pooled_fields.values():
+            pooled_gradient(dlogits, pulls, flat, columns[group.positions], dim, share, flat_dx)
+        self._scatter_lists(inputs, columns, dlogits, flat_dx, times, grads)
         return grads

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 _EXAMPLES_PER_ROW = 3.5
 # In smaller batches, few fields repeat their IDs often enough.
 _LEAST_EXAMPLES = 256
+# A wide model needs larger batches, because the copies of its weight matrix do not fit in the cache.
+_EXAMPLES_PER_FIELD = 4
 
 
 class _SharedField(NamedTuple):
@@ -73,7 +75,9 @@ class SharedProduct:
         """Return each field's column in the input matrix, or -1 for low-cardinality fields left out of it."""
         self._shared, places = [], []
         n, dim, begin = inputs.batch.size, self._dim, 0
-        for table, fields in self._single_fields.items() if n >= _LEAST_EXAMPLES else ():
+        if n < max(_LEAST_EXAMPLES, _EXAMPLES_PER_FIELD * len(self._field_offsets)):
+            return self._field_offsets
+        for table, fields in self._single_fields.items():
             found = inputs.lookups[table].inverse_index(list(fields)).reshape(-1, n)
             # Fids are numbered by first occurrence, field by field, so a field's rows are contiguous.
             firsts, lasts = found.min(axis=1).tolist(), found.max(axis=1).tolist()

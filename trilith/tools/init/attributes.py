@@ -77,7 +77,6 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
             guess = "numeric"
     entry = infer_feature(column, None, kind or guess).entry
     entry.pop("in_requests", None)
-    entry.pop("pooling", None)
     if entry["kind"] == "multi_valued":
         entry |= ({"separator": separator} if separator else {}) | {"truncate": True}
         if column.is_stringified_list:

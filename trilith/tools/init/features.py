@@ -118,7 +118,7 @@ def infer_feature(column: ColumnProfile, target: F64 | None, kind: str | None = 
     numbers = column.numbers
     if kind == "multi_valued":
         separator = column.list_separator if column.is_list else " "
-        entry |= ({} if separator is None else {"separator": separator}) | {"pooling": "mean"}
+        entry |= {} if separator is None else {"separator": separator}
     elif kind == "vector":
         entry["size"] = max(map(len, column.lists))
     elif kind == "numeric" and numbers is not None and _is_skewed(numbers[~np.isnan(numbers)]):

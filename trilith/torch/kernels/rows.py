@@ -10,7 +10,6 @@ import numpy as np
 
 from trilith.base.arrays import F32, I32, I64, U32, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.model.kernels.embedding import add_scaled
 from trilith.ps.kernels.admit import has_admission_policy
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import (
@@ -42,6 +41,7 @@ from trilith.ps.kernels.layout import ReadArrays, RowLayout
 from trilith.ps.kernels.optimize import HYPER_WIDTH
 from trilith.ps.kernels.policy import SlotPolicies, is_row_expired, policy_index
 from trilith.ps.kernels.rows import copy_floats
+from trilith.ps.kernels.sums import add_scaled
 
 _SLOT_ZERO = np.uint64(0)
 _NO_PLACE = 1 << PLACES

@@ -1,0 +1,99 @@
+"""Choose the pooling of the features that do not set one (docs/design/features.md#pooling)."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, get_args
+
+from trilith.model.features import KINDS, FidFeature
+from trilith.model.features.feature import Pooling
+from trilith.model.features.history import History
+
+if TYPE_CHECKING:
+    from trilith.job.model_spec import TrainedModel
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.features import Feature
+    from trilith.ps.features import Features
+
+logger = logging.getLogger(__name__)
+
+
+class DefaultPooling:
+    """The default pooling of a job's features. `stored` has the features of its stored or base model."""
+
+    def __init__(
+        self, job: LoadedJob, learned: TrainedModel | None, stored: Features | None
+    ) -> None:
+        self._job = job
+        sections = job.settings.features
+        self._lists = {s.name for s in sections if s.kind in KINDS and KINDS[s.kind].has_many}
+        # The oldest checkpoints do not describe their features, and their default was the sum.
+        self._is_legacy = learned is not None and stored is None
+        reset = () if learned is None else learned.reset
+        # A new pooling of a reset feature would also require a reset of its crosses.
+        crossed = {name for feature in stored or () for name in feature.members}
+        kept = (
+            feature
+            for feature in stored or ()
+            if feature.name in crossed or feature.name not in reset
+        )
+        self._stored = {feature.name: feature for feature in kept}
+        names = {section.name for section in sections}
+        self._removed = [feature for name, feature in self._stored.items() if name not in names]
+
+    def apply(self, feature: Feature) -> Feature:
+        """Return a feature with its default pooling, or unchanged if its kind has no pooling."""
+        if not isinstance(feature, FidFeature) or feature.pooling is None:
+            return feature
+        feature = _with_pooling(
+            feature, self._stored_pooling(feature) or self._new_pooling(feature)
+        )
+        if is_unstable_sum_pooling(feature, self._job):
+            logger.warning("%s", unstable_sum_warning(feature.name))
+        return feature
+
+    def _stored_pooling(self, feature: FidFeature) -> str | None:
+        """Return the pooling that a feature was trained with, under this name or an earlier one."""
+        renamed = (
+            stored
+            for stored in self._removed
+            if stored.kind == feature.kind
+            and (stored.slot == feature.slot or not feature.has_own_rows)
+        )
+        stored = self._stored.get(feature.name) or next(renamed, None)
+        pooling = None if stored is None else dict(stored.settings).get("pooling")
+        return pooling if pooling in get_args(Pooling) else None
+
+    def _new_pooling(self, feature: FidFeature) -> str:
+        # A cross of single IDs pools nothing, but the setting is part of the model's fingerprint.
+        if self._is_legacy or self._lists.isdisjoint((feature.name, *feature.member_names)):
+            return "sum"
+        return (
+            "mean" if is_unstable_sum_pooling(_with_pooling(feature, "sum"), self._job) else "sqrtn"
+        )
+
+
+def _with_pooling(feature: Any, pooling: str) -> FidFeature:
+    changed: FidFeature = replace(feature, pooling=pooling)
+    return changed
+
+
+def is_unstable_sum_pooling(feature: Feature, job: LoadedJob) -> bool:
+    """Return whether a feature is a sum-pooled history that can make the job's training diverge.
+
+    With drawn negatives, a sum of many embeddings saturates the logit. The loss then has no curvature to damp
+    the Kalman step, so the item and its history enlarge each other's embeddings without bound.
+    """
+    negatives, model = job.settings.negatives, job.settings.model
+    is_drawn = negatives is not None and negatives.draw is not None
+    is_summed = isinstance(feature, History) and feature.pooling == "sum"
+    return is_drawn and is_summed and model.by_example and not model.is_linear
+
+
+def unstable_sum_warning(name: str) -> str:
+    """Return the warning for a feature of which is_unstable_sum_pooling() is true."""
+    return (
+        f"feature {name} uses sum pooling, which can make training diverge with negatives.draw: "
+        "set pooling: mean on it, and train into a new store"
+    )
