@@ -107,13 +107,16 @@ def warm_up_id_fields() -> None:
 
 def _substrings(text: bytes, begins: Any, ends: Any) -> Any:
     """Return text[begins[i]:ends[i]] for each i, as an Arrow array. Both arguments are int32[n]."""
-    starts = np.zeros(len(begins) + 1, np.int32)
+    # These small arrays use Arrow's pool, because they would fragment the heap that holds the chunks.
+    allocate: Any = pa.allocate_buffer
+    starts = np.frombuffer(allocate(4 * (len(begins) + 1)), np.int32)
+    starts[0] = 0
     np.cumsum(ends - begins, dtype=np.int32, out=starts[1:])
-    values = np.empty(starts[-1], np.uint8)
+    values = np.frombuffer(allocate(starts[-1]), np.uint8)
     copy_substrings(np.frombuffer(text, np.uint8), begins, starts, values)
-    return _string_array(starts, values.tobytes())
+    return _string_array(starts, values)
 
 
-def _string_array(starts: Any, text: bytes) -> Any:
+def _string_array(starts: Any, text: Any) -> Any:
     buffers: Any = [None, pa.py_buffer(starts), pa.py_buffer(text)]
     return pa.Array.from_buffers(pa.string(), len(starts) - 1, buffers)
