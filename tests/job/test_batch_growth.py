@@ -1,5 +1,6 @@
 """The default batch size grows only if that changes no prediction, or for the layers of an older model."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,10 +12,12 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
+from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.opening.stream import _batch_sizes, open_stream
 from trilith.job.planner import resolve_plan
 from trilith.job.recipe.training_mode import batch_size_schedule
+from trilith.ps.store.description import describe_model
 from trilith.worker.stream.reader import StreamRequest
 
 USER = {"name": "user", "kind": "categorical", "column": "user_id"}
@@ -62,13 +65,32 @@ def test_batches_are_fixed_if_their_size_affects_predictions(changes):
     assert len(set(sizes_of(plan_of(**changes)))) == 1
 
 
-@pytest.mark.parametrize(
-    ("width", "first", "last"), [(255, 64, 4_096), (256, 128, 4_096), (600, 256, 1_024)]
-)
-def test_batches_of_a_wide_deepfm_start_larger_and_end_smaller(width, first, last):
+def wide_plan(width, **changes):
     features = [{**USER, "name": f"f{at}"} for at in range(width)]
-    sizes = sizes_of(plan_of(model={"kind": "deepfm"}, features=features))
-    assert (sizes[0], sizes[-1]) == (first, last)
+    return plan_of(**{"model": {"kind": "deepfm"}, "features": features, **changes})
+
+
+@pytest.mark.parametrize(
+    ("width", "changes", "expected"),
+    [
+        (127, {}, ("example", 64, 4_096)),
+        (128, {}, ("batch", 32, 256)),
+        (128, {"train": {"batch_size": 100}}, ("batch", 100, 100)),
+        (128, {"model": {"kind": "fm"}}, ("example", 1_024, 4_096)),
+        (600, {"train": {"grain": "example"}}, ("example", 64, 1_024)),
+    ],
+)
+def test_the_width_of_a_deepfm_decides_its_grain_and_batches(width, changes, expected):
+    plan = wide_plan(width, **changes)
+    assert (plan.train.grain, sizes_of(plan)[0], sizes_of(plan)[-1]) == expected
+
+
+def test_a_wide_deepfm_of_an_earlier_release_still_trains_per_example():
+    plan = wide_plan(128)
+    stored = describe_model(plan.shards)
+    assert plan.with_stored_model(TrainedModel(stored)).train.grain == "batch"
+    earlier = replace(stored, recipe=stored.recipe.replace(',"batches_if_wide":true', ""))
+    assert plan.with_stored_model(TrainedModel(earlier)).train.grain == "example"
 
 
 def test_batches_with_pair_counts_grow_after_a_million_records():

@@ -77,6 +77,7 @@ class ModelRecipe(Struct, frozen=True):
     shuffles: Whether sorted files may be shuffled by default. Stores of earlier releases keep the file order.
     rates_vectors: Whether a feed matches its context with item vectors. An older store's click model has no such inputs.
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
+    batches_if_wide: Whether such a DeepFM trains per batch by default if its examples have many IDs.
     """
 
     version: int = VERSION
@@ -90,6 +91,7 @@ class ModelRecipe(Struct, frozen=True):
     shuffles: bool = False
     rates_vectors: bool = False
     fast_layers: bool = False
+    batches_if_wide: bool = False
 
 
 @dataclass(frozen=True, slots=True)

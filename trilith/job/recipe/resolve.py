@@ -55,6 +55,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
         labels=labels,
         shuffles=shuffles,
         rates_vectors=rates_vectors,
+        batches_if_wide=given.stored is None or given.stored.batches_if_wide,
         fast_layers=Defaults(given.job).has_fast_layers(given.stored),
     )
     return recipe, features

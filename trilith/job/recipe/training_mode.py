@@ -11,6 +11,7 @@ from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.tasks import task_of
 from trilith.model.loss import LOGISTIC
+from trilith.model.models.deepfm import DeepFmModel
 from trilith.ps.admission import AdmitAll
 from trilith.ps.optimizers import Kalman
 from trilith.worker.learning.grain import trains_per_example
@@ -38,9 +39,11 @@ _HEADS_EXAMPLES = 32
 _COUNTED_EXAMPLES = 512
 # Each example changes an older model less. So the batches of layers double after 2**10 batches, up to 2**12 examples.
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
-# From this many values per example, the first layer no longer fits in the cache, and each of its steps is expensive.
-# The first batches are then twice as large, and four times as large from twice this number.
-_WIDE_VALUES = 256
+# From this many IDs per example, DeepFM learns as much from batches as from single examples, in less time.
+_WIDE_IDS = 128
+# Its batches start small, because a young model changes quickly, and grow from 32 to 256 examples.
+_WIDE_EXAMPLES, _OF_WIDE = 32, BatchSizeGrowth(10, 3)
+_WIDE = Decision["Grain"]("batch", "the default for a DeepFM with this many IDs", "train.grain")
 # For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (docs/design/tables.md#row-cache).
 _OF_EXAMPLES = BatchSizeGrowth(16, 2)
 # Pair counts are fresh in any batch, and the regression on them tolerates the steps of layers at the same age.
@@ -58,23 +61,26 @@ def decide_training_mode(
 ) -> TrainingMode:
     """Return the mode of a run on these shards. `is_local` means that the job runs in one process."""
     job, settings, tables = given.job, given.job.settings, shards[0].tables
-    grain = _decide_grain(
-        given, [table.optimizer for table in tables if table.name in features.tables]
+    optimizers = [table.optimizer for table in tables if table.name in features.tables]
+    has_fast_layers = recipe.fast_layers and isinstance(settings.model, DeepFmModel)
+    is_wide = (
+        recipe.batches_if_wide and has_fast_layers and features.layout.ids_per_example >= _WIDE_IDS
     )
+    grain = _decide_grain(given, optimizers, is_wide=is_wide)
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
     first = initial_batch_size(job, recipe)
     growth = None if settings.train.batch_size else task_of(job).presets.growth
     if not (growth or settings.train.batch_size or task_of(job).heads()):
-        if settings.model.has_layers:
+        if grain == _WIDE:
+            first, growth = _WIDE_EXAMPLES, _OF_WIDE
+        elif settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
             # Embeddings that train per example stay fresh in a large batch, unless predictions precede it.
             is_fresh = grain.value == "example" and resolve_delay(job, given.errors) is None
             if is_fresh or (settings.statistics and is_grouped):
                 values = features.layout.values_per_example
-                first, growth = _layer_batches(
-                    first, values, is_fast=recipe.fast_layers and is_fresh
-                )
+                growth = _layer_growth(first, values, is_fast=recipe.fast_layers and is_fresh)
         elif per_example and _is_batch_size_invariant(given, features, tables):
             growth = _OF_EXAMPLES
         elif grain.value == "example" and features.pair_counts is not None:
@@ -95,17 +101,17 @@ def decide_training_mode(
     return TrainingMode(updates, size, grain.value, growth, precision, counts_transitions)
 
 
-def _layer_batches(first: int, values: int, *, is_fast: bool) -> tuple[int, BatchSizeGrowth]:
-    """Return the first batch size of a model with layers, and its growth. An example has `values` IDs and numbers."""
-    if is_fast:
-        first = max(first, _STEP_EXAMPLES << min((values // _WIDE_VALUES).bit_length(), 2))
+def _layer_growth(first: int, values: int, *, is_fast: bool) -> BatchSizeGrowth:
+    """Return how the batches of a model with layers grow. An example has `values` IDs and numbers."""
     log2 = first.bit_length() - 1
     most_log2 = max(log2, min(_LAYER_EXAMPLES_LOG2, (VALUES_AT_ONCE // values).bit_length() - 1))
     doubled_below = min(_PUSH_EXAMPLES, 1 << most_log2) if is_fast else 0
-    return first, BatchSizeGrowth(log2 + _LAYER_BATCHES_LOG2, most_log2 - log2, doubled_below)
+    return BatchSizeGrowth(log2 + _LAYER_BATCHES_LOG2, most_log2 - log2, doubled_below)
 
 
-def _decide_grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Grain]:
+def _decide_grain(
+    given: RecipeInputs, optimizers: Sequence[Optimizer], *, is_wide: bool
+) -> Decision[Grain]:
     """Return the grain that suits a model with these row optimizers, wherever its shards are."""
     job = given.job
     settings, defaults, sampling = job.settings, Defaults(job), resolve_negative_sampling(job)
@@ -126,6 +132,8 @@ def _decide_grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decis
         # The Kalman filter treats one example of weight 100 as less than 100 examples, and would
         # overpredict severalfold.
         return Decision("batch", "the negatives are weighted", "negatives.correction")
+    if is_wide:
+        return _WIDE
     if given.version == LEGACY_VERSION:
         return Decision("auto", f"{_LOCAL_ONLY} in an older store", "train.grain")
     if job.document.value_at(("cluster", "staleness")):

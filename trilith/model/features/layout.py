@@ -95,10 +95,14 @@ class FeatureLayout:
         )
 
     @cached_property
+    def ids_per_example(self) -> int:
+        """A rough estimate of the number of IDs in an example, which does not depend on any data."""
+        return sum(_USUAL_LIST_LENGTH if member.pooling else 1 for member in self.fields)
+
+    @property
     def values_per_example(self) -> int:
-        """A rough estimate of the number of IDs and numbers in a record, for sizing batches."""
-        lists = sum(member.pooling is not None for member in self.fields)
-        return self.feature_count + (_USUAL_LIST_LENGTH - 1) * lists
+        """The estimated number of IDs and numeric features in an example, for sizing batches."""
+        return self.ids_per_example + self.feature_count - len(self.fields)
 
     @property
     def dense_width(self) -> int:
