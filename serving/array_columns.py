@@ -10,6 +10,7 @@ from collections import defaultdict
 from contextlib import suppress
 from functools import lru_cache
 from itertools import compress, pairwise
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -108,10 +109,16 @@ def _flatten_numpy(columns: list[Any]) -> tuple[Any, I64 | None, bool]:
     if values.dtype != object:
         return values, None, False
     cells = values.tolist()
-    if set(map(type, cells)) - {type(None)} != {np.ndarray}:
+    types = set(map(type, cells))
+    if types - {type(None)} != {np.ndarray}:
         raise TypeError
-    lengths = [0 if cell is None else len(cell) for cell in cells]
-    values = np.concatenate([*compress(cells, lengths)], casting="no")
+    lengths = [*map(len, cells if len(types) == 1 else (() if c is None else c for c in cells))]
+    cells = [*compress(cells, lengths)]
+    dtypes = [*map(attrgetter("dtype"), cells)]
+    if not cells or dtypes.count(dtypes[0]) < len(cells):
+        raise TypeError
+    # Joining bytes is three times as fast as np.concatenate(). It raises for strided arrays, as reshape() does for nested ones.
+    values = np.frombuffer(b"".join(cells), dtypes[0]).reshape(sum(lengths))
     return values, np.fromiter(lengths, np.int64, len(lengths)), True
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import date
@@ -48,6 +49,9 @@ _NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bhilqBHILQefd")
 _FIELDS: dict[type, str] = {str: "string", int: "int", float: "number", bool: "bool"}
 # Maps each single-value field to its repeated counterpart.
 _PLURALS = {"string": "strings", "int": "ints", "number": "numbers", "bool": "bools"}
+_INTS, _NUMBERS = pb.Column.INTS_FIELD_NUMBER, pb.Column.NUMBERS_FIELD_NUMBER
+_ONE_NUMBER = field_header(pb.Numbers.VALUES_FIELD_NUMBER, 8)
+_CONTEXT = pb.PackedFeatures.CONTEXT_FIELD_NUMBER
 _CANDIDATES = pb.PackedFeatures.CANDIDATES_FIELD_NUMBER
 
 
@@ -78,7 +82,7 @@ def columnar_request(
     request = pb.PredictRequest()
     candidates = request.packed.candidates
     try:
-        _fill_context(request.packed, context, keep_empty=False)
+        request.packed.MergeFromString(_serialize_context(context, keep_empty=False))
         for (name, kind), values in columns:
             types: set[type] = {kind} if kind in TRUSTED_TYPES else set(map(type, values))
             if types.isdisjoint(_FIELDS) and all(map(_is_absent, values)):
@@ -133,9 +137,7 @@ def serialize_packed(context: Mapping[str, FeatureValue], candidates: CandidateC
         columns = [*zip(candidates.schema.names, candidates.columns, strict=True)]
     else:
         columns = [*candidates.items()]
-    packed = pb.PackedFeatures()
-    _fill_context(packed, context, keep_empty=True)
-    parts = [packed.SerializeToString()]
+    parts = [_serialize_context(context, keep_empty=True)]
     encoded = encode_arrays([values for _, values in columns])
     for at, (name, values) in enumerate(columns):
         plain = None if at in encoded else _to_python_list(values)
@@ -159,28 +161,45 @@ def _serialize_name(name: str) -> bytes:
     return pb.Column(name=name).SerializeToString()
 
 
-def _fill_context(
-    packed: pb.PackedFeatures, context: Mapping[str, Any], *, keep_empty: bool
-) -> None:
-    """Add a column for each value but None. Raises FeatureValueError."""
-    add = packed.context.add
+def _serialize_context(context: Mapping[str, Any], *, keep_empty: bool) -> bytes:
+    """Return a PackedFeatures message with a column for each value but None. Raises FeatureValueError."""
+    # Creating a message takes longer than serializing it, so all integer columns use the same one.
+    ints = pb.Ints()
+    integers, parts = ints.values, list[bytes]()
     for name, given in context.items():
         value = given if type(given) in _FIELDS else _to_python(given)
         kind = type(value)
         try:
-            if kind is int and value.bit_length() < 64:
-                add(name=name).ints.values.append(value)
-            elif kind is float:
-                add(name=name).numbers.values.append(value)
-            elif kind is list:
-                if value or keep_empty:
-                    column = add(name=name)
-                    column.lengths.append(len(value))
-                    _fill_values(column, value, set(map(type, value)))
-            elif value is not None:
-                _fill_values(add(name=name), (value,), {kind})
+            if kind is float:
+                body = _ONE_NUMBER + struct.pack("<d", value)
+                parts += _context_header(name, _NUMBERS, len(body), None), body
+                continue
+            values, length = (value, len(value)) if kind is list else ((value,), None)
+            if kind is int or (length and set(map(type, values)) == {int}):
+                try:
+                    integers[:] = values
+                except ValueError:  # an oversized integer, handled below
+                    pass
+                else:
+                    body = ints.SerializeToString()
+                    parts += _context_header(name, _INTS, len(body), length), body
+                    continue
+            if value is not None and (length != 0 or keep_empty):
+                column = pb.Column(name=name, lengths=None if length is None else [length])
+                _fill_values(column, values, set(map(type, values)))
+                body = column.SerializeToString()
+                parts += field_header(_CONTEXT, len(body)), body
         except (TypeError, UnicodeError) as error:
             raise _value_error(name, error, None) from error
+    return b"".join(parts)
+
+
+@lru_cache(1 << 13)
+def _context_header(name: str, field: int, size: int, length: int | None) -> bytes:
+    """Return the bytes of a context column before its `size` bytes of values. A list has a `length`."""
+    head = pb.Column(name=name, lengths=None if length is None else [length]).SerializeToString()
+    head += field_header(field, size)
+    return field_header(_CONTEXT, len(head) + size) + head
 
 
 def _fill_column(column: pb.Column, values: Sequence[Any], types: set[type]) -> None:
