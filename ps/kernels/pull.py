@@ -9,7 +9,7 @@ from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.admit import has_admission_policy
 from trilith.ps.kernels.index import CLOCK_S
 from trilith.ps.kernels.initialize import init_weights
-from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.layout import ReadArrays, RowLayout
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
 from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
@@ -43,6 +43,7 @@ def pull(
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
             fid = load(fids, i)
+            prefetch_line(out, (i + GROUP) * width)
             if row >= 0 and not is_row_expired(t, layout, policies, row, fid, clock_s):
                 copy_floats(out, i * width, t.words, row * layout.stride + layout.weights_at, width)
                 continue

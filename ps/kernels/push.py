@@ -11,7 +11,7 @@ from trilith.ps.kernels.expire import evict_one, find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REJECTED, grow_index, prefetch_lines
 from trilith.ps.kernels.initialize import init_weights
-from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
 from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient, init_state
@@ -118,6 +118,8 @@ def push_existing(
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
             fid = load(fids, i)
+            # The lookups displace the CPU's own prefetches of the gradients.
+            prefetch_line(grads, (i + GROUP) * layout.width)
             if row >= 0 and not is_row_expired(t, layout, policies, row, fid, clock_s):
                 at, count = i * layout.width, np.int64(load(counts, i))
                 update_row(t, layout, policies, row, fid, grads, at, count, now_s, epoch)

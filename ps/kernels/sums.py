@@ -15,6 +15,10 @@ _ZERO = np.float32(0.0)
 @inlined
 def sum_of_squares(values: np.ndarray, at: Int, width: Int) -> np.float32:
     """Return the sum of squares of values[at:at + width], accumulated in eight lanes."""
+    # For the default embedding size, setting up the loops would take most of the time.
+    if width == 2 * LANES:
+        low, high = load_lanes(values, at), load_lanes(values, at + LANES)
+        return np.float32(sum_lanes(low * low + high * high))
     squares = broadcast(_ZERO)
     whole = width - width % LANES
     for i in range(0, whole, LANES):
@@ -31,9 +35,7 @@ def add_scaled(
     target: F32, target_at: Int, scale: np.float32, source: F32, source_at: Int, n: Int
 ) -> None:
     """Add `scale` times n floats from source[source_at:] to target[target_at:] in place."""
-    if (
-        n == 16
-    ):  # the default embedding size, for which setting up the loops would take most of the time
+    if n == 16:  # as in sum_of_squares()
         add_16_floats(target, target_at, scale, source, source_at)
         return
     done = np.int64(0)

@@ -51,6 +51,24 @@ def _read_varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
 
 
 @inlined
+def _read_integer(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
+    """Parse a varint like _read_varint(), but take the first eight bytes of a 64-bit hash at once."""
+    if at + 9 > end or ~load_bytes(body, at) & _HIGH_BITS != _ZERO:
+        return _read_varint(body, at, end)
+    high, after = _read_varint(body, at + 8, min(at + 10, end))
+    # Close the gaps between the seven-bit digits: within pairs, then within groups of four and of eight.
+    low = load_bytes(body, at) & ~_HIGH_BITS
+    low = low & np.uint64(0x007F007F007F007F) | (low & np.uint64(0x7F007F007F007F00)) >> _ONE
+    low = low & np.uint64(0x00003FFF00003FFF) | (low & np.uint64(0x3FFF00003FFF0000)) >> np.uint64(
+        2
+    )
+    low = low & np.uint64(0x000000000FFFFFFF) | (low & np.uint64(0x0FFFFFFF00000000)) >> np.uint64(
+        4
+    )
+    return low | high << np.uint64(56), (after if high <= np.uint64(0xFF) else np.int64(-1))
+
+
+@inlined
 def _read_delimited_span(body: U8, at: Int, end: Int) -> tuple[Int, Int]:
     """Return the (begin, end) of the length-delimited field at body[at], or (-1, -1) if it is truncated."""
     length, begin = _read_varint(body, at, end)
@@ -248,7 +266,7 @@ def _read_values(
             word = np.int64(load_bytes(body, at))
             at += 8
         else:
-            value, at = _read_varint(body, at, end)
+            value, at = _read_integer(body, at, end)
             word = np.int64(value != _ZERO) if kind == BOOLEAN else np.int64(value)
         store(kinds, cell, np.uint8(kind))
         store(words, cell, word)

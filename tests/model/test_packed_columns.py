@@ -91,10 +91,10 @@ def test_row_hashes_are_weighted_sums_of_ids(rng):
     assert row_hashes(batch_of(columns, 7), is_timed=False).tolist() == expected.tolist()
 
 
-@pytest.mark.parametrize("slots", [range(9), [1, 1, 1, 1, 2, 2, 2, 3], [1, 2, 3, 4, 5, 1]])
+@pytest.mark.parametrize("slots", [range(9), [9, 9, 9, 2, 2, 2, 32_767], [1, 2, 3, 4, 5, 1]])
 def test_a_large_lookup_has_each_id_once_in_any_order_of_slots(slots):
-    columns = random_columns(np.random.default_rng(1), 500, slots)
-    lookup = LookupBuilder({"t": [*columns]}).build(batch_of(columns, 500))["t"]
+    columns = random_columns(np.random.default_rng(1), 900, slots)
+    lookup = LookupBuilder({"t": [*columns]}).build(batch_of(columns, 900))["t"]
     fids = [fid for column in columns.values() for fid in column.fids.tolist()]
     inverse = lookup.inverse_index([*columns])
     assert lookup.fids.tolist() == [*dict.fromkeys(fids)]

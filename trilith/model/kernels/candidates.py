@@ -6,6 +6,7 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import BRIEF, gil_kernel, kernel
+from trilith.model.kernels.embedding import pool_rows
 from trilith.model.kernels.pooling import pooling_weight
 from trilith.ps.kernels.intrinsics import load, release_gil_if, restore_gil, store
 from trilith.ps.kernels.rows import copy_floats
@@ -23,15 +24,15 @@ def pool_entries(
     """Write each entry's pooled rows to `out` (float32[entries, width]); see features.candidates."""
     thread = release_gil_if(len(places) > BRIEF)
     width, entry = len(out) // (len(offsets) - 1), 0
-    for i in range(len(out)):
-        store(out, i, _ZERO)
     for f in range(len(order)):
         pooling = poolings[order[f]]
         for _ in range(1 if f < shared else n):
             begin, end = load(offsets, entry), load(offsets, entry + 1)
             scale = pooling_weight(pooling, end - begin)
-            for k in range(begin, end):
-                add_scaled(out, entry * width, scale, rows, load(places, k) * width, width)
+            first = pool_rows(
+                rows, width, np.int64(1), places[begin:end], scale, out, entry * width + 1
+            )
+            store(out, entry * width, scale * first)
             entry += 1
     restore_gil(thread)
 

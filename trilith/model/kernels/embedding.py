@@ -17,10 +17,10 @@ from trilith.ps.kernels.lanes import LANES, broadcast, load_lanes, store_lanes
 from trilith.ps.kernels.rows import copy_floats
 from trilith.ps.kernels.sums import add_scaled, sum_of_squares
 
-# Wide models are processed in blocks of fields, so that the indices and rows of a block stay in the cache.
-FIELDS_AT_ONCE = 40
+# Fields are processed in blocks, so that the indices and rows of a block stay in the cache.
+FIELDS_AT_ONCE = 8
 # The prefetch distance in examples. In a wide model, each example's embeddings are on other memory pages.
-_AHEAD = 4
+AHEAD = 4
 _ONE = np.float32(1)
 _HALF = np.float32(0.5)
 _ZERO = np.float32(0)
@@ -81,8 +81,8 @@ def scatter(
 
 
 @inlined
-def _pool_rows(
-    rows: F32, width: Int, lead: Int, chosen: U64, scale: np.float32, out: F32, out_at: Int
+def pool_rows(
+    rows: F32, width: Int, lead: Int, chosen: I64 | U64, scale: np.float32, out: F32, out_at: Int
 ) -> np.float32:
     """Write the scaled sum of the chosen rows' embeddings to `out`, and return the sum of their weights."""
     weight = _ZERO
@@ -131,10 +131,10 @@ def gather_pooled(
         start, first, out_width = load(starts, f), load(lines, f) * (n + 1), out.shape[0] // n
         for i in range(n):
             out_at = i * out_width + load(columns, f)
-            prefetch_line(out, out_at + _AHEAD * out_width + dim - 1)
+            prefetch_line(out, out_at + AHEAD * out_width + dim - 1)
             begin, end = start + load(offsets, first + i), start + load(offsets, first + i + 1)
             scale = pooling_weight(load(poolings, f), end - begin)
-            weight = _pool_rows(rows, width, lead, inverse[begin:end], scale, out, out_at)
+            weight = pool_rows(rows, width, lead, inverse[begin:end], scale, out, out_at)
             total = load(linear, i) + scale * weight
             if sums.shape[0]:
                 add_scaled(sums, i * dim, _ONE, out, out_at, dim)
@@ -164,7 +164,7 @@ def scatter_pooled(
         start, first, in_width = load(starts, f), load(lines, f) * (n + 1), dvectors.shape[0] // n
         for i in range(n):
             in_at = i * in_width + load(columns, f)
-            prefetch_line(dvectors, in_at + _AHEAD * in_width + width - lead - 1)
+            prefetch_line(dvectors, in_at + AHEAD * in_width + width - lead - 1)
             begin, end = start + load(offsets, first + i), start + load(offsets, first + i + 1)
             scale = pooling_weight(load(poolings, f), end - begin)
             for k in range(begin, end):

@@ -14,8 +14,8 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.model.kernels.embedding import FIELDS_AT_ONCE
-from trilith.ps.kernels.intrinsics import add_scaled_sum_16, load, store
+from trilith.model.kernels.embedding import AHEAD, FIELDS_AT_ONCE
+from trilith.ps.kernels.intrinsics import add_scaled_sum_16, load, prefetch_line, store
 from trilith.ps.kernels.rows import copy_floats
 from trilith.ps.kernels.sums import add_scaled, sum_of_squares
 
@@ -54,6 +54,7 @@ def gather_pairs(
                 add_scaled(sums, i * dim, _ONE, rows, r * width + 1, dim)
                 column = load(columns, f)
                 if column >= 0:
+                    prefetch_line(x, (i + AHEAD) * x_width + column)
                     copy_floats(x, i * x_width + column, rows, r * width + 1, dim)
             store(logits, i, total)
 
@@ -70,6 +71,9 @@ def _add_sum(
     target: F32, at: Int, scale: np.float32, a: F32, a_at: Int, b: F32, b_at: Int, n: Int
 ) -> None:
     """Add scale * a + b to `target` in place, for n floats from the given offsets."""
+    if n == 16:  # as in add_scaled()
+        add_scaled_sum_16(target, at, scale, a, a_at, b, b_at)
+        return
     done = np.int64(0)
     while done + 16 <= n:
         add_scaled_sum_16(target, at + done, scale, a, a_at + done, b, b_at + done)
@@ -100,19 +104,22 @@ def scatter_pairs(
     if n == 0:
         return
     x_width = dx.shape[0] // n
-    for i in range(n):
-        slope = load(dlogits, i)
-        for f in range(fields):
-            at = load(inverse, f * n + i) * width
-            store(grads, at, load(grads, at) + slope)
-            column = load(columns, f)
-            if column >= 0:
-                dx_at = i * x_width + column
-                _add_sum(grads, at + 1, times, dx, dx_at, pulls, i * dim, dim)
-            else:
-                add_scaled(grads, at + 1, _ONE, pulls, i * dim, dim)
+    for first in range(0, fields, FIELDS_AT_ONCE):
+        for i in range(n):
+            slope = load(dlogits, i)
+            for f in range(first, min(fields, first + FIELDS_AT_ONCE)):
+                at = load(inverse, f * n + i) * width
+                store(grads, at, load(grads, at) + slope)
+                column = load(columns, f)
+                if column >= 0:
+                    dx_at = i * x_width + column
+                    prefetch_line(dx, dx_at + AHEAD * x_width)
+                    _add_sum(grads, at + 1, times, dx, dx_at, pulls, i * dim, dim)
+                else:
+                    add_scaled(grads, at + 1, _ONE, pulls, i * dim, dim)
     for at in range(0, grads.shape[0], width):
-        add_scaled(grads, at + 1, -load(grads, at), rows, at + 1, dim)
+        if load(grads, at):  # the rows of lists have no gradient yet
+            add_scaled(grads, at + 1, -load(grads, at), rows, at + 1, dim)
 
 
 @kernel

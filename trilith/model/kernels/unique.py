@@ -48,6 +48,22 @@ def _number_fids(
     return u
 
 
+@inlined
+def _are_slots_contiguous(fids: U64, seen: I32) -> bool:
+    """Return whether the IDs of each slot follow one another. `seen` is scratch, with 16 slots in each of 4,096 words."""
+    for word in range(4_096):
+        store(seen, word, np.int32(0))
+    last = np.int64(-1)
+    for i in range(len(fids)):
+        slot = np.int64(load(fids, i) >> _SLOT_SHIFT)
+        if slot != last:
+            if seen[slot >> 4] & 1 << (slot & 15):
+                return False
+            seen[slot >> 4] |= 1 << (slot & 15)
+            last = slot
+    return True
+
+
 @kernel
 def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -> int:
     """Number the distinct feature IDs in order of first occurrence, and return their count u.
@@ -55,13 +71,11 @@ def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -
     fids: uint64[m]. table: int32[power of two >= 2 m], scratch. unique: uint64[>= m], counts: uint32[>= m];
         their first u entries are set. inverse: int64[m], such that unique[inverse[i]] == fids[i].
     """
-    descents = 0
-    for i in range(1, len(fids)):
-        descents += load(fids, i) >> _SLOT_SHIFT < load(fids, i - 1) >> _SLOT_SHIFT
-    # If the slots ascend, groups of whole slots share no ID, and each group's hash table fits in the cache.
+    # Groups of whole slots share no ID, and the hash table of one group fits in the cache.
+    has_groups = len(fids) > 4 * _GROUP_FIDS and _are_slots_contiguous(fids, table)
     u, begin = np.int64(0), 0
     while begin < len(fids):
-        end = len(fids) if descents else min(begin + _GROUP_FIDS, len(fids))
+        end = min(begin + _GROUP_FIDS, len(fids)) if has_groups else len(fids)
         while end < len(fids) and (load(fids, end) ^ load(fids, end - 1)) >> _SLOT_SHIFT == 0:
             end += 1
         u = _number_fids(fids[begin:end], table, unique, counts, inverse[begin:end], u)
