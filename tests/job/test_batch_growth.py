@@ -76,6 +76,8 @@ def wide_plan(width, **changes):
         (127, {}, ("example", 64, 4_096)),
         (128, {}, ("batch", 32, 256)),
         (128, {"train": {"batch_size": 100}}, ("batch", 100, 100)),
+        (128, {"train": {"batch_size": 257}}, ("example", 257, 257)),
+        (128, {"statistics": {"of": ["f0"]}}, ("example", 1_024, 4_096)),
         (128, {"model": {"kind": "fm"}}, ("example", 1_024, 4_096)),
         (600, {"train": {"grain": "example"}}, ("example", 64, 1_024)),
     ],

@@ -39,7 +39,7 @@ _HEADS_EXAMPLES = 32
 _COUNTED_EXAMPLES = 512
 # Each example changes an older model less. So the batches of layers double after 2**10 batches, up to 2**12 examples.
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
-# From this many IDs per example, DeepFM learns as much from batches as from single examples, in less time.
+# From this many IDs per example, DeepFM learns almost as much from batches as from single examples, in less time.
 _WIDE_IDS = 128
 # Its batches start small, because a young model changes quickly, and grow from 32 to 256 examples.
 _WIDE_EXAMPLES, _OF_WIDE = 32, BatchSizeGrowth(10, 3)
@@ -132,7 +132,11 @@ def _decide_grain(
         # The Kalman filter treats one example of weight 100 as less than 100 examples, and would
         # overpredict severalfold.
         return Decision("batch", "the negatives are weighted", "negatives.correction")
-    if is_wide:
+    # Larger batches lose quality, and small ones save no time if each must read and update statistics.
+    has_small_batches = (
+        settings.train.batch_size or 0
+    ) <= _WIDE_EXAMPLES << _OF_WIDE.most_doublings
+    if is_wide and has_small_batches and settings.statistics is None:
         return _WIDE
     if given.version == LEGACY_VERSION:
         return Decision("auto", f"{_LOCAL_ONLY} in an older store", "train.grain")

@@ -39,7 +39,8 @@ class TrainSection:
     ] = key(
         "Whether to update the weights once per batch or after every example. Per-example updates get "
         "more from each example, and need a logistic, fm or deepfm model "
-        "(deepfm's layers still update per batch). null: per example if possible.",
+        "(deepfm's layers still update per batch). null: per example if possible, except for "
+        "a deepfm with 128 or more IDs per example, no statistics and batches of at most 256.",
         "example",
         default=None,
     )
