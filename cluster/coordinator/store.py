@@ -43,6 +43,9 @@ class NoStore:
     def publish_admin_address(self, admin: str) -> None:
         """Do nothing, because there is no store to publish the address in."""
 
+    def record_write(self, ago_s: float) -> None:
+        """Do nothing, because no checkpoint can stall."""
+
     def start_writer(
         self,
         specs: Sequence[ShardSpec],

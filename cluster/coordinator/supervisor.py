@@ -155,6 +155,8 @@ class Supervisor:
         }
         for name, status in fit.items():
             job.record(status)
+            if "save" in status.idle_s:
+                job.store.record_write(status.idle_s["save"])
             if status.role == "leading" and status.status is not None:
                 forecast = self.memory.observe(status.status, job.clock.monotonic_s())
                 fit[name] = replace(status, status=forecast)

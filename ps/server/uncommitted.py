@@ -204,9 +204,8 @@ class UncommittedBlocks:
                 head = replace(entry.head, epoch=saved.epoch, positions={})
                 rest = replace(entry, block=replace(block, after=saved))
                 self._blocks[i : i + 1] = [SealedBlock(head, entry.rows), rest]
-                self._saves.append(
-                    block.cursor
-                )  # it stops growing, so the next checkpoint frees it
+                # The update must stop growing, so that the next checkpoint can free it.
+                self._saves.append(block.cursor)
                 return
 
     def _count_blocks_up_to(self, after: Cursor) -> int | None:

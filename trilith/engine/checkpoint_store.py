@@ -88,7 +88,7 @@ class CheckpointStore:
         self.is_in_doubt = False
         # The start time of each store call in flight.
         self._call_starts_s: list[float] = []
-        self._renewed_s = float("-inf")
+        self._renewed_s = self._written_s = float("-inf")
         self._lease = StoreLease(
             self.location,
             LeaseHolder.for_this_process(job, is_replaced=is_replaced),
@@ -203,6 +203,10 @@ class CheckpointStore:
         self.maintenance.record(manifest)
         return manifest
 
+    def record_write(self, ago_s: float) -> None:
+        """Record that a shard wrote part of a checkpoint `ago_s` seconds ago."""
+        self._written_s = max(self._written_s, self._clock.monotonic_s() - ago_s)
+
     def record_failure(self, error: str) -> None:
         self._failures_in_a_row += 1
         self._error = error
@@ -280,12 +284,14 @@ class CheckpointStore:
         )
 
     def _stall_message(self) -> str | None:
-        """Return an error message if a store call has been in flight for too long."""
+        """Return an error message if a store call has been in flight for too long without progress."""
         now_s = self._clock.monotonic_s()
         silent_s = now_s - min([now_s, *self._call_starts_s])
         if silent_s <= _TIMEOUT_S:
             return None
         if now_s - self._renewed_s <= _TIMEOUT_S:
+            if now_s - self._written_s <= _TIMEOUT_S:
+                return None
             return (
                 f"a checkpoint has taken {silent_s:.0f} s so far, although the store responds; the job "
                 "may be short of CPU, or the store may write slowly"

@@ -19,6 +19,7 @@ from trilith.cluster.coordinator.stream_state import (
     restore_metrics,
     summarize_metrics,
 )
+from trilith.ps.server import saving
 from trilith.ps.store.manifest import ShardChain
 from trilith.worker.accounting.state import WorkerState, read_worker_state
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -103,6 +104,21 @@ def test_one_failed_checkpoint_does_not_mark_the_store_as_failing(started):
             assert store.status().state == state
         store.renew_lease()
         assert "although the store responds" in store.status().last_error
+
+
+def test_a_slow_checkpoint_is_failing_only_while_it_makes_no_progress(started, monkeypatch):
+    world, write_block, states = started(shards=1), saving.write_block, []
+
+    def write_slowly(location, block, on_progress):
+        for seconds in (7, 7, 12, 3):
+            on_progress()
+            world.scheduler.sleep(seconds)
+            states.append(world.coordinator.job.store.status().state)
+        return write_block(location, block)
+
+    monkeypatch.setattr(saving, "write_block", write_slowly)
+    world.coordinator.checkpoints.commit()
+    assert states == ["ok", "ok", "failing", "ok"]
 
 
 def test_inspection_adds_up_all_shards(started):
