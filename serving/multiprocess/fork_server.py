@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from trilith.base.allocator import release_memory_eagerly
 from trilith.base.forking import serve_forks
 from trilith.serving.multiprocess.child import ServingChild, SoleChild, warm_up_model
 from trilith.serving.multiprocess.process_messages import StartFailed
@@ -43,7 +42,6 @@ def serve_fork_requests(channel: ProcessChannel | None = None) -> None:
         if spec.is_only_process:
             SoleChild(own, spec).run()
         else:
-            release_memory_eagerly()
             ServingChild(own, spec).run()
 
     serve_forks(prepare, run_child, channel)
