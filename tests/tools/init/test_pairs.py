@@ -4,7 +4,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.tools.init.pairs import MOST_PAIRS, select_feature_crosses
+from trilith.tools.init.pairs import MOST_PAIRS, _renumber, select_feature_crosses
 
 ROWS = 3_000
 
@@ -92,3 +92,9 @@ def test_multiplicative_interaction_is_found_despite_a_label_outlier(rng):
     labels = first * second
     labels[5] = 1e9
     assert {*selected(noise(rng, 20) | {"a": first, "b": second}, labels)["of"][0]} == {"a", "b"}
+
+
+@pytest.mark.parametrize("size", [1, 64, 20_000])
+def test_groups_are_numbered_as_by_unique(rng, size):
+    keys = rng.choice(rng.integers(size**2, size=size), size)
+    np.testing.assert_array_equal(_renumber(keys), np.unique(keys, return_inverse=True)[1])

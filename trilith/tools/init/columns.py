@@ -182,6 +182,12 @@ class ColumnProfile:
         """The `separator` setting with which training reads the lists."""
         return None if self.is_stringified_list else self.separator
 
+    @property
+    def has_integer_lists(self) -> bool:
+        """Whether the first records have typed lists with some integer. This is much cheaper than `lists`."""
+        values = as_lists(self.column.slice(0, _LISTS_SAMPLED)).values
+        return self.is_typed_list and pt.is_integer(values.type) and values.null_count < len(values)
+
     @cached_property
     def lists(self) -> list[list[str]]:
         """The first records' values as lists of strings. A single value is a list of one."""

@@ -82,7 +82,7 @@ def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | Non
     if column.is_nested:
         return "it holds objects"
     if column.is_typed_list:
-        return None if any(column.lists) else "it has no plain values"
+        return None if column.has_integer_lists or any(column.lists) else "it has no plain values"
     count, distinct = int(column.present.sum()), len(column.values)
     if not distinct:
         return "it is empty"
@@ -158,7 +158,7 @@ def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
     distinct = f"{len(column.values):,} values"
     typed, is_decided = kind_from_type(column.column)
     if column.is_list:
-        sizes = {len(row) for row in column.lists if row}
+        sizes = set() if column.has_integer_lists else {len(row) for row in column.lists if row}
         is_printed = len(sizes) == 1 and _has_fractions(column) and column.list_separator is None
         if is_printed or typed["kind"] == "vector":
             return "vector", "lists of numbers of one length"

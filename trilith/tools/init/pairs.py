@@ -111,7 +111,7 @@ def _best_feature_crosses(
     def cross_groups(pair: tuple[str, str]) -> I64:
         first, second = groups[pair[0]], groups[pair[1]]
         keys: I64 = first * (second.max() + 1) + second
-        return keys if keys.max() < len(keys) else np.unique(keys, return_inverse=True)[1]
+        return keys if keys.max() < len(keys) else _renumber(keys)
 
     gains = {
         pair: _error_reduction(cross_groups(pair), residuals) for pair in combinations(ranked, 2)
@@ -139,6 +139,15 @@ def _best_feature_crosses(
             chosen += [(other, name) for other in paired if (other, name) not in chosen]
             paired.append(name)
     return chosen[:MOST_PAIRS]
+
+
+def _renumber(keys: I64) -> I64:
+    """Return the inverse indices of np.unique(). Sorting keys with their rows is much faster than its argsort."""
+    bits = len(keys).bit_length()
+    ordered = np.sort(keys << bits | np.arange(len(keys)))
+    values, numbers = ordered >> bits, np.zeros_like(keys)
+    numbers[ordered[1:] & (1 << bits) - 1] = np.cumsum(values[1:] != values[:-1])
+    return numbers
 
 
 def _error_reduction(groups: I64, residuals: F64) -> float:
