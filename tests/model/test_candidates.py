@@ -8,9 +8,11 @@ import numpy as np
 import pytest
 
 from tests.model.pipelines import pipeline_of
-from trilith.model.features import Categorical, FeatureSpec, Numeric
+from trilith.model.features import Categorical, FeatureSpec, MultiValued, Numeric
 from trilith.model.features.candidates import Candidates
+from trilith.model.kernels.pooling import POOLING_CODES
 from trilith.model.models import build_model
+from trilith.model.models.multi_head import MultiHeadDeepFm
 from trilith.model.pipeline import Pipeline
 
 if TYPE_CHECKING:
@@ -75,3 +77,28 @@ def test_nan_input_propagates_through_all_layers() -> None:
     assert np.flatnonzero(
         np.isnan(Pipeline.from_model(model).forward_candidates(candidates))
     ).tolist() == [4]
+
+
+@pytest.mark.parametrize("pooling", ["sum", "mean", "sqrtn"])
+def test_pooled_rows_stand_for_their_lists(pooling) -> None:
+    lists = (MultiValued(name, name, 2, pooling=pooling) for name in ("tags", "seen"))
+    layout = FeatureSpec(
+        (*lists, Categorical("id", "id", 1), Numeric("x", "x"), Numeric("y", "y"))
+    ).layout
+    poolings = np.array([POOLING_CODES[field.pooling] for field in layout.fields])
+    for model in (
+        build_model("dcn", layout, {"dim": 4}),
+        MultiHeadDeepFm(layout, 4, [8], ["a", "b"], 2),
+    ):
+        candidates = random_candidates(model, 2, 1, 0)._replace(
+            layout=layout, order=np.array([1, 2, 0]), places=np.arange(7)
+        )
+        candidates = candidates.pooled(np.array([0, 3, 4, 5, 5, 7]), poolings)
+        inputs = candidates.to_inputs()
+        ids = [column.fids.tolist() for column in inputs.batch.columns.values()]
+        assert ids == [[5, 6], [0, 1, 2] * 2, [3, 4]]
+        assert inputs.batch.columns["id"].offsets is None
+        expected = model.forward(inputs).copy()
+        np.testing.assert_allclose(
+            model.forward(candidates.to_inputs(pooled=True)), expected, rtol=1e-4
+        )

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.base.arrays import as_kernel_input
-from trilith.model.batch import Batch, FidColumn, Inputs, Lookup
+from trilith.model.batch import Batch, FidColumn, Inputs, Lookup, PackedIndices
+from trilith.model.fid_columns import PackedColumns
 from trilith.model.kernels.candidates import pool_entries
 
 if TYPE_CHECKING:
@@ -137,24 +137,28 @@ class Candidates(NamedTuple):
     def with_numbers(self, numbers: F32) -> Candidates:
         return self if numbers is self.numbers else self._replace(numbers=numbers)
 
-    def to_inputs(self) -> Inputs:
-        """Expand the candidates into regular inputs for a model's forward(), repeating the shared fields."""
-        fields, n, shared = self.layout.fields, self.size, self.shared
-        places, rows = self.places, self.rows
-        whole = np.empty((len(fields), n), np.int64)
-        whole[self.order[:shared]] = places[:shared, None]
-        whole[self.order[shared:]] = places[shared:].reshape(-1, n)
-        places, offsets = whole.reshape(-1), np.arange(whole.size + 1)
-        if self.lists is not None:
-            repeated = FidColumn(self.lists.places.view(np.uint64), self.lists.offsets).take(places)
-            places, rows = repeated.fids.view(np.int64), self.lists.rows
-            offsets = cast("I64", repeated.offsets)
-        fids, inverse, columns = self.fids[places], {}, {}
-        for at, (begin, end) in enumerate(pairwise(offsets[::n].tolist())):
-            own = offsets[at * n : (at + 1) * n + 1] - begin if fields[at].pooling else None
-            inverse[fields[at].name] = places[begin:end]
-            columns[fields[at].name] = FidColumn(fids[begin:end], own)
-        counts = np.bincount(places, minlength=len(self.fids)).astype(np.uint32)
-        lookup, table = Lookup(self.fids, counts, inverse, places), fields[0].table
-        batch = Batch(n, columns, self.numbers, np.zeros(n, np.int64))
+    def to_inputs(self, *, pooled: bool = False) -> Inputs:
+        """Expand the candidates into regular inputs for a model's forward(), repeating the shared fields.
+
+        pooled: Give each list as its one pooled row. The inputs may then have no valid feature IDs.
+        """
+        layout, n, shared, lists = self.layout, self.size, self.shared, self.lists
+        whole = np.empty((len(layout.fields), n), np.int64)
+        whole[self.order[:shared]] = self.places[:shared, None]
+        whole[self.order[shared:]] = self.places[shared:].reshape(-1, n)
+        entries, fids, rows = FidColumn(whole.reshape(-1).view(np.uint64)), self.fids, self.rows
+        if lists is not None and pooled:
+            fids = np.zeros(len(rows), np.uint64)
+        elif lists is not None:
+            entries = FidColumn(lists.places.view(np.uint64), lists.offsets)
+            entries = PackedColumns.from_long_column(entries, ("",)).take(whole.reshape(-1))[""]
+            rows = lists.rows
+        indices = PackedColumns.from_long_column(entries, layout.field_names)
+        if entries.offsets is not None:
+            singles = np.flatnonzero([not field.pooling for field in layout.fields])
+            indices.starts[singles], indices.lines[singles] = entries.offsets[singles * n], 0
+        places, table = entries.fids.view(np.int64), layout.fields[0].table
+        counts = np.bincount(places, minlength=len(fids)).astype(np.uint32)
+        lookup = Lookup(fids, counts, PackedIndices(indices), places)
+        batch = Batch(n, indices.with_fids(fids[places]), self.numbers, np.zeros(n, np.int64))
         return Inputs(batch, {table: lookup}, {table: rows}, self.dense)
