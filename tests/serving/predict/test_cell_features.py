@@ -6,11 +6,14 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 import pytest
+from google.protobuf.message import DecodeError
 
 from trilith.model.columns.missing import MissingStrings
 from trilith.model.errors import FeatureError
 from trilith.model.features import Bucketised, Categorical, Cross, FeatureSpec, MultiValued, Numeric
 from trilith.model.features.vector import Vector
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.array_columns import field_header
 from trilith.serving.predict.cell_features import general_path_reasons
 from trilith.serving.predict.cells import WireRequest, cells_to_columns
 from trilith.serving.predict.fast_path import FastPathReader
@@ -142,3 +145,26 @@ def test_columns_of_other_models_are_parsed_for_the_impressions():
     parsed, _ = read(reader, packed_request(extra, {"z": [1]}))
     columns = cells_to_columns([parsed], *np.zeros((2, 40), np.int64))
     assert pa.record_batch(columns).to_pylist() == [{"z": 1, **extra}] * 40
+
+
+@pytest.mark.parametrize("length", range(1, 12))
+@pytest.mark.parametrize("following", [b"", b"\x05" * 10])
+def test_varints_of_any_length_are_read_like_protobuf_or_declined(length, following):
+    rng, reader = random.Random(length), FastPathReader(SPEC, 99, None)  # noqa: S311
+    # A last byte of 0 makes a varint overlong, and 0x80 truncates it unless more values follow.
+    for last in (0, 1, 2, 0x7F, 0x80):
+        body = bytes([*(rng.randrange(0x80, 0x100) for _ in range(length - 1)), last]) + following
+        for before, field in (b"", 1), (b"\x0a\x02id", 3), (b"", 2), (b"", 7):
+            body = before + field_header(field, len(body)) + body
+        body += pb.PredictRequest(request_id="not part of the varint").SerializeToString()
+        try:
+            [column] = pb.PredictRequest.FromString(body).packed.candidates
+        except DecodeError:
+            with pytest.raises(DecodeError):
+                reader.decode(body)
+            continue
+        parsed = reader.decode(body)
+        if (length, last) in {(9, 0x80), (10, 2), (10, 0x7F)}:  # more than 64 bits
+            assert not isinstance(parsed, WireRequest)
+        else:
+            assert parsed.column(0, parsed.size).to_pylist() == column.ints.values

@@ -61,7 +61,7 @@ SPEC = FeatureSpec(
         Categorical("country", "country", 7),
         Categorical("item again", "item_id", 8),
         MultiValued("tags", "tags", 2, separator="|", pooling="mean"),
-        MultiValued("seen", "seen", 2),
+        MultiValued("seen", "seen", 2, pooling="sqrtn"),
         Ratio("price of a year", "price", "age"),
     )
 )
