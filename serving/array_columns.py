@@ -6,11 +6,12 @@ All columns of one type are encoded together in protobuf's wire format
 
 from __future__ import annotations
 
+import struct
 from collections import defaultdict
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, reduce
 from itertools import compress, pairwise
-from operator import attrgetter
+from operator import iadd
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,9 +22,12 @@ import pyarrow.types as pt
 from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping
 
     from trilith.base.arrays import I32, I64, U8, U64
+
+    # The header, values and lengths of a Column message. They stay apart, so that the values are copied once.
+    Encoded = tuple[bytes, bytes | memoryview, bytes]
 
 # The field numbers in Column, and that of the values within Strings, Ints and Numbers.
 _STRINGS, _INTS, _NUMBERS, _LENGTHS, _VALUES = 2, 3, 4, 6, 1
@@ -54,13 +58,36 @@ def _values_header(number: int, size: int) -> bytes:
     return field_header(number, len(inner) + size) + inner
 
 
-def encode_arrays(columns: Sequence[Any]) -> dict[int, bytes]:
+def encode_batch(batch: pa.RecordBatch) -> tuple[list[str], dict[int, Encoded]]:
+    """Return a batch's names, and its plain numbers like encode_arrays(), without an object for each column."""
+    names, groups = _group_numbers(batch.schema.serialize().to_pybytes())
+    encoded: dict[int, Encoded] = {}
+    for members in groups:
+        if len(members) * len(batch) > _FEWEST_VALUES:
+            with suppress(TypeError):  # nulls or oversized integers
+                matrix = batch.select(members).to_tensor(row_major=False).to_numpy()
+                messages = _encode_group(len(members), len(batch), matrix.ravel("F"), None, False)
+                encoded.update(zip(members, messages, strict=True))
+    return names, encoded
+
+
+@lru_cache(16)
+def _group_numbers(serialized: bytes) -> tuple[list[str], list[list[int]]]:
+    """Return a schema's names, and the indices of the columns of each numeric type."""
+    schema, groups = pa.ipc.read_schema(pa.py_buffer(serialized)), defaultdict(list)
+    for at, kind in enumerate(schema.types):
+        if pt.is_integer(kind) or pt.is_floating(kind):
+            groups[kind].append(at)
+    return schema.names, [*groups.values()]
+
+
+def encode_arrays(columns: Mapping[int, Any]) -> dict[int, Encoded]:
     """Return Column messages without names, by the index of their column.
 
     The result omits the columns that are not arrays, are too small, or have unusual values.
     """
     groups: dict[tuple[Any, ...], list[int]] = defaultdict(list)
-    for at, column in enumerate(columns):
+    for at, column in columns.items():
         if type(column) is np.ndarray and column.ndim in (1, 2) and column.size:
             first = column[0]
             if first is None:
@@ -72,13 +99,15 @@ def encode_arrays(columns: Sequence[Any]) -> dict[int, bytes]:
             inner = kind.value_type.id if isinstance(kind, _LIST_TYPES) else None
             size = kind.list_size if isinstance(kind, pa.FixedSizeListType) else None
             groups[kind.id, len(column), size, inner].append(at)
-    encoded: dict[int, bytes] = {}
+    encoded: dict[int, Encoded] = {}
     for (*_, inner), members in groups.items():
         group = [columns[at] for at in members]
         # A list costs protobuf about as much as ten single values.
         if len(group) * len(group[0]) * (1 if inner is None else 10) >= _FEWEST_VALUES:
             with suppress(TypeError, ValueError, pa.ArrowException):
-                encoded.update(zip(members, _encode_group(group), strict=True))
+                flatten = _flatten_numpy if isinstance(group[0], np.ndarray) else _flatten_arrow
+                messages = _encode_group(len(group), len(group[0]), *flatten(group))
+                encoded.update(zip(members, messages, strict=True))
     return encoded
 
 
@@ -103,32 +132,33 @@ def _flatten_arrow(columns: list[Any]) -> tuple[Any, I64 | None, bool]:
 
 def _flatten_numpy(columns: list[Any]) -> tuple[Any, I64 | None, bool]:
     """Flatten NumPy columns like _flatten_arrow()."""
-    values: Any = np.concatenate(columns)
-    if values.ndim == 2:
-        return values.ravel(), np.full(len(values), values.shape[1]), True
-    if values.dtype != object:
-        return values, None, False
-    cells = values.tolist()
+    if columns[0].ndim == 2:
+        matrix = np.concatenate(columns)
+        return matrix.ravel(), np.full(len(matrix), matrix.shape[1]), True
+    if columns[0].dtype != object:
+        return np.concatenate(columns), None, False
+    cells: list[Any] = reduce(iadd, map(np.ndarray.tolist, columns))
     types = set(map(type, cells))
     if types - {type(None)} != {np.ndarray}:
         raise TypeError
-    lengths = [*map(len, cells if len(types) == 1 else (() if c is None else c for c in cells))]
-    cells = [*compress(cells, lengths)]
-    dtypes = [*map(attrgetter("dtype"), cells)]
+    sizes = [*map(len, cells if len(types) == 1 else (() if c is None else c for c in cells))]
+    cells = [*compress(cells, sizes)]
+    dtypes = [cell.dtype for cell in cells]
     if not cells or dtypes.count(dtypes[0]) < len(cells):
         raise TypeError
+    lengths = np.frombuffer(struct.pack(f"{len(sizes)}q", *sizes), np.int64)
     # Joining bytes is three times as fast as np.concatenate(). It raises for strided arrays, as reshape() does for nested ones.
-    values = np.frombuffer(b"".join(cells), dtypes[0]).reshape(sum(lengths))
-    return values, np.fromiter(lengths, np.int64, len(lengths)), True
+    return np.frombuffer(b"".join(cells), dtypes[0]).reshape(lengths.sum()), lengths, True
 
 
-def _encode_group(columns: list[Any]) -> list[bytes]:
-    """Serialize columns of one type and length. Raises TypeError or ValueError for unusual values."""
-    flatten = _flatten_numpy if isinstance(columns[0], np.ndarray) else _flatten_arrow
-    values, lengths, has_lists = flatten(columns)
-    bounds = rows = np.arange(len(columns) + 1) * len(columns[0])
+def _encode_group(
+    count: int, size: int, values: Any, lengths: I64 | None, has_lists: bool
+) -> list[Encoded]:
+    """Serialize `count` flattened columns of `size` rows. Raises TypeError or ValueError for unusual values."""
+    bounds = rows = np.arange(count + 1) * size
     if lengths is not None:
-        bounds = np.append(0, lengths.reshape(len(columns), -1).sum(axis=1).cumsum())
+        bounds = np.zeros_like(rows)
+        lengths.reshape(count, size).sum(axis=1).cumsum(out=bounds[1:])
     if not isinstance(values, np.ndarray):
         number, parts = _STRINGS, _encode_strings(values, bounds)
     elif values.ndim > 1:
@@ -139,12 +169,12 @@ def _encode_group(columns: list[Any]) -> list[bytes]:
         number, parts = _INTS, _split(*_encode_varints(values, bounds))
     else:
         raise TypeError
-    messages = [_values_header(number, len(part)) + part for part in parts]
+    tails = [b""] * count
     if lengths is not None:
         for at, part in enumerate(_split(*_encode_varints(lengths, rows))):
             if has_lists or 0 in part:
-                messages[at] += field_header(_LENGTHS, len(part)) + part
-    return messages
+                tails[at] = field_header(_LENGTHS, len(part)) + part
+    return [*zip([_values_header(number, len(part)) for part in parts], parts, tails, strict=True)]
 
 
 def _split(data: Any, bounds: I32 | I64) -> list[memoryview]:
@@ -186,8 +216,10 @@ def _pad_varints(values: U64, width: int) -> U8:
     values &= np.uint64((1 << 56) - 1)
     # Move the halves of the 56 bits apart, then the quarters, then the eighths.
     for mask, shift in (0x00FFFFFFF0000000, 4), (0x0FFFC0000FFFC000, 2), (0x3F803F803F803F80, 1):
-        values ^= np.bitwise_and(values, np.uint64(mask), out=moved)
-        values |= np.left_shift(moved, np.uint64(shift), out=moved)
+        np.bitwise_and(values, np.uint64(mask), out=moved)
+        if shift > 1:
+            moved *= np.uint64((1 << shift) - 1)
+        values += moved
     values |= np.uint64(int.from_bytes(b"\x80" * (width - 1)))
     varints["low"] = values
     return varints.view(np.uint8).reshape(-1, 9)[:, :width].ravel()

@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from trilith.model.columns.canonical import as_string
 from trilith.serving import predict_pb2 as pb
-from trilith.serving.array_columns import ARROW_ARRAYS, encode_arrays, field_header
+from trilith.serving.array_columns import ARROW_ARRAYS, encode_arrays, encode_batch, field_header
 from trilith.serving.errors import BadRequestError, FeatureValueError
 
 if TYPE_CHECKING:
@@ -130,30 +130,38 @@ def packed_request(
     return pb.PredictRequest.FromString(serialize_packed(context, candidates))
 
 
-def serialize_packed(context: Mapping[str, FeatureValue], candidates: CandidateColumns) -> bytes:
-    """Return the bytes of packed_request(), without building the message."""
-    columns: list[tuple[str, Any]]
-    if isinstance(candidates, pa.RecordBatch | pa.Table):
-        columns = [*zip(candidates.schema.names, candidates.columns, strict=True)]
+def serialize_packed(
+    context: Mapping[str, FeatureValue], candidates: CandidateColumns, options: bytes = b""
+) -> bytes:
+    """Return the bytes of packed_request(), after `options`, a serialized request without features."""
+    columns: dict[int, Any]
+    if isinstance(candidates, pa.Table) and len(batches := candidates.to_batches()) == 1:
+        [candidates] = batches
+    if isinstance(candidates, pa.RecordBatch):
+        names, encoded = encode_batch(candidates)
+        columns = {at: candidates.column(at) for at in range(len(names)) if at not in encoded}
+    elif isinstance(candidates, pa.Table):
+        names, encoded, columns = candidates.schema.names, {}, dict(enumerate(candidates.columns))
     else:
-        columns = [*candidates.items()]
-    parts = [_serialize_context(context, keep_empty=True)]
-    encoded = encode_arrays([values for _, values in columns])
-    for at, (name, values) in enumerate(columns):
-        plain = None if at in encoded else _to_python_list(values)
+        names, encoded = [*candidates], {}
+        columns = {at: values for at, (_, values) in enumerate(candidates.items())}
+    parts: list[bytes | memoryview] = [_serialize_context(context, keep_empty=True)]
+    encoded |= encode_arrays(columns)
+    for at, name in enumerate(names):
+        plain = None if at in encoded else _to_python_list(columns[at])
         try:
             if plain is None:
-                message = _serialize_name(name) + encoded[at]
+                head, body, tail = encoded[at]
+                head = _serialize_name(name) + head
             else:
                 column = pb.Column(name=name)
                 _fill_column(column, plain, set(map(type, plain)))
-                message = column.SerializeToString()
+                head, body, tail = b"", column.SerializeToString(), b""
         except (TypeError, UnicodeError) as error:
             raise _value_error(name, error, None) from error
-        parts += field_header(_CANDIDATES, len(message)), message
-    return b"".join(
-        [field_header(pb.PredictRequest.PACKED_FIELD_NUMBER, sum(map(len, parts))), *parts]
-    )
+        parts += field_header(_CANDIDATES, len(head) + len(body) + len(tail)), head, body, tail
+    header = field_header(pb.PredictRequest.PACKED_FIELD_NUMBER, sum(map(len, parts)))
+    return b"".join([options, header, *parts])
 
 
 @lru_cache(1 << 13)
@@ -167,7 +175,7 @@ def _serialize_context(context: Mapping[str, Any], *, keep_empty: bool) -> bytes
     ints = pb.Ints()
     integers, parts = ints.values, list[bytes]()
     for name, given in context.items():
-        value = given if type(given) in _FIELDS else _to_python(given)
+        value = given if type(given) in _FIELDS or type(given) is list else _to_python(given)
         kind = type(value)
         try:
             if kind is float:

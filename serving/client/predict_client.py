@@ -127,16 +127,12 @@ class PredictClient(ServiceClient):
         Arrays are the cheapest to send: an Arrow table or record batch, or a mapping to Arrow or NumPy arrays.
         In NumPy, a list feature is a 2-D array or an array of arrays.
         """
-        features = serialize_packed(context, candidates)
         request = pb.PredictRequest(model=model, request_id=request_id, event_ts_us=event_ts_us)
         request.ignore_unknown_features = ignore_unknown_features
         set_slate_options(request, places, explore)
         request.will_report = will_report
-        # Protobuf merges concatenated messages.
-        response = self._call_with_failover(
-            "Predict", request.SerializeToString() + features, timeout_s
-        )
-        return decode_prediction(response)
+        body = serialize_packed(context, candidates, request.SerializeToString())
+        return decode_prediction(self._call_with_failover("Predict", body, timeout_s))
 
     def recommend(
         self,

@@ -122,7 +122,9 @@ def test_usual_arrays_are_not_converted_to_python_values():
     columns += [*map(as_numpy, columns), np.ones((2, 3), int), pa.array([1, None])]
     columns += [pa.array([["a"], []]), pa.array(["a", None], pa.large_string())]
     columns += [pa.array([name, None]).dictionary_encode() for name in "ab"]
-    assert len(array_columns.encode_arrays(columns)) == len(columns)
+    assert len(array_columns.encode_arrays(dict(enumerate(columns)))) == len(columns)
+    batch = pa.record_batch({"a": [1, 2], "b": [0.5, None], "c": [3, 4]})
+    assert [*array_columns.encode_batch(batch)[1]] == [0, 2]
 
 
 def canonical(example):
