@@ -56,14 +56,6 @@ def _trim_thread_heap() -> None:
         mallopt(_M_TRIM_THRESHOLD, _MOST_KEPT_BYTES)
 
 
-def release_memory_eagerly() -> bool:
-    """Make glibc release large arrays as soon as they are freed. Return whether the setting took effect.
-
-    Use this if short-lived threads occasionally need much memory, which glibc would keep for each of them.
-    """
-    return _set_malloc_thresholds(_LARGEST_NOT_MAPPED_BYTES, _LARGEST_NOT_MAPPED_BYTES)
-
-
 def _set_malloc_thresholds(map_bytes: int, trim_bytes: int) -> bool:
     """Set glibc's mmap and trim thresholds. Return whether both took effect."""
     if (mallopt := libc_function("mallopt")) is None:

@@ -93,6 +93,8 @@ class Pipeline:
         self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
         # A core may have a fast path that processes the features that candidates share only once.
         self._forward_candidates = getattr(self.core, "forward_candidates", None)
+        # Another core may at least take each list as one pooled row, if it reads no feature IDs.
+        self._takes_pooled_rows = getattr(self.core, "takes_pooled_rows", False)
         unweighted = [name for stage in self.inputs for name in stage.unweighted]
         self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
         self._linear = {
@@ -172,7 +174,7 @@ class Pipeline:
         scores = (
             self._forward_candidates(prepared)
             if self._forward_candidates
-            else self.core.forward(prepared.to_inputs())
+            else self.core.forward(prepared.to_inputs(pooled=self._takes_pooled_rows))
         )
         logits = self._base_rate.logits(scores, dense)
         if self._shift:

@@ -44,6 +44,8 @@ class Dcn:
     A bias and a linear term of the dense inputs are added to the logit.
     """
 
+    takes_pooled_rows = True
+
     def __init__(
         self,
         layout: FeatureLayout,

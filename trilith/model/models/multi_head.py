@@ -35,6 +35,8 @@ class MultiHeadDeepFm:
     at zero, so each head begins as an FM. A head with no errors gets no gradient.
     """
 
+    takes_pooled_rows = True
+
     def __init__(
         self,
         layout: FeatureLayout,
