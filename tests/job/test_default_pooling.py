@@ -57,3 +57,17 @@ def test_the_default_learns_from_words_beside_a_long_list_of_noise(kind):
     features = dict.fromkeys(["words", "noise"], "multi_valued")
     metrics = Model(kind, label="click", features=features).fit(table).metrics
     assert metrics["normalized_entropy"] < 0.88
+
+
+@pytest.mark.system
+def test_statistics_leave_out_the_cross_of_a_list():
+    features = [
+        {"name": "user", "kind": "categorical"},
+        {"name": "tags", "kind": "multi_valued"},
+        {"name": "crossed", "kind": "cross", "of": ["user", "tags"]},
+    ]
+    table = pa.table(
+        {"user": range(60), "tags": [[1, 2], [], [3, 4, 5]] * 20, "click": [0, 1] * 30}
+    )
+    model = Model("fm", label="click", features=features, statistics="auto").fit(table)
+    assert model.metrics["examples"] == 60

@@ -110,7 +110,7 @@ def test_features_resolve_to_a_feature_spec() -> None:
         MultiValued("tags", "tags", 2, "|", "mean", "default"),
         Numeric("price", "price", "log1p", missing=0.0, normalised=True),
         Bucketised("bucket", "price", 4, (1.0, 5.0), None, "default"),
-        Cross("both", ("user", "tags"), 99, "sum", "default"),
+        Cross("both", ("user", "tags"), 99, "sqrtn", "default"),
     )
 
 

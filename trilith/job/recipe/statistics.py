@@ -43,8 +43,8 @@ def with_statistics(
     section = StatisticsSection() if wanted == "auto" else wanted
     known = {
         feature.name: feature
-        for feature in features.fid_features
-        if feature.pooling is None or not feature.has_many
+        for feature, field in zip(features.fid_features, features.layout.fields, strict=True)
+        if field.pooling is None
     }
     _check_names(section.of or (), known, (*_PATH, "of"), errors)
     labels = task_of(job).counted_labels()
