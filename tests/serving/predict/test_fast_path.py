@@ -233,7 +233,7 @@ def test_invalid_request_falls_back_to_the_general_path_for_its_error(
         WAYS["fm"].predict_standard_path(body)
 
 
-@pytest.mark.parametrize("body", _BODIES)
+@pytest.mark.parametrize("body", _BODIES, ids=range(len(_BODIES)))
 def test_uncorrupted_requests_take_the_fast_path(body: bytes) -> None:
     assert WAYS["logistic"].predict_fast_path(body) is not None
 
