@@ -106,7 +106,9 @@ def plan_of(store: Path, shards: int, compact_blocks: int) -> Plan:
             prefetch_batches=2,
         ),
         serve=ServingConfig(replicas=0, sync_interval_s=1.0),
-        store=StoreSection(str(store), compact_after=CompactSection(blocks=compact_blocks)),
+        store=StoreSection(
+            str(store), checkpoint_every_s=1.0, compact_after=CompactSection(blocks=compact_blocks)
+        ),
     )
 
 

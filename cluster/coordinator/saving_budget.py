@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 _BYTES_PER_TRAINING_S, _BYTES_PER_WALL_S = 4 << 20, 1 << 20
 # A job with time to spare saves after this much time without training.
 _IDLE_S = 10.0
-LONGEST_INTERVAL_S = 60.0
+# A challenger is served from its checkpoints, and by default a promotion allows it to lag by a minute.
+LONGEST_INTERVAL_S = 50.0
 
 
 class SavingBudget:

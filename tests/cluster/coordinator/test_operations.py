@@ -214,7 +214,7 @@ def test_merged_blocks_survive_a_failover_a_reshard_and_a_rollback(
     )
     world.stream.limit = 1
     world.start()
-    for limit in range(1, 13):
+    for limit in range(1, 16):  # the first six blocks become a base snapshot
         world.train_to(limit, saved=True)
     merged = world.newest()
     assert any(at.generation < 0 for at in merged.shards[0].blocks)

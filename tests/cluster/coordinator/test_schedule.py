@@ -99,10 +99,10 @@ def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
         (98, [1], {}, 20),
         (98, [1, 1], {}, 11),
         (98, [0.02], {}, 11),
-        (999, [1], {}, 60),
+        (999, [1], {}, 50),
         (999, [1], {"guard": Mock(window_s=15.0)}, 15),
         (999, [1], {"every_s": 2.0}, 2),
-        (999, [1], {"unsaved_mib": 383}, 60),
+        (999, [1], {"unsaved_mib": 383}, 50),
         (999, [1], {"unsaved_mib": 384}, 1),
     ],
 )
