@@ -69,5 +69,7 @@ def test_statistics_leave_out_the_cross_of_a_list():
     table = pa.table(
         {"user": range(60), "tags": [[1, 2], [], [3, 4, 5]] * 20, "click": [0, 1] * 30}
     )
-    model = Model("fm", label="click", features=features, statistics="auto").fit(table)
+    model = Model(
+        "fm", label="click", time={"records_per_s": 1}, features=features, statistics="auto"
+    ).fit(table)
     assert model.metrics["examples"] == 60

@@ -13,6 +13,7 @@ from trilith.model.errors import FeatureError
 from trilith.model.features import FeatureSpec, groups
 from trilith.model.features.categorical import Categorical, MultiValued
 from trilith.model.features.cross import Cross
+from trilith.model.features.flatten import Flattener
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.numeric import Bucketised, Numeric
 from trilith.model.fid_columns import FidColumn, PackedColumns
@@ -160,3 +161,17 @@ def test_alike_lists_take_one_call_and_count_against_the_limit_for_every_row(mon
     assert len(calls) == 1
     with pytest.raises(FeatureError, match="the limit is 1,499"):
         spec.extract(*given, max_ids=1_499)
+
+
+@pytest.mark.parametrize("singles", [0, 1, 5])
+@pytest.mark.parametrize("lists", [1, 2, 5])
+def test_kernels_read_any_mix_of_grouped_and_other_features(singles, lists):
+    features = [Categorical(f"s{at}", "single", 0) for at in range(singles)]
+    features += [MultiValued(f"l{at}", "list", 0) for at in range(lists)]
+    records = pa.record_batch({"single": [1, 2, 3], "list": [[4, 5], [], [6]]})
+    spec = FeatureSpec(features)
+    batch = batch_of(spec.extract(records, np.zeros(3, np.int64)).columns, 3)
+    assert all(array.flags.c_contiguous for array in batch.packed_columns().arrays)
+    expected = [[row["single"]] * singles + row["list"] * lists for row in records.to_pylist()]
+    flat = Flattener(spec.layout.fields).flatten(batch)
+    assert [ids.tolist() for ids in np.split(flat.fids, flat.offsets[1:-1])] == expected

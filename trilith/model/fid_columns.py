@@ -118,7 +118,9 @@ class PackedColumns(Mapping[str, FidColumn]):
         is_compact: bool = False,
     ) -> None:
         self.names = names
-        self.fids, self.starts, self.lines, self.offsets = fids, starts, lines, offsets
+        self.fids, self.starts, self.lines = fids, starts, lines
+        # Kernels assume row-major order, which np.concatenate() does not guarantee.
+        self.offsets = np.ascontiguousarray(offsets)
         self.is_compact = is_compact
         self._position_of = _position_by_name(names)
         self._views: dict[str, FidColumn] = {}
@@ -204,7 +206,7 @@ class PackedColumns(Mapping[str, FidColumn]):
 
     def slice(self, rows: slice) -> PackedColumns:
         """Return a view of a contiguous range of examples."""
-        offsets = self.offsets[:, rows.start : rows.stop + 1].copy()
+        offsets = self.offsets[:, rows.start : rows.stop + 1]
         return PackedColumns(self.names, self.fids, self.starts, self.lines, offsets)
 
     def take(self, rows: I64) -> PackedColumns:
