@@ -27,7 +27,7 @@ from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.time_patterns import UNKNOWN_ZONE, compile_time_pattern
 from trilith.model.columns.values import as_strings
 from trilith.model.columns.zone_names import ZONE_NAME, find_zone
-from trilith.model.kernels.numbers import parse_integers
+from trilith.model.kernels.numbers import parse_decimals, parse_integers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -250,7 +250,10 @@ def _parse_string_times(column: Column, unit: str, zone: Zone | None) -> I64:
                 if column.null_count
                 else times
             )
-        rows = np.flatnonzero(other)
+        rows, decimals = np.flatnonzero(other), np.empty(len(column))
+        if not (column.null_count or parse_decimals(*text_buffers(column), decimals, other)):
+            times[rows] = _parse_float_times(pa.array(decimals[rows]), unit, zone)
+            return times
     rest = trim_and_nullify_blanks(column if len(rows) == len(column) else take_rows(column, rows))
     times[rows] = _parse_formatted_times(rest, unit, zone)
     return np.where(null_mask(column), np.int64(NO_TIME), times) if column.null_count else times

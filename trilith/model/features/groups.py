@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
     from trilith.model.features.feature import Feature
 
-# Concatenating fewer columns takes longer than extracting them separately.
-_LEAST_COLUMNS = 4
+# Concatenating fewer or longer columns takes more time than extracting them separately.
+_LEAST_COLUMNS, _LONGEST_COLUMN = 4, 2_048
 # A long column has at most this many rows, so that its temporary arrays stay in the CPU's cache.
 _MOST_ROWS = 1 << 15
 _NO_TIMES = np.empty(0, np.int64)
@@ -67,7 +67,7 @@ class FeatureGroups:
     ) -> None:
         """Extract the groups whose columns are in `rows` and not in `unless_in`, and add their values to `results`."""
         size = rows.size
-        if not 0 < size * _LEAST_COLUMNS <= _MOST_ROWS:
+        if not 0 < size <= _LONGEST_COLUMN:
             return
         for template, members in self._groups:
             present = {
