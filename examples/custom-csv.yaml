@@ -23,7 +23,7 @@ features:
   - {name: device, kind: categorical}
   - {name: quick, kind: bucketised, column: minutes, boundaries: [15, 30, 60]}
   - {name: minutes, kind: numeric}
-  - {name: reader_x_diet, kind: cross, of: [reader, diets]}
+  - {name: reader_x_diet, kind: cross, of: [reader, diets], pooling: sum}
   - {name: hour, kind: hour_of_day, utc_offset_hours: 1}
   - {name: weekday, kind: day_of_week, utc_offset_hours: 1}
 
