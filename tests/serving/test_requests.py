@@ -83,7 +83,7 @@ def as_numpy(column):
 
 
 def reference_column(name, values):
-    flat = [one for value in values for one in as_list(value)]
+    flat = [item for value in values for item in as_list(value)]
     if not flat or None in flat or (1 << 64) - 1 in flat:
         field, flat = "strings", [as_string(value) or "" for value in flat]
     else:
@@ -129,7 +129,7 @@ def test_usual_arrays_are_not_converted_to_python_values():
 
 def canonical(example):
     return {
-        name: [as_string(one) or "" for one in value]
+        name: [as_string(item) or "" for item in value]
         if isinstance(value, list)
         else as_string(value)
         for name, value in example.items()

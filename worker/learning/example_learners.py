@@ -28,7 +28,6 @@ from trilith.model.stages.stage import PipelineSpec
 from trilith.ps.messages import WITH_STATE, ExamplePush, PulledWeights, Push, RowGradients
 from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, train_floor
 from trilith.ps.optimizers.stacking import FIRST_STEP
-from trilith.ps.per_example.joint_shards import can_train_jointly, train_jointly
 from trilith.ps.shard.example_push import OutputStages
 from trilith.ps.shard.handle import ExampleShard
 from trilith.worker.learning.learners import BatchOutcome, Ready, SynchronousLearner
@@ -300,6 +299,8 @@ class JointLearner(CopyLearner):
     def _train(
         self, examples: ExamplePush, ready: Ready, _: PulledWeights, /
     ) -> tuple[F32, Push | None]:
+        from trilith.ps.per_example.joint_shards import train_jointly
+
         # As with a copy, the output stages get no store to train in place.
         observed = examples.observed
         joint = replace(examples, observed=observed and (lambda found, _: observed(found)))
@@ -320,6 +321,8 @@ def create_example_learner(
 ) -> ExampleLearner:
     """Create a per-example learner. Several or remote shards need their `specs` and the Kalman optimizer."""
     if not has_local_shard(client):
+        from trilith.ps.per_example.joint_shards import can_train_jointly
+
         # Several workers would wait for each other's locks, and only a copy has rows for attention fields.
         is_simple = compensation is None and not any(
             field.uses_attention for field in layout.fields

@@ -34,7 +34,6 @@ from trilith.model.labeling.heads import HeadLabels
 from trilith.model.recommender.events import EventWeights
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.stream.delayed import Arrivals, is_labeled
-from trilith.worker.stream.negatives import downsample
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -218,6 +217,8 @@ def prepare_batches(
                 raw = raw.split_at(own.begin)[1].split_at(own.end)[0]
             prepared = replace(prepared, raw=raw)
         if examples.sampling is not None:
+            from trilith.worker.stream.negatives import downsample
+
             records, batch, rows = downsample(prepared.records, prepared.batch, examples.sampling)
             seen = prepared.seen
             if seen is not None and rows is not None:
