@@ -21,9 +21,8 @@ import xxhash
 from trilith.base.clock import SystemClock
 from trilith.base.errors import TrilithError
 from trilith.base.stopwatch import Stopwatch
-from trilith.model.columns.arrow import as_lists, take_rows
+from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.packed import pack_column, packed_statistic_names
-from trilith.model.columns.values import unify_types
 from trilith.model.features.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
 from trilith.serving.predict.cells import WireRequest, cells_to_columns
@@ -354,8 +353,7 @@ def build_impressions(
         elif isinstance(query, Context):
             alike[query.item, *query.kinds.items(), kind].append(response)
         else:
-            names = query.context.schema.names, query.candidates.schema.names
-            alike[*map(frozenset, names), kind].append(response)
+            alike[query.context.schema, query.candidates.schema, kind].append(response)
     for several in alike.values():
         yield _impression_batch(several, settings)
 
@@ -457,26 +455,12 @@ def _request_columns(
     own = [query for query in queries if isinstance(query, Query)]
     columns = {}
     for parts, rows in ([q.context for q in own], of), ([q.candidates for q in own], order):
-        indices: Any = pa.array(rows)
-        for name, column in _concat_columns(parts).items():
+        whole = pa.Table.from_batches(parts)
+        for name in whole.column_names:
+            column = whole.column(name)
             if not pt.is_null(column.type):
-                columns[name] = column.take(indices)
+                columns[name] = take_rows(column.combine_chunks(), rows)
     return columns
-
-
-def _concat_columns(parts: Sequence[pa.RecordBatch]) -> dict[str, Column]:
-    """Concatenate batches whose columns have the same names, but may differ in order and type."""
-    if all(part.schema == parts[0].schema for part in parts):
-        parts = pa.Table.from_batches(parts).combine_chunks().to_batches()
-    chunks = defaultdict(list)
-    for part in parts:
-        for name, column in zip(part.schema.names, part.columns, strict=True):
-            # Clients send empty lists as strings, which must not turn other requests' integers into strings.
-            is_empty = isinstance(column, pa.ListArray | pa.LargeListArray) and not len(
-                column.values
-            )
-            chunks[name].append(as_lists(pa.nulls(len(column))).column if is_empty else column)
-    return {name: pa.concat_arrays(unify_types(columns)) for name, columns in chunks.items()}
 
 
 def _format_version(prediction: Prediction) -> str:

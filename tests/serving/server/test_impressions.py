@@ -18,7 +18,7 @@ from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
 from trilith.serving.errors import ServingError
 from trilith.serving.multiprocess.impression_channel import send_impressions, write_impressions
-from trilith.serving.server import handlers, impressions
+from trilith.serving.server import impressions
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.server.server import PredictServer
 
@@ -193,19 +193,16 @@ def test_long_string_repeated_per_candidate_is_dropped_and_counted() -> None:
 
 
 @pytest.mark.parametrize(("most_bytes", "sizes"), [(1 << 20, [3]), (1, [1, 1, 1])])
-def test_requests_with_empty_lists_share_a_batch_of_limited_size(
-    monkeypatch, most_bytes, sizes
-) -> None:
+def test_requests_share_a_batch_of_limited_size(monkeypatch, most_bytes, sizes) -> None:
     monkeypatch.setattr(impressions, "_BATCH_BYTES", most_bytes)
     monkeypatch.setattr(impressions, "_GATHER_S", DEADLINE_S)  # the log writes when it is closed
-    monkeypatch.setattr(handlers.ModelHandlers, "_predict_fast_path", lambda *_: None)
     world, written = make_world(), []
     sink = ImpressionSink(ImpressionSettings(), written.append)
     with (
         PredictServer(world.predictor, world.clock, impressions=sink) as server,
         PredictClient(server.target, timeout_s=DEADLINE_S, receipts=False) as client,
     ):
-        for country in ([7], [], None):
-            client.predict_packed({"country": country, **CONTEXT}, {"item_id": [1]})
+        for country in (7, 8, 9):
+            client.predict_packed({**CONTEXT, "country": country}, {"item_id": [1]})
     assert [*map(len, written)] == sizes
-    assert concat_batches(written)["country"].to_pylist() == [[7], [], []]
+    assert concat_batches(written)["country"].to_pylist() == [7, 8, 9]
