@@ -14,6 +14,7 @@ from trilith.ps.gradients import check_push
 from trilith.ps.kernels.routing import group_by_shard
 from trilith.ps.messages import (
     BATCH_SHARE,
+    STEP_SCALES,
     WITH_STATE,
     Origin,
     PulledWeights,
@@ -231,7 +232,7 @@ class RoutingClient(ShardHandle):
             self.pull_dense()
         split: list[dict[str, F32]] = [{} for _ in self.shards]
         for name, grad in grads.items():
-            if name == BATCH_SHARE:
+            if name in (BATCH_SHARE, STEP_SCALES):
                 for own in split:
                     own[name] = grad
             elif self._sliced and name in self._sliced:

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 WITH_STATE = "\twith state"
 # Among dense gradients, this key holds a short batch's share of a full one, float32[1]. It shortens Adam's steps.
 BATCH_SHARE = "\tbatch share"
+# This key holds the factors of the gradients (clipping) and of the step (warm-up), float32[2].
+STEP_SCALES = "\tstep scales"
 
 
 @dataclass(slots=True)

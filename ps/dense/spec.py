@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.ps.dense.slices import parse_slice_key
+from trilith.ps.optimizers import Optimizer, RunningMean
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.ps.dense.slices import Slice
-    from trilith.ps.optimizers import Optimizer
 
 
 # The named parts of one axis of a dense variable, in order, with their sizes. A part is named after its
@@ -30,6 +30,7 @@ class DenseSpec:
     parts: The named segments of each axis, or None for an axis without any. () means no axis has segments.
     initial: Explicit initial weights, float32[shape]. A row-wise optimizer treats the variable as one row.
     held: The slice on this shard, or None for all. The other fields always describe the whole variable.
+    weight_decay: The decoupled weight decay. If None, clipping and warm-up do not apply either.
     """
 
     name: str
@@ -39,6 +40,7 @@ class DenseSpec:
     parts: tuple[Parts | None, ...] = ()
     initial: F32 | None = field(default=None, compare=False, repr=False)
     held: Slice | None = None
+    weight_decay: float | None = None
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -63,3 +65,7 @@ class DenseSpec:
     def key(self) -> str:
         """The name under which the shard holds the variable or its slice."""
         return self.name if self.held is None else self.held.key
+
+
+# The first element counts the batches that were trained with dense.warm_up_steps, up to the horizon.
+WARM_UP = DenseSpec("warm_up_steps", (2,), RunningMean(horizon=1e6))

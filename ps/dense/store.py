@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -11,11 +11,10 @@ import xxhash
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.block.block import DenseDelta, check_state_indexes
-from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.gradients import check_push
 from trilith.ps.kernels.dense import init_variable, step_dense_variable
-from trilith.ps.messages import BATCH_SHARE, WITH_STATE
-from trilith.ps.optimizers import Adam, RunningMean, SampleMerger
+from trilith.ps.messages import BATCH_SHARE, STEP_SCALES, WITH_STATE
+from trilith.ps.optimizers import Adam, FtrlProximal, RunningMean, SampleMerger
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.optimizers.initializers import Initializer
 
@@ -23,10 +22,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from trilith.base.arrays import F32
+    from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.messages import Origin
 
 # A much smaller share would vanish from the float32 step count.
 _LEAST_SHARE = 0.001
+_LEAST_DECAYED = 1e-12  # further decay would end in subnormal numbers, which are slow on CPUs
 
 
 @dataclass(slots=True)
@@ -101,7 +102,7 @@ class _Variable:
         mean: F32 = step.total / np.float32(max(step.weight, 1.0))
         return mean
 
-    def take_step(self, grad: F32, share: float) -> None:
+    def take_step(self, grad: F32, share: float, warm_up: float) -> None:
         """Apply the optimizer to the mean gradient of `share` of a full batch (docs/design/parallel-training.md#layers)."""
         optimizer, hyper = self.spec.optimizer, self.hyper
         if self.step is not None:
@@ -112,7 +113,20 @@ class _Variable:
             self.words[-1] += share - 1  # the kernel adds 1 to the step count
             if self.step is None:  # otherwise, average() has weighted the gradient
                 grad = grad * np.float32(share**0.5)  # as noisy as that of a full batch
+        weights = self.words[: self.spec.size]
+        if self.spec.weight_decay:
+            decay = min(1.0, warm_up * float(hyper[0]) * self.spec.weight_decay)
+            self._add_to_weights(-decay * weights * (np.abs(weights) > _LEAST_DECAYED))
+        before = weights.copy() if warm_up < 1 else None
         step_dense_variable(optimizer.kind, self.words, self.spec.size, grad, hyper)
+        if before is not None:
+            self._add_to_weights((1 - warm_up) * (before - weights))
+
+    def _add_to_weights(self, change: F32) -> None:
+        self.words[: self.spec.size] += change
+        if isinstance(ftrl := self.spec.optimizer, FtrlProximal):  # it derives the weights from z
+            z, n = self.state.reshape(2, -1)
+            z -= change * ((ftrl.beta + np.sqrt(n)) / ftrl.alpha + ftrl.l2)
 
     def to_delta(self) -> DenseDelta:
         return DenseDelta(weights=self.weights.copy(), state=self.state.copy())
@@ -137,7 +151,7 @@ def _new_variable(spec: DenseSpec, seed: int) -> _Variable:
     if spec.held is None:
         return whole
     begun = spec.held.copy_from(DenseDelta(whole.weights, whole.state))
-    part = _Variable(DenseSpec(spec.name, begun.weights.shape, spec.optimizer), seed)
+    part = _Variable(replace(spec, shape=begun.weights.shape, initial=None, held=None), seed)
     np.concatenate([begun.weights, begun.state], out=part.words)
     return part
 
@@ -186,6 +200,10 @@ class DenseStore:
                 if grad.shape != (1,) or not _LEAST_SHARE <= grad[0] <= 1:
                     raise ShapeError(f"a batch's share must be one number from {_LEAST_SHARE} to 1")
                 continue
+            if name == STEP_SCALES:
+                if grad.shape != (2,) or not all(0 <= scale <= 1 for scale in grad.tolist()):
+                    raise ShapeError("a step's scales must be two numbers from 0 to 1")
+                continue
             variable = self._get_variable(name.removesuffix(WITH_STATE))
             spec = variable.spec
             shape = spec.shape if name in self else (2, variable.words.size)
@@ -206,8 +224,9 @@ class DenseStore:
         `origin` identifies the weights that stale gradients were computed at. `version` counts pushes so far.
         """
         share = float(grads[BATCH_SHARE][0]) if BATCH_SHARE in grads else 1.0
+        scales = grads[STEP_SCALES].tolist() if STEP_SCALES in grads else (1.0, 1.0)
         for name, grad in grads.items():
-            if name == BATCH_SHARE:
+            if name in (BATCH_SHARE, STEP_SCALES):
                 continue
             if name.endswith(WITH_STATE):
                 _, words, _ = self.kernel_args(name.removesuffix(WITH_STATE))
@@ -220,12 +239,13 @@ class DenseStore:
             if isinstance(spec.optimizer, SampleMerger):
                 spec.optimizer.merge(variable.weights, variable.state, given)
                 continue
-            flat = given.reshape(-1)
+            clipping, warm_up = (1.0, 1.0) if spec.weight_decay is None else scales
+            flat = (given * clipping if clipping < 1 else given).reshape(-1)
             if origin is None or isinstance(spec.optimizer, RunningMean):
                 variable.step = None
             else:
                 flat = variable.average(flat, origin, version)
-            variable.take_step(flat, share)
+            variable.take_step(flat, share, warm_up)
 
     def kernel_args(self, name: str) -> tuple[DenseSpec, F32, F32]:
         """Return a variable's spec, storage and hyperparameters, so that a kernel can update it per example.

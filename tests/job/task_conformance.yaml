@@ -38,6 +38,7 @@ unresolved: [TrainSection.floor, TrainSection.precision, task, builder, definiti
 # Values for the keys whose examples do not suit the records, or equal the plain job's values.
 values:
   source.unique: page
+  dense.clip_norm: 0.001
   events.listen: 127.0.0.1:8601
   serve: {threads: 3}
   serve.listen: 127.0.0.1:8501

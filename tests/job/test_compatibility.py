@@ -138,6 +138,7 @@ features.*.max_values|truncate: {features: {z: {kind: multi_valued, max_values: 
 explode.positive_in|positive_at|label_after: {explode: {columns: [item], positive_in: z}}
 explode.first_place: {explode: {columns: [item], first_place: 1}}
 Kalman: {tables: {default: {optimizer: {kind: kalman}}}}
+dense step settings: {dense: {weight_decay: 0.1}}
 optimizer other than Kalman: &sgd {tables: {default: {optimizer: {kind: sgd}}}}
 optimizer without confidence: *sgd
 cluster without Kalman: *sgd

@@ -60,7 +60,7 @@ def test_an_invalid_share_is_rejected(share):
 def test_the_share_reaches_all_layers_with_the_default_optimizer(monkeypatch, train, dense, share):
     shares = set()
 
-    def record(variable, _, given):
+    def record(variable, _, given, _warm_up):
         if variable.spec.name.startswith("mlp."):
             shares.add(given)
 

@@ -9,7 +9,8 @@ import numpy as np
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.model import BUFFER
 from trilith.model.pipeline import STAGES
-from trilith.ps.messages import BATCH_SHARE
+from trilith.ps.dense.spec import WARM_UP
+from trilith.ps.messages import BATCH_SHARE, STEP_SCALES
 from trilith.ps.optimizers import BASE_RATE
 from trilith.worker.guard.observation import (
     BUCKETS,
@@ -322,6 +323,6 @@ def _gradient_norm(gradients: Mapping[str, F32]) -> float:
         gradient.reshape(-1)
         for name, gradient in gradients.items()
         if name.partition(":")[0] not in _STATISTICS
-        and not name.startswith((_OF_LABELS, BUFFER, BATCH_SHARE))
+        and not name.startswith((_OF_LABELS, BUFFER, BATCH_SHARE, STEP_SCALES, WARM_UP.name))
     )
     return float(np.sqrt(sum(float(gradient @ gradient) for gradient in flat)))

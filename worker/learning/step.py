@@ -16,7 +16,7 @@ from trilith.model.labeling.outliers import neutralize_outliers
 from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.pipeline import Pipeline
 from trilith.ps.gradients import check_push
-from trilith.ps.messages import Origin, Push, RowGradients, StateUpdate
+from trilith.ps.messages import STEP_SCALES, Origin, Push, RowGradients, StateUpdate
 from trilith.ps.shard.delay import row_dot_products
 from trilith.ps.state.names import encode_names
 
@@ -262,6 +262,8 @@ def _step_excluding_rows(
     gradients = model.backward(errors)
     corrected, updates = model.apply_stages(logits, inputs)
     final, of_floors = model.apply_stages(corrected, inputs, floors=True)
+    if scaler := model.spec.options.get(STEP_SCALES):
+        updates |= scaler.updates(model, inputs, gradients)
     return replace(
         empty_step(batch),
         probabilities=predictions if final is logits else loss.predictions(final),

@@ -16,7 +16,8 @@ from trilith.model.loss import LOSSES, Loss
 from trilith.model.stages.normalized import QUANTILES
 from trilith.model.stages.platt import SCALING
 from trilith.model.stages.tiers import BASE
-from trilith.ps.messages import BATCH_SHARE
+from trilith.ps.dense.spec import WARM_UP
+from trilith.ps.messages import BATCH_SHARE, STEP_SCALES
 from trilith.worker.guard.observation import MISSING, Observation, ObservedColumns, WindowTotals
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
@@ -164,8 +165,8 @@ def test_stream_statistics_are_excluded_from_the_gradient_norm(loss: Loss) -> No
     """However large: else a calibrated model, or one of another loss, has alarms about its gradients."""
     own = observer()
     own.reset()
-    kept = (QUANTILES, BASE, SCALING, loss.variable)
-    gradients = {name: np.full(4, 1e6, np.float32) for name in (*kept, BATCH_SHARE)}
+    kept = (QUANTILES, BASE, SCALING, loss.variable, WARM_UP.name)
+    gradients = {name: np.full(4, 1e6, np.float32) for name in (*kept, BATCH_SHARE, STEP_SCALES)}
     gradients["linear"] = np.array([3.0, 4.0], np.float32)
     own.observe(batch(100.0, 40), np.full(40, 0.25, np.float32), gradients)
     (window,) = own.snapshot().windows.values()

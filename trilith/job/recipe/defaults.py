@@ -23,6 +23,7 @@ from trilith.model.pipeline import Pipeline
 from trilith.model.stages.floor import FLOOR
 from trilith.model.stages.stacking import STACKING, Stacking
 from trilith.model.stages.stage import PipelineSpec
+from trilith.ps.messages import STEP_SCALES
 from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, Adam, FtrlProximal, Kalman
 from trilith.ps.optimizers.initializers import Initializer
 
@@ -190,6 +191,10 @@ class Defaults:
                 layout, statistics, self._model_options.has_layers, required, legacy
             )
         options |= {FLOOR: True} if self.recipe.floor.value else {}
+        if (dense := self.job.settings.dense).clip_norm or dense.warm_up_steps:
+            from trilith.model.step_scaler import StepScaler
+
+            options[STEP_SCALES] = StepScaler(dense.clip_norm, dense.warm_up_steps)
         full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
         bias, precision = self.recipe.initial_bias.value, self.precision.value
         spec = PipelineSpec(

@@ -21,7 +21,7 @@ from trilith.job.schema.problems import did_you_mean
 from trilith.model.features import describe_features
 from trilith.model.labeling.sample_weights import HISTOGRAM
 from trilith.ps.admission import AdmitAfter, AdmitAll, AdmitWithProbability
-from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.spec import WARM_UP, DenseSpec
 from trilith.ps.features import removed_stored_features
 from trilith.ps.optimizers import GAINS, Kalman, QuantileSketch, RunningMean, Sgd
 from trilith.ps.optimizers.initializers import Initializer
@@ -93,14 +93,16 @@ def build_shard_specs(
                 None if shape.init_scale is None else shape.init_scale * _LIMIT_OF_DEVIATION,
                 shape.parts,
                 shape.initial,
+                weight_decay=None if shape.optimizer else job.settings.dense.weight_decay,
             )
             for name, shape in model.dense_shapes().items()
         ]
         if any(isinstance(table.optimizer, Kalman) for table in tables):
             names = (("", 1), *((field.name, 1) for field in features.layout.fields))
             dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
-        if job.settings.weight or (learned and HISTOGRAM.name in learned.description.dense):
-            dense.append(HISTOGRAM)
+        optional = {HISTOGRAM: job.settings.weight, WARM_UP: job.settings.dense.warm_up_steps}
+        stored = learned.description.dense if learned else {}
+        dense += [spec for spec, setting in optional.items() if setting or spec.name in stored]
     _check_sizes(initial_batch_size(job, defaults.recipe), features, model, dense, errors)
     fingerprint = f"{job.name}@{_model_fingerprint(defaults, features, tables, dense)}"
     with errors.located_at("tables"):

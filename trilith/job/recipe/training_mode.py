@@ -9,6 +9,7 @@ from trilith.job.model_recipe import LEGACY_VERSION, Decision, TrainingMode
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.negatives import resolve_negative_sampling
+from trilith.job.schema.compatibility import has_traits
 from trilith.job.tasks import task_of
 from trilith.model.loss import LOGISTIC
 from trilith.model.models.deepfm import DeepFmModel
@@ -67,6 +68,8 @@ def decide_training_mode(
         recipe.batches_if_wide and has_fast_layers and features.layout.ids_per_example >= _WIDE_IDS
     )
     grain = _decide_grain(given, optimizers, is_wide=is_wide)
+    if grain.value != "batch" and has_traits(job.document, "dense step settings"):
+        grain = Decision("batch", "clipping, weight decay and warm-up need batches", "dense")
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
     first = initial_batch_size(job, recipe)
@@ -156,8 +159,8 @@ def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
     if model.has_layers and settings.statistics is not None:
         is_plain = recipe.slates.value is None and defaults.loss.name == LOGISTIC.name
         return _PUSH_EXAMPLES if is_plain and model.by_example else _COUNTED_EXAMPLES
-    in_steps = model.has_layers or (train.grain == "batch" and model.by_example)
-    return _STEP_EXAMPLES if in_steps else _PUSH_EXAMPLES
+    in_steps = has_traits(job.document, "train.grain: batch, dense step settings")
+    return _STEP_EXAMPLES if model.has_layers or (in_steps and model.by_example) else _PUSH_EXAMPLES
 
 
 def batch_size_schedule(train: TrainSection, shards: int) -> Callable[[int], int]:

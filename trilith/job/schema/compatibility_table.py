@@ -72,6 +72,7 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
         lambda statistics: statistics != "auto" and statistics.get("stacking") is False,
     ),
     "Kalman": ("tables.*.optimizer", lambda optimizer: optimizer["kind"] == "kalman"),
+    "dense step settings": "dense.clip_norm|weight_decay|warm_up_steps > 0",
     "random initializer": (
         "tables.*.initializer",
         lambda initializer: initializer["kind"] != "zeros",
@@ -245,6 +246,9 @@ REJECTED = {
     "train.replay": {"stateful feature": f"{_IN_ORDER}; remove train.replay or this setting"},
     "stateful feature, pair counts, label delay": {
         "train.max_drift": "workers that drift apart would read statistics, histories or labels from the future",
+    },
+    "bandit, model.kind: recommender|counting, train.grain: example": {
+        "dense step settings": "clipping, weight decay and warm-up need a dense optimizer that trains on batches",
     },
     "batch-only model": {
         "train.grain: example": "per-example updates need a model of kind logistic, fm or deepfm, and no `candidates`",

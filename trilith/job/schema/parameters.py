@@ -73,6 +73,9 @@ def _read_optimizer(value: Any) -> Optimizer:
         wrong = wrong_key if is_known else kind
         nearest = difflib.get_close_matches(str(wrong), [*known], 1)
         hint = f"; did you mean {nearest[0]!r}?" if nearest and nearest[0] != wrong else ""
+        dense_keys = difflib.get_close_matches(str(wrong), configurable_fields(DenseSection), 1)
+        if dense_keys and wrong not in known:
+            hint = f"; for the dense weights, set dense.{dense_keys[0]}"
         raise PydanticCustomError(
             "whole_message", "{text}{hint}", {"text": text, "hint": hint, "key": wrong_key}
         ) from error
@@ -160,6 +163,13 @@ class DenseSection:
     """Settings for the dense weights: biases, weights of numeric features, and layers."""
 
     optimizer: OptimizerSetting | None = _optimizer_field()
+    clip_norm: float | None = key(
+        "Maximum global L2 norm of a batch's dense gradients.", 1.0, gt=0, le=1e15, default=None
+    )
+    weight_decay: float = key("Weight decay, as in AdamW.", 0.01, ge=0, le=1_000, default=0.0)
+    warm_up_steps: int = key(
+        "Batches over which the learning rate rises linearly.", 100, ge=0, le=1_000_000, default=0
+    )
 
 
 class BaseSection(PydanticSection):
