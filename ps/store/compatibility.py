@@ -93,8 +93,9 @@ def scorer_tables(stored: ModelDescription, job: ModelDescription) -> set[str]:
 
 
 def expand_reset_names(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:
-    """Return the names in `reset`, plus the embedding slot (TABLE.SLOT) of each feature named there."""
-    slots = (feature.reset_name for feature in stored.features or () if feature.name in reset)
+    """Return the names in `reset`, plus the embedding slot (TABLE.SLOT) of each feature there that has its own."""
+    owners = (f for f in stored.features or () if not (f.kind == "sequence" and f.members))
+    slots = (feature.reset_name for feature in owners if feature.name in reset)
     return frozenset(reset) | {rows for rows in slots if rows is not None}
 
 

@@ -103,6 +103,10 @@ def estimate_uncertainty(
         lookup = inputs.lookups[field.table]
         places, offsets = lookup.inverse[field.name], inputs.batch.columns[field.name].offsets
         variance = (1 + gain) * variances[field.table][places]
+        if field.weighted:
+            factors = field.id_factors(inputs.batch.columns[field.name])
+            variance *= factors**2
+            places = places << 32 | factors.view(np.uint32)  # other weights make another list
         if offsets is not None:
             sums = np.diff(np.append(0.0, variance.cumsum())[offsets])
             variance = sums / field.pooling_divisors(np.diff(offsets)) ** 2

@@ -58,6 +58,8 @@ def general_path_reasons(spec: FeatureSpec) -> dict[str, str]:
     for feature in spec.input_features:
         if not computed.isdisjoint(feature.columns):
             reasons[feature.name] = "a computed column puts all features on the general path"
+        elif isinstance(feature, MultiValued) and feature.weights:
+            reasons[feature.name] = "a weighted list puts all features on the general path"
         elif feature.name in elsewhere:
             reasons[feature.name] = "a second table repeats the context for each candidate"
         elif feature.is_vector or (
@@ -234,6 +236,8 @@ class _CellRows(InputRows):
         return self  # a rejection only sends the request to the general path
 
     def column(self, feature: str, name: str) -> Column:  # noqa: ARG002
+        if self.size > 1 and not self._request.varies[self._places[name]]:
+            raise ModelError("only the general path limits the size of a repeated list")
         return self._request.column(self._places[name], self.size)
 
     def numeric_column(self, feature: str, name: str) -> NumericColumn:

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.batch import FidColumn
+from trilith.model.features.candidates import has_one_example
 from trilith.model.features.entries import is_missing
 from trilith.model.features.history import Histories, History
 from trilith.model.fids import slot_prefix, text_identities
+from trilith.serving.exploration.uncertainty import has_identical_rows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -75,9 +77,17 @@ def add_query_histories(
     return replace(batch, columns=columns)
 
 
+def collapse_identical(column: FidColumn, size: int) -> FidColumn:
+    """Return only the first of a column's `size` examples if all have the same IDs, and otherwise the column."""
+    is_shared = has_identical_rows(column.fids.view(np.int64), column.offsets, size)
+    return column.slice(slice(0, 1)) if is_shared else column
+
+
 def _prepend_items(given: U64, stored: FidColumn, most: int) -> FidColumn:
     """Put items before each example's stored items. An item that is in both counts only as given."""
     indexes = np.arange(len(stored.lengths))
+    if len(indexes) > 1 and has_one_example(shared := collapse_identical(stored, len(indexes))):
+        return _prepend_items(given, shared, most).repeat(len(indexes))
     is_kept = ~np.isin(stored.fids, given)
     owners = np.append(np.repeat(indexes, len(given)), np.repeat(indexes, stored.lengths)[is_kept])
     fids = np.append(np.tile(given, len(indexes)), stored.fids[is_kept])

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.assembly.assemble import select_rows
-from trilith.model.batch import Batch, Inputs
+from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.columns.computed import SUBJECT as COMPUTED
 from trilith.model.columns.values import format_scalar
 from trilith.model.errors import ModelError
@@ -45,9 +45,8 @@ from trilith.serving.exploration.uncertainty import (
     candidates_uncertainty,
     core_uncertainty_fn,
     estimate_uncertainty,
-    has_identical_rows,
 )
-from trilith.serving.predict.given_histories import add_query_histories
+from trilith.serving.predict.given_histories import add_query_histories, collapse_identical
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import Query
 from trilith.serving.prediction import ExplainedPrediction, Prediction, ServedFeatures
@@ -109,8 +108,9 @@ class Predictor:
         self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
         # Whether features that all candidates share can stay unexpanded (model.features.candidates).
-        self._is_flat = len(spec.tables) == 1
         fields = spec.layout.fields
+        self._is_flat = len(spec.tables) == 1 and not any(field.weighted for field in fields)
+        self._shares_histories = self._is_flat and any(field.longest for field in fields)
         self._poolings = np.array([POOLING_CODES[f.pooling] for f in fields], np.int64)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
         keys = {name for enricher in spec.enrichers for name in enricher.key_features}
@@ -156,7 +156,18 @@ class Predictor:
         item = None if self._item is None else self.spec.fid_features[self._item]
         if wanted and item and item.columns[0] not in query.context.schema.names:
             wanted = wanted._replace(items=batch.columns[item.name].fids)
-        return self.with_served_features(self.predict_batch(batch, wanted), batch)
+        if not (self._shares_histories and (query.histories or self.spec.computed)):
+            return self.with_served_features(self.predict_batch(batch, wanted), batch)
+        # The fast path cannot parse such a request, but its histories should be encoded only once too.
+        layout, size = self.spec.layout, batch.size
+        columns = (collapse_identical(batch.columns[name], size) for name in layout.field_names)
+        ids = FieldIds(layout, size, np.empty(0, np.int64), 0, FidColumn.empty(0))
+        ids = ids.with_fields(dict(enumerate(columns)))
+        with self._borrow_pipeline() as (model, lookups):
+            candidates, weights = self._read_candidates(ids, batch.dense, lookups)
+            logits = model.forward_candidates(candidates)
+            found = self._build_prediction(model, logits, candidates, weights, wanted)
+        return self.with_served_features(found, batch)
 
     def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
         """Score candidates and choose a slate, seeded by the request ID. Raises like predict()."""
@@ -292,11 +303,20 @@ class Predictor:
         layout, (order, shared) = self.spec.layout, fields
         columns = [batch.columns[layout.fields[at].name].fids for at in order.tolist()]
         columns[:shared] = [column[:1] for column in columns[:shared]]
-        fids, places = lookups.unique(np.concatenate(columns))
-        weights = self.weights.read({self._table: fids})
-        given = places, fids, weights.rows[self._table], batch.dense, weights.dense
-        candidates = Candidates(layout, batch.size, order, shared, *given)
+        ids = FieldIds(layout, batch.size, order, shared, FidColumn(np.concatenate(columns)))
+        candidates, weights = self._read_candidates(ids, batch.dense, lookups)
         return model.forward_candidates(candidates), candidates, weights
+
+    def _read_candidates(
+        self, ids: FieldIds, numbers: F32, lookups: LookupBuilder
+    ) -> tuple[Candidates, ModelWeights]:
+        fids, places = lookups.unique(ids.entries.fids)
+        weights = self.weights.read({self._table: fids})
+        given = places, fids, weights.rows[self._table], numbers, weights.dense
+        candidates = Candidates(ids.layout, ids.size, ids.order, ids.shared, *given)
+        if ids.entries.offsets is not None:
+            candidates = candidates.pooled(ids.entries.offsets, self._poolings)
+        return candidates, weights
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
         """Fill in a batch's count, history and attribute features, and then score each example."""
@@ -322,14 +342,9 @@ class Predictor:
             model, lookups = tools
             if self._filled_fields:
                 ids, known = self._enrich_features(features, lookups, self.weights.read({}))
-            fids, places = lookups.unique(ids.entries.fids)
-            weights = self.weights.read({self._table: fids})
+            candidates, weights = self._read_candidates(ids, features.numbers, lookups)
             if self.spec.enrichers and known is None:
                 _, known = self._enrich_features(features, lookups, weights)
-            given = places, fids, weights.rows[self._table], features.numbers, weights.dense
-            candidates = Candidates(ids.layout, ids.size, ids.order, ids.shared, *given)
-            if ids.entries.offsets is not None:
-                candidates = candidates.pooled(ids.entries.offsets, self._poolings)
             logits = model.forward_candidates(candidates)
             return self._build_prediction(model, logits, candidates, weights, wanted, known)
         finally:
@@ -351,8 +366,7 @@ class Predictor:
         served, filled = {}, {}
         for at, name in self._filled_fields.items():
             column = served[name] = examples.columns[name]
-            is_shared = has_identical_rows(column.fids.view(np.int64), column.offsets, ids.size)
-            filled[at] = column.slice(slice(0, 1)) if is_shared else column
+            filled[at] = collapse_identical(column, ids.size)
         if filled:
             ids = ids.without([*filled]).with_fields(filled)
         return ids, ServedFeatures(self.spec, served, features.numbers)

@@ -132,6 +132,9 @@ downsampling: {negatives: {keep: 0.5}}
 stateful feature: {features: {seen: {kind: history, of: item, by: user}}}
 "features.*.pooling: attention": {features: {seen: {kind: history, of: item, by: user, pooling: attention}}}
 "features.*.kind: vector|text": {features: {z: {kind: vector, size: 2}}}
+"features.*.kind: sequence": {features: {z: {kind: sequence}}}
+features.*.weights: {features: {z: {kind: multi_valued, weights: z}}}
+retrieval: {serve: {recommend: {item: item}}}
 features.*.pooling: {features: {z: {kind: multi_valued, attribute_of: item, pooling: mean}}}
 features.*.transform|mean|scale|missing: {features: {z: {kind: numeric, attribute_of: item, transform: log1p}}}
 features.*.max_values|truncate: {features: {z: {kind: multi_valued, max_values: 2}}}

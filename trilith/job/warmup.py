@@ -281,7 +281,8 @@ def _synthetic_batch(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
     for field in layout.fields:
         fids = identities + np.uint64(field.slot << 48)
         offsets = None if field.pooling is None else np.arange(_ROWS + 1, dtype=np.int64)
-        columns[field.name] = FidColumn(fids, offsets)
+        weights = np.ones(_ROWS, np.float32) if field.weighted else None
+        columns[field.name] = FidColumn(fids, offsets, weights)
     return Batch(
         size=_ROWS,
         columns=PackedColumns.pack(columns, _ROWS),

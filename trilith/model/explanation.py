@@ -174,6 +174,4 @@ def _mask_ids(column: FidColumn, slot: int, there: Bool) -> FidColumn:
     """Repeat one example's IDs once per entry of `there` (bool[k]), as unknown IDs for the False entries."""
     unknown = np.uint64(slot << IDENTITY_BITS | IDENTITY_MASK)
     fids = np.where(there[:, None], column.fids[None, :], unknown).reshape(-1)
-    length = len(column.fids)
-    offsets = None if column.offsets is None else np.arange(len(there) + 1, dtype=np.int64) * length
-    return FidColumn(fids, offsets)
+    return replace(column.repeat(len(there)), fids=fids)

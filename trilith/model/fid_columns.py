@@ -14,7 +14,7 @@ from trilith.model.kernels.packed import copy_ranges
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.base.arrays import I64, U64, Bool
+    from trilith.base.arrays import F32, I64, U64, Bool
 
 _NO_FIDS = np.empty(0, np.uint64)
 
@@ -25,10 +25,17 @@ class FidColumn:
 
     fids: uint64[m]. offsets: int64[size + 1]; example i has fids[offsets[i]:offsets[i + 1]]. If offsets is
         None, every example has exactly one fid, which is the common and fast case.
+    weights: float32[m], the weight of each ID in a weighted list, as it was logged.
     """
 
     fids: U64
     offsets: I64 | None = None
+    weights: F32 | None = None
+
+    def select_ids(self, index: I64 | Bool | slice, offsets: I64) -> FidColumn:
+        """Return the indexed IDs and their weights, as lists with new offsets."""
+        weights = None if self.weights is None else self.weights[index]
+        return FidColumn(self.fids[index], offsets, weights)
 
     @staticmethod
     def empty(size: int) -> FidColumn:
@@ -40,7 +47,7 @@ class FidColumn:
         if self.offsets is None:
             return FidColumn(self.fids[rows])
         offsets = self.offsets[rows.start : rows.stop + 1]
-        return FidColumn(self.fids[offsets[0] : offsets[-1]], offsets - offsets[0])
+        return self.select_ids(slice(offsets[0], offsets[-1]), offsets - offsets[0])
 
     @property
     def lengths(self) -> I64:
@@ -56,14 +63,15 @@ class FidColumn:
         lengths = lengths if most is None else np.minimum(lengths, most)
         offsets = np.zeros(len(rows) + 1, np.int64)
         np.cumsum(lengths, out=offsets[1:])
-        within = np.arange(offsets[-1]) - np.repeat(offsets[:-1], lengths)
-        return FidColumn(self.fids[np.repeat(begins, lengths) + within], offsets)
+        places = np.arange(offsets[-1]) + np.repeat(begins - offsets[:-1], lengths)
+        return self.select_ids(places, offsets)
 
     def repeat(self, size: int) -> FidColumn:
         """Return `size` copies of the column's only example."""
         if self.offsets is None:
             return FidColumn(self.fids.repeat(size))
-        return FidColumn(np.tile(self.fids, size), np.arange(size + 1) * len(self.fids))
+        weights = None if self.weights is None else np.tile(self.weights, size)
+        return FidColumn(np.tile(self.fids, size), np.arange(size + 1) * len(self.fids), weights)
 
     def filter_ids(self, kept: Bool) -> FidColumn:
         """Return a multi-valued column with only the IDs that the mask `kept` (bool[m]) selects."""
@@ -71,7 +79,7 @@ class FidColumn:
             return self
         before = np.zeros(len(kept) + 1, np.int64)
         np.cumsum(kept, out=before[1:])
-        return FidColumn(self.fids[kept], before[self.offsets])
+        return self.select_ids(kept, before[self.offsets])
 
     def with_rows_replaced(self, rows: Bool, other: FidColumn) -> FidColumn:
         """Return the column with the IDs of `other` for the examples that the mask `rows` selects."""
@@ -83,7 +91,9 @@ class FidColumn:
         if all(column.offsets is None for column in columns):
             return FidColumn(fids)
         lengths = np.concatenate([column.lengths for column in columns])
-        return FidColumn(fids, np.append(0, np.cumsum(lengths)))
+        parts = [column.weights for column in columns if column.weights is not None]
+        weights = np.concatenate(parts) if parts else None
+        return FidColumn(fids, np.append(0, np.cumsum(lengths)), weights)
 
 
 class PackedColumns(Mapping[str, FidColumn]):
@@ -94,6 +104,7 @@ class PackedColumns(Mapping[str, FidColumn]):
 
     offsets: int64[lines, size + 1]. Line 0 rises in steps of 1, and serves all columns with one ID per example.
     is_compact: Whether `fids` has only the IDs of these columns, in their order.
+    weighted: The columns that have weights, which are also kept whole.
     """
 
     __slots__ = (
@@ -105,6 +116,7 @@ class PackedColumns(Mapping[str, FidColumn]):
         "names",
         "offsets",
         "starts",
+        "weighted",
     )
 
     def __init__(
@@ -114,6 +126,7 @@ class PackedColumns(Mapping[str, FidColumn]):
         starts: I64,
         lines: I64,
         offsets: I64,
+        weighted: Mapping[str, FidColumn] = {},
         *,
         is_compact: bool = False,
     ) -> None:
@@ -123,7 +136,8 @@ class PackedColumns(Mapping[str, FidColumn]):
         self.offsets = np.ascontiguousarray(offsets)
         self.is_compact = is_compact
         self._position_of = _position_by_name(names)
-        self._views: dict[str, FidColumn] = {}
+        self._views = {**weighted}
+        self.weighted = weighted
 
     @staticmethod
     def pack(
@@ -144,7 +158,8 @@ class PackedColumns(Mapping[str, FidColumn]):
             if column.offsets is not None:
                 offsets.append(column.offsets)
         places = np.array(starts[:-1], np.int64), np.array(lines, np.int64), np.array(offsets)
-        return PackedColumns(names, np.concatenate(fids), *places, is_compact=True)
+        weighted = {name: columns[name] for name in names if columns[name].weights is not None}
+        return PackedColumns(names, np.concatenate(fids), *places, weighted, is_compact=True)
 
     @staticmethod
     def from_long_column(column: FidColumn, names: tuple[str, ...]) -> PackedColumns:
@@ -180,6 +195,7 @@ class PackedColumns(Mapping[str, FidColumn]):
             np.concatenate(starts),
             np.concatenate(lines),
             np.concatenate(offsets),
+            {name: column for part in parts for name, column in part.weighted.items()},
         ).select(names)
 
     @property
@@ -202,12 +218,15 @@ class PackedColumns(Mapping[str, FidColumn]):
         if names == self.names:
             return self
         at = _positions(self.names, names)
-        return PackedColumns(names, self.fids, self.starts[at], self.lines[at], self.offsets)
+        places = self.starts[at], self.lines[at], self.offsets
+        weighted = self.weighted and {n: c for n, c in self.weighted.items() if n in names}
+        return PackedColumns(names, self.fids, *places, weighted)
 
     def slice(self, rows: slice) -> PackedColumns:
         """Return a view of a contiguous range of examples."""
         offsets = self.offsets[:, rows.start : rows.stop + 1]
-        return PackedColumns(self.names, self.fids, self.starts, self.lines, offsets)
+        weighted = self.weighted and {n: c.slice(rows) for n, c in self.weighted.items()}
+        return PackedColumns(self.names, self.fids, self.starts, self.lines, offsets, weighted)
 
     def take(self, rows: I64) -> PackedColumns:
         """Return a copy of some examples (int64[m]), in the given order."""
@@ -215,7 +234,9 @@ class PackedColumns(Mapping[str, FidColumn]):
         lengths = np.subtract(self.offsets[:, 1:][:, rows], begins, order="C")
         offsets = np.zeros((len(lengths), lengths.shape[1] + 1), np.int64)
         lengths.cumsum(axis=1, out=offsets[:, 1:])
-        return self._copy(begins, lengths, offsets)
+        weighted = {name: column.take(rows) for name, column in self.weighted.items()}
+        copied = self._copy(begins, lengths, offsets)
+        return PackedColumns(self.names, *copied, weighted, is_compact=True)
 
     def compact(self) -> PackedColumns:
         """Return the columns with `fids` as the concatenation of their IDs."""
@@ -223,13 +244,14 @@ class PackedColumns(Mapping[str, FidColumn]):
             return self
         begins = self.offsets[:, :1].copy()
         offsets = self.offsets - begins
-        return self._copy(begins, offsets[:, -1:].copy(), offsets)
+        copied = self._copy(begins, offsets[:, -1:].copy(), offsets)
+        return PackedColumns(self.names, *copied, self.weighted, is_compact=True)
 
-    def _copy(self, begins: I64, lengths: I64, offsets: I64) -> PackedColumns:
+    def _copy(self, begins: I64, lengths: I64, offsets: I64) -> tuple[U64, I64, I64, I64]:
         fids = np.empty(offsets[:, -1][self.lines].sum(), np.uint64)
         starts = np.empty_like(self.starts)
         copy_ranges(self.fids, self.starts, self.lines, begins, lengths, fids, starts)
-        return PackedColumns(self.names, fids, starts, self.lines, offsets, is_compact=True)
+        return fids, starts, self.lines, offsets
 
     def with_fids(self, fids: U64) -> PackedColumns:
         """Return columns of the same shape that have other values."""
@@ -253,7 +275,7 @@ class PackedColumns(Mapping[str, FidColumn]):
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle only the IDs of these columns, and not the whole array that they share."""
-        return PackedColumns, (self.names, *self.compact().arrays)
+        return PackedColumns, (self.names, *self.compact().arrays, self.weighted)
 
 
 @lru_cache(maxsize=256)

@@ -12,6 +12,7 @@ import numpy as np
 
 from trilith.model.errors import ModelError
 from trilith.model.extras import import_extra
+from trilith.model.features.layout import LEAST_WEIGHT_SUM
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -137,11 +138,23 @@ class PaddedField(NamedTuple):
 
     rows: Value
     lengths: Value
+    weights: Value | None = None  # [n, longest], zero-padded
 
     @property
     def mean_pooling_weight(self) -> Value:
         """Each embedding's weight in mean pooling, 1 / max(list length, 1), with shape [n, 1]."""
         return self.lengths.to_float().apply("Max", 1.0).apply("Reciprocal").expand_dims(1)
+
+    def pool(self, pooling: str) -> Value:
+        """Return the pooled rows, [n, width]."""
+        total = (self.rows * self.weights.expand_dims(2) if self.weights else self.rows).sum(1)
+        if pooling not in ("mean", "sqrtn"):
+            return total
+        scale = self.mean_pooling_weight
+        if self.weights:
+            sums = self.weights.apply("ReduceL1" if pooling == "mean" else "ReduceSumSquare", [1])
+            scale = sums.apply("Max", LEAST_WEIGHT_SUM).apply("Reciprocal")
+        return total * (scale if pooling == "mean" else scale.apply("Sqrt"))
 
 
 class GraphInputs(NamedTuple):
@@ -160,24 +173,20 @@ class GraphInputs(NamedTuple):
     def from_layout(
         cls, layout: FeatureLayout, width: int, dense: Mapping[str, F32]
     ) -> GraphInputs:
-        """Create a graph with the inputs `rows:FEATURE`, `lengths:FEATURE` (if multi-valued) and `numbers`."""
+        """Create a graph with the inputs `rows:FEATURE`, `numbers`, and a list's `lengths:` and `weights:`."""
         graph, rows, lists = Graph(), {}, {}
         for field in layout.fields:
             name = field.name
             if field.pooling is None:
                 rows[name] = graph.add_input(f"rows:{name}", np.float32, width)
                 continue
-            own = lists[name] = PaddedField(
-                graph.add_input(
-                    f"rows:{name}", np.float32, field.longest or f"longest:{name}", width
-                ),
+            longest = field.longest or f"longest:{name}"
+            lists[name] = PaddedField(
+                graph.add_input(f"rows:{name}", np.float32, longest, width),
                 graph.add_input(f"lengths:{name}", np.int64),
+                graph.add_input(f"weights:{name}", np.float32, longest) if field.weighted else None,
             )
-            rows[name] = own.rows.sum(1)
-            if field.pooling == "mean":
-                rows[name] *= own.mean_pooling_weight
-            elif field.pooling == "sqrtn":
-                rows[name] *= own.mean_pooling_weight.apply("Sqrt")
+            rows[name] = lists[name].pool(field.pooling)
         return cls(rows, lists, graph.add_input("numbers", np.float32, layout.dense_width), dense)
 
     def apply_model(self, model: object) -> Value:

@@ -320,14 +320,13 @@ def create_example_learner(
     specs: Sequence[ShardSpec] = (),
 ) -> ExampleLearner:
     """Create a per-example learner. Several or remote shards need their `specs` and the Kalman optimizer."""
-    if not has_local_shard(client):
+    attended = [field for field in layout.fields if field.uses_attention]
+    # The shard's kernel skips attention fields, so an ID that occurs only in such a sequence would get no row.
+    if not has_local_shard(client) or any(field.is_sequence for field in attended):
         from trilith.ps.per_example.joint_shards import can_train_jointly
 
         # Several workers would wait for each other's locks, and only a copy has rows for attention fields.
-        is_simple = compensation is None and not any(
-            field.uses_attention for field in layout.fields
-        )
-        is_simple &= client.workers == 1
+        is_simple = compensation is None and not attended and client.workers == 1
         learner = JointLearner if is_simple and can_train_jointly(client, specs) else CopyLearner
         return learner(specs, layout, client, generation, stages, model, compensation)
     # In the shard, only the gradients of layers can be stale.

@@ -18,7 +18,7 @@ from trilith.model.assembly.catalog_updates import UpdateRule
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.columns.computed import ComputedColumn, import_function
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
-from trilith.model.features import FeatureSpec, ValueFeature
+from trilith.model.features import FeatureSpec, IdSequence, ValueFeature
 from trilith.model.features.numeric import STANDARDIZED, Numeric
 from trilith.model.features.vector import EncodedText
 from trilith.worker.stream.event_keys import UniqueEvents
@@ -37,6 +37,9 @@ if TYPE_CHECKING:
     from trilith.ps.features import Features
 
 _WITHOUT_LISTS = ("csv", "tsv")
+# The keys that a sequence takes from another feature, each with the key that names that feature.
+_INHERITED = dict.fromkeys(("slot", "table", "ttl", "admission", "learning_rate"), "of")
+_INHERITED |= dict.fromkeys(("last", "oldest_first", "padding"), "aligned_with")
 
 
 def build_feature_spec(
@@ -101,6 +104,11 @@ def build_feature_spec(
         if isinstance(feature, Numeric) and feature.normalised:
             scale = known.get(feature.name, {}).get("scale")
             feature = replace(feature, standardised=scale == STANDARDIZED if scale else is_squared)
+        if isinstance(feature, IdSequence):
+            for key in sorted(section.model_fields_set & _INHERITED.keys()):
+                if other := getattr(feature, _INHERITED[key]):
+                    errors.reject((*path, key), f"{other} decides this setting; set it there")
+            feature = replace(feature, keeps_gaps=job.settings.model.kind == "torch")
         features[place] = feature
     missing = job.settings.missing
     with errors.located_at("features"):
@@ -256,6 +264,7 @@ def features_with_stored_names(job: LoadedJob, features: FeatureSpec) -> tuple[V
     wanted = {
         section.name for section in job.settings.features if getattr(section, "keep_names", False)
     }
+    wanted |= {feature.name for feature in features.fid_features if feature.target in wanted}
     return tuple(
         feature
         for feature in features.features

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from trilith.model.features import KINDS, FidFeature
 from trilith.model.features.feature import Pooling
-from trilith.model.features.history import History
 
 if TYPE_CHECKING:
     from trilith.job.model_spec import TrainedModel
@@ -80,15 +79,15 @@ def _with_pooling(feature: Any, pooling: str) -> FidFeature:
 
 
 def is_unstable_sum_pooling(feature: Feature, job: LoadedJob) -> bool:
-    """Return whether a feature is a sum-pooled history that can make the job's training diverge.
+    """Return whether a feature is a sum-pooled history or sequence that can make the job's training diverge.
 
     With drawn negatives, a sum of many embeddings saturates the logit. The loss then has no curvature to damp
     the Kalman step, so the item and its history enlarge each other's embeddings without bound.
     """
     negatives, model = job.settings.negatives, job.settings.model
     is_drawn = negatives is not None and negatives.draw is not None
-    is_summed = isinstance(feature, History) and feature.pooling == "sum"
-    return is_drawn and is_summed and model.by_example and not model.is_linear
+    is_summed = isinstance(feature, FidFeature) and feature.target and feature.pooling == "sum"
+    return is_drawn and bool(is_summed) and model.by_example and not model.is_linear
 
 
 def unstable_sum_warning(name: str) -> str:

@@ -256,11 +256,11 @@ def _initializer(
 def _slot_policies(
     job: LoadedJob, features: FeatureSpec, table: str, errors: ErrorLocations
 ) -> tuple[SlotPolicy, ...]:
-    slot_of = {field.name: field.slot for field in features.layout.fields}
+    slot_of = {field.name: field.slot for field in features.layout.fields if field.table == table}
     policies: dict[int, SlotPolicy] = {}
     plain: dict[int, SlotPolicy] = {}
     for place, section in enumerate(job.settings.features):
-        if not isinstance(section, FidFeatureSection) or section.table != table:
+        if not isinstance(section, FidFeatureSection) or section.name not in slot_of:
             continue
         path: KeyPath = ("features", place)
         _check_feature(section, path, errors)

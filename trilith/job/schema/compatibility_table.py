@@ -136,6 +136,10 @@ REJECTED = {
         "compare or tune, backtest": "a recommender scores no given rows; run `trilith train`, which reports its metrics",
         "Model.predict": "a recommender scores no given rows; call recommend or similar instead",
     },
+    "bandit, retrieval, base": {
+        "features.*.kind: sequence, features.*.weights": "bandits, retrieval and base models support no sequences or "
+        "weights; use a history, or multi_valued without weights",
+    },
     "model.kind: recommender": {
         "statistics": "a recommender keeps its own counts; leave statistics out, or use deepfm with `candidates`",
         "dense.optimizer, tables.*.optimizer, tables.*.initializer, train.initial_bias, "

@@ -59,19 +59,22 @@ class ParsedLists(NamedTuple):
 
 
 def split_values(
-    column: Column, separator: str | None, *, in_lists: bool = False
+    column: Column, separator: str | None, *, in_lists: bool = False, gaps: bool = False
 ) -> ParsedLists | None:
     """Split each string of a column into its values, or return None if every string is a single value.
 
     separator: The delimiter, if any. Whitespace around split values is removed, and null is an empty list.
     in_lists: The strings are list elements themselves, so a malformed bracketed list counts as one value.
+    gaps: Each null becomes an empty string instead, so that the values after it keep their positions.
     """
+    column = column.fill_null(pa.scalar("")) if gaps and column.null_count else column
     found = parse_lists(column, separator, in_lists=in_lists)
     if found is None:
         return None if separator is None else ParsedLists(_split_on_separator(column, separator))
     if separator is None:
         return found
-    parts = _split_on_separator(found.lists.values, separator)
+    values = found.lists.values.fill_null(pa.scalar("")) if gaps else found.lists.values
+    parts = _split_on_separator(values, separator)
     return ParsedLists(ListColumn(parts.offsets[found.lists.offsets], parts.values), found.broken)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from trilith.model.features.attribute_lists import AttributeLists
 from trilith.model.features.attributes import Attributes
-from trilith.model.features.categorical import Categorical, MultiValued
+from trilith.model.features.categorical import Categorical, IdSequence, MultiValued
 from trilith.model.features.clock import DayOfWeek, HourOfDay
 from trilith.model.features.cross import Cross
 from trilith.model.features.enricher import Enricher
@@ -45,6 +45,7 @@ __all__ = [
     "Histories",
     "History",
     "HourOfDay",
+    "IdSequence",
     "MultiValued",
     "Numeric",
     "Pooling",
@@ -58,6 +59,7 @@ KINDS: Mapping[str, type[Feature]] = {
     for cls in (
         Categorical,
         MultiValued,
+        IdSequence,
         Bucketised,
         Cross,
         History,

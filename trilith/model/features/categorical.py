@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 import pyarrow.types as pt
@@ -11,24 +12,30 @@ from trilith.base.section import Name, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.columns.arrow import as_lists, is_list
 from trilith.model.columns.list_parsing import NO_LIST, split_values
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import to_identifiers
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
+    AnyPooling,
+    Feature,
     Pooling,
     ValueFeature,
     attribute_of_field,
     pooling_field,
 )
 from trilith.model.features.rows import NOT_TEXT
-from trilith.model.fids import column_fids, missing_fid, slot_prefix
+from trilith.model.fids import column_fids, missing_fid, slot_prefix, text_identities
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import I64, U64, Bool
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.columns.arrow import Column
     from trilith.model.features.rows import InputRows
+
+# As for numeric inputs, the squares of weights must fit into float32.
+_LARGEST_WEIGHT = 1e12
 
 
 @section
@@ -96,19 +103,31 @@ class MultiValued(ValueFeature):
         True,
         default=False,
     )
+    weights: Name | None = key(
+        "Column with one number per ID, which multiplies its embedding. `mean` then divides by the sum of "
+        "the absolute weights, and `sqrtn` by the root of the sum of their squares. If null, all are 1.",
+        "tag_scores",
+        default=None,
+    )
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (self.column, self.weights) if self.weights else (self.column,)
 
     def __post_init__(self) -> None:
         slot_prefix(self.name, self.slot)
+        if self.weights and (self.attribute_of or self.truncate):
+            raise FeatureError(self.name, "attributes store no weights; send the list in requests")
         if self.separator == "":
             raise FeatureError(self.name, "separator is empty; omit it for list columns")
 
     def identity_settings(self) -> dict[str, Any]:
         settings = ValueFeature.identity_settings(self)
-        del settings["max_values"], settings["truncate"]
-        return settings
+        del settings["max_values"], settings["truncate"], settings["weights"]
+        return settings | ({"weights": self.weights} if self.weights else {})
 
     def checkpointed_settings(self) -> dict[str, str]:
-        settings = {"column": self.column, "pooling": self.pooling}
+        settings = {"column": ", ".join(self.columns), "pooling": self.pooling}
         if self.separator is not None:
             # Omit an unset separator, so that a feature can gain or lose one without a reset.
             settings["separator"] = repr(self.separator)
@@ -124,7 +143,8 @@ class MultiValued(ValueFeature):
         del done
         fids, _, offsets = self._extract_values(rows.isolated_view() if self.truncate else rows)
         present = fids != missing_fid(slot_prefix(self.name, self.slot))
-        found = FidColumn(fids, offsets).filter_ids(present)
+        weights = self._read_weights(rows, offsets, present)
+        found = FidColumn(fids, offsets, weights).filter_ids(present)
         if self.attribute_of is not None:
             if self.truncate:
                 return found.take(np.arange(rows.size), self.max_values)
@@ -141,18 +161,129 @@ class MultiValued(ValueFeature):
         lists = as_lists(column)
         values, failed = to_identifiers(lists.values)
         if failed is not None:
-            self._reject_rows(rows, lists.offsets, failed, NOT_TEXT)
-        offsets = lists.offsets
+            self._reject_rows(rows, self.column, lists.offsets, failed, NOT_TEXT)
+        values, offsets = self._split(rows, self.column, column, values, lists.offsets)
+        return column_fids(slot_prefix(self.name, self.slot), values, rows.missing), values, offsets
+
+    def _split(
+        self, rows: InputRows, name: str, column: Column, values: Column, offsets: I64
+    ) -> tuple[Column, I64]:
+        """Split the strings among a column's values, and return the new values and row offsets."""
         if pt.is_string(values.type):
-            parts = split_values(values, self.separator, in_lists=is_list(column.type))
+            parts = split_values(values, self.separator, in_lists=is_list(column.type), gaps=True)
             if parts is not None:
                 if parts.broken is not None:
-                    self._reject_rows(rows, offsets, parts.broken, NO_LIST)
+                    self._reject_rows(rows, name, offsets, parts.broken, NO_LIST)
                 offsets, values = parts.lists.offsets[offsets], parts.lists.values
-        fids = column_fids(slot_prefix(self.name, self.slot), values, rows.missing)
-        return fids, values, offsets
+        return values, offsets
 
-    def _reject_rows(self, rows: InputRows, offsets: I64, bad: Bool, problem: str) -> None:
+    def _read_weights(self, rows: InputRows, offsets: I64, needed: Bool) -> F32 | None:
+        """Return a weight for each value of the lists at `offsets`. Only `needed` ones must be valid."""
+        if (name := self.weights) is None:
+            return None
+        lists = as_lists(column := rows.column(self.name, name))
+        values, own = self._split(rows, name, column, lists.values, lists.offsets)
+        # The job's markers of missing values, such as 0 or -1, are valid weights.
+        weights = np.fmin(parse_numbers(values).values, np.inf)  # NaN becomes infinite
+        weights = self._align(rows, name, weights, own, offsets, np.inf)
+        is_valid = np.abs(weights) <= _LARGEST_WEIGHT
+        problem = f"must have a number from -1e12 to 1e12 for each ID of {self.column!r}"
+        self._reject_rows(rows, name, offsets, needed & ~is_valid, problem)
+        return np.where(is_valid, weights, 0).astype(np.float32)
+
+    def _align(self, rows: InputRows, name: str, values: Any, own: I64, like: I64, gap: Any) -> Any:
+        """Move a parallel list's values from the offsets `own` to `like`. A list of gaps fits any length."""
+        fits = np.diff(own) == np.diff(like)
+        is_kept, aligned = fits.repeat(np.diff(own)), np.full(like[-1], gap)
+        problem = "must have as many values as the list that it describes"
+        self._reject_rows(rows, name, own, ~is_kept & (values != gap), problem)
+        aligned[fits.repeat(np.diff(like))] = values[is_kept]
+        return aligned
+
+    def _reject_rows(self, rows: InputRows, name: str, offsets: I64, bad: Bool, why: str) -> None:
         """Reject the rows that contain a bad value. Row i's values start at offsets[i]."""
         at = np.searchsorted(offsets, np.flatnonzero(bad), side="right") - 1
-        rows.reject(np.isin(np.arange(rows.size), at), self.name, self.column, problem)
+        rows.reject(np.bincount(at, minlength=rows.size) > 0, self.name, name, why)
+
+
+@section
+class IdSequence(MultiValued):
+    """An ordered list of IDs from the record or request, such as the videos that a user watched.
+
+    Built-in models pool it. A PyTorch module gets it unpooled and latest first, with its weights apart.
+    """
+
+    kind = "sequence"
+
+    of: Name | None = key("Categorical feature whose embeddings it shares.", "video", default=None)
+    last: int = key("Number of most recent entries to keep.", 1_000, ge=1, le=65_536, default=100)
+    oldest_first: bool = key("Whether the lists end with their latest entry.", True, default=False)
+    padding: int | str | None = key("A value that is removed from the lists.", 0, default=None)
+    aligned_with: Name | None = key(
+        "Sequence whose entries this one describes. Both lists must be equally long, and that "
+        "sequence's `last`, `oldest_first` and `padding` select the entries of both.",
+        "watched",
+        default=None,
+    )
+    pooling: AnyPooling = key(  # type: ignore[assignment]
+        "How built-in models pool it. `attention` needs `of`.", "mean", default="sqrtn"
+    )
+    # The remaining fields are not job file keys.
+    attribute_of: None = None
+    max_values: int = 0
+    truncate: bool = False
+    keeps_gaps: bool = False  # whether missing values keep their positions, as a module needs
+    leader: MultiValued | None = None  # reads the list of `aligned_with`
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return super(IdSequence, self).columns + (self.leader.columns if self.leader else ())  # noqa: UP008  # slots break super()
+
+    @property
+    def target(self) -> str | None:
+        return self.of
+
+    @property
+    def max_ids(self) -> int:
+        return self.last
+
+    def resolve(self, others: Mapping[str, Feature]) -> Self:
+        if self.pooling == "attention" and (self.weights or not self.of):
+            raise FeatureError(self.name, "attention needs `of` and no weights; use mean or sqrtn")
+        slot, table, changes = self.slot, self.table, {}
+        if self.of:
+            if not isinstance(item := others.get(self.of), Categorical):
+                raise FeatureError(self.name, f"of is {self.of!r}; name a categorical feature")
+            slot, table = item.slot, item.table
+        if self.aligned_with:
+            other = others.get(self.aligned_with)
+            if not isinstance(other, IdSequence) or other.aligned_with:
+                raise FeatureError(self.name, "aligned_with must name a sequence without that key")
+            changes = {name: getattr(other, name) for name in ("last", "oldest_first", "padding")}
+            changes["leader"] = MultiValued(other.name, other.column, slot, other.separator)
+        return replace(self, slot=slot, table=table, **changes)
+
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
+        """Return each example's latest entries, latest first. Missing values count toward `last`."""
+        del done
+        fids, _, offsets = self._extract_values(rows)
+        leading, gap = fids, missing_fid(slot_prefix(self.name, self.slot))
+        if self.leader:
+            leading, _, like = self.leader._extract_values(rows)  # noqa: SLF001  # of the base class
+            fids, offsets = self._align(rows, self.column, fids, offsets, like, gap), like
+        is_entry, lengths = np.ones(len(fids), np.bool_), np.diff(offsets)
+        # A single missing value, such as an empty string, stands for an empty list.
+        singles = offsets[:-1][lengths == 1]
+        is_entry[singles] = leading[singles] != gap
+        if self.padding is not None:
+            [identity] = text_identities([str(self.padding)], rows.missing)
+            is_entry &= leading != slot_prefix(self.name, self.slot) | np.uint64(identity)
+        weights = self._read_weights(rows, offsets, is_entry & (fids != gap))
+        column, order = FidColumn(fids, offsets, weights), np.arange(rows.size)
+        if self.oldest_first:  # reverse the whole column, and then restore the order of its rows
+            column = column.select_ids(slice(None, None, -1), offsets[-1] - offsets[::-1])
+            is_entry, order = is_entry[::-1], order[::-1]
+        column = column.filter_ids(is_entry)
+        if self.oldest_first or lengths.max(initial=0) > self.last:
+            column = column.take(order, self.last)
+        return column if self.keeps_gaps else column.filter_ids(column.fids != gap)

@@ -63,6 +63,9 @@ class Cross(FidFeature):
                     f"cannot cross {name!r}, which is a {kind} feature; cross only features that "
                     "have their own IDs",
                 )
+            if member.max_ids or len(member.columns) > 1:
+                problem = f"cannot cross {name!r}, which has an order or weights"
+                raise FeatureError(self.name, f"{problem}; cross a plain multi_valued feature")
             if member.has_many:
                 multi.append(name)
         if len(multi) > 1:

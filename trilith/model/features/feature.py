@@ -97,6 +97,11 @@ class Feature:
         """The names of the features whose IDs this feature combines (`of` in a job file)."""
         return ()
 
+    @property
+    def target(self) -> str | None:
+        """For a history or sequence, the name of the item feature whose past IDs it holds. Otherwise None."""
+        return None
+
     def resolve(self, others: Mapping[str, Feature]) -> Self:
         """Resolve this feature's references to `others`. Raises FeatureError if a reference is invalid."""
         if self.attribute_of is not None:
@@ -171,11 +176,6 @@ class FidFeature(Feature):
     @property
     def pooling(self) -> AnyPooling | None:
         """How a multi-valued feature's embeddings are pooled, or None for a single-valued feature."""
-        return None
-
-    @property
-    def target(self) -> str | None:
-        """For a history feature, the name of the item feature whose past IDs it holds. Otherwise None."""
         return None
 
     @property

@@ -40,11 +40,19 @@ class Flattener:
     def __init__(self, fields: Sequence[FidField]) -> None:
         self._names = tuple(field.name for field in fields)
         self._poolings = np.array([POOLING_CODES[field.pooling] for field in fields], np.uint8)
+        self._weighted = [field for field in fields if field.weighted]
         self._has_lists = any(field.pooling for field in fields)
 
     def flatten(self, batch: Batch) -> Flat:
         """Return a batch's feature IDs in new arrays."""
-        return self._interleave(batch.packed_columns(self._names))
+        flat = self._interleave(batch.packed_columns(self._names))
+        if self._weighted and flat.values is not None and flat.field_offsets is not None:
+            for field in self._weighted:
+                column, at = batch.columns[field.name], self._names.index(field.name)
+                begins, lengths = flat.field_offsets[at : -1 : len(self._names)], column.lengths
+                shifts = (begins + lengths - lengths.cumsum()).repeat(lengths)
+                flat.values[shifts + np.arange(len(shifts))] *= field.id_factors(column)
+        return flat
 
     def lookup_indices(self, batch: Batch, lookup: Lookup) -> I64:
         """Return the index in lookup.fids of each feature ID that flatten() returns."""

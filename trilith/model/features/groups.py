@@ -51,7 +51,7 @@ class FeatureGroups:
         groups: dict[Feature, list[tuple[str, str]]] = {}
         self._prefixes: dict[str, int] = {}
         for feature in features:
-            if not feature.is_elementwise:
+            if not feature.is_elementwise or len(feature.columns) > 1:
                 continue
             blanks: dict[str, Any] = {"name": "", "column": ""}
             if isinstance(feature, FidFeature):

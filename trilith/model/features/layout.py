@@ -12,13 +12,16 @@ import numpy as np
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F64, I64
+    from trilith.base.arrays import F32, F64, I64
+    from trilith.model.batch import FidColumn
     from trilith.model.features.feature import AnyPooling, Feature
     from trilith.model.selection import SelectionRules
     from trilith.ps.dense.spec import Parts
 
 _LENGTH_POWERS: dict[str | None, float] = {"mean": 1.0, "sqrtn": 0.5}
 _USUAL_LIST_LENGTH = 6
+# Pooling divides by at least this sum, so that a list whose weights are all 0 gives zeros.
+LEAST_WEIGHT_SUM = 1e-30
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,8 @@ class FidField:
     pooling: AnyPooling | None = None
     target: str | None = None
     longest: int | None = None
+    weighted: bool = False
+    is_sequence: bool = False
 
     @property
     def uses_attention(self) -> bool:
@@ -40,6 +45,15 @@ class FidField:
         """Return the numbers by which pooling divides the sums of lists with these lengths."""
         divisors: F64 = np.maximum(lengths, 1.0) ** _LENGTH_POWERS.get(self.pooling, 0.0)
         return divisors
+
+    def id_factors(self, column: FidColumn) -> F32:
+        """Return a factor for each ID's embedding, with which unweighted pooling gives the weighted result."""
+        weights, lengths = np.asarray(column.weights, np.float64), column.lengths
+        if power := _LENGTH_POWERS.get(self.pooling):
+            owners = np.arange(len(lengths)).repeat(lengths)
+            sums = np.bincount(owners, np.abs(weights) ** (1 / power), len(lengths))
+            weights *= ((lengths / np.maximum(sums, LEAST_WEIGHT_SUM)) ** power)[owners]
+        return weights.astype(np.float32)
 
 
 @dataclass(frozen=True)
@@ -97,7 +111,8 @@ class FeatureLayout:
     @cached_property
     def ids_per_example(self) -> int:
         """A rough estimate of the number of IDs in an example, which does not depend on any data."""
-        return sum(_USUAL_LIST_LENGTH if member.pooling else 1 for member in self.fields)
+        lists = [f.is_sequence and f.longest for f in self.fields if f.pooling]
+        return len(self.fields) + sum((length or _USUAL_LIST_LENGTH) - 1 for length in lists)
 
     @property
     def values_per_example(self) -> int:

@@ -14,6 +14,7 @@ import pyarrow as pa
 from trilith.model.columns.computed import SUBJECT, add_computed_columns
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.errors import FeatureError
+from trilith.model.features.categorical import IdSequence, MultiValued
 from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Enricher, Enrichment
 from trilith.model.features.exact_numbers import Exact, read_exact_numbers
@@ -248,6 +249,8 @@ class FeatureSpec:
                 pooling=None if several.isdisjoint((f.name, *f.member_names)) else f.pooling,
                 target=f.target,
                 longest=f.max_ids,
+                weighted=isinstance(f, MultiValued) and f.weights is not None,
+                is_sequence=isinstance(f, IdSequence),
             )
             for f in self.fid_features
         )
@@ -396,6 +399,9 @@ class FeatureSpec:
                 )
                 done[feature.name] = feature.extract(per_row, done)
             else:
+                for name in feature.columns:
+                    if once is not None and name in once:  # a parallel list, which will be repeated
+                        budget.count_ids(feature.name, once.column(name, name).nbytes // 8 * size)
                 done[feature.name] = column = feature.extract(per_row, done)
                 budget.count_ids(feature.name, len(column.fids))
         return PackedColumns.merge(
@@ -469,7 +475,7 @@ def describe_features(spec: FeatureSpec) -> Features:
             settings=tuple(feature.checkpointed_settings().items()),
             table=feature.table if isinstance(feature, FidFeature) else None,
             slot=feature.slot if isinstance(feature, FidFeature) else None,
-            members=feature.member_names,
+            members=feature.member_names or ((feature.target,) if feature.target else ()),
         )
         for feature in spec.features
     )

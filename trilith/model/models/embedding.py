@@ -11,11 +11,12 @@ from trilith.model.kernels.embedding import gather, gather_pooled, scatter, scat
 from trilith.model.kernels.pooling import POOLING_CODES
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64, U8
+    from trilith.base.arrays import F32, I64, U8, U64
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
 
 _NO_SUMS = np.empty(0, np.float32)
+_FIRST = np.zeros(1, np.int64)
 
 
 class FieldGroup(NamedTuple):
@@ -58,6 +59,7 @@ class Embedding:
         self._columns = np.arange(len(layout.fields), dtype=np.int64) * dim
         self._single_fields = group_fields(layout, pooled=False)
         self._pooled_fields = group_fields(layout, pooled=True)
+        self._weighted = [field for field in layout.fields if field.weighted]
 
     def forward(self, inputs: Inputs, linear: F32, x: F32) -> None:
         """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width]."""
@@ -72,11 +74,26 @@ class Embedding:
     def _gather_lists(self, inputs: Inputs, columns: I64, linear: F32, sums: F32, x: F32) -> None:
         """Pool all multi-valued fields into `x`, with one kernel call per table. The arrays are flat."""
         for table, (names, fields, poolings) in self._pooled_fields.items():
+            lists, copies = self._list_indices(inputs, table, names)
             rows = as_kernel_input(inputs.rows[table]).reshape(-1)
-            lists = inputs.lookups[table].packed_inverse(inputs.batch, names).arrays
+            if scaled := [inputs.rows[table].take(at, 0) * factors for at, factors in copies]:
+                rows = np.concatenate([rows, *scaled], axis=None)
             gather_pooled(
                 rows, self.row_width, self._lead, *lists, poolings, columns[fields], linear, sums, x
             )
+
+    def _list_indices(
+        self, inputs: Inputs, table: str, names: tuple[str, ...]
+    ) -> tuple[tuple[U64, I64, I64, I64], list[tuple[I64, F32]]]:
+        """Return the row indices of a table's lists, and the rows and factors of each weighted list."""
+        lists, copies = inputs.lookups[table].packed_inverse(inputs.batch, names), []
+        if self._weighted:  # their indices refer to scaled copies, which follow the table's rows
+            lists, end = lists.with_fids(lists.fids.copy()), len(inputs.rows[table])
+            for field in (field for field in self._weighted if field.table == table):
+                at, column = lists[field.name].fids, inputs.batch.columns[field.name]
+                copies.append((at.astype(np.int64), field.id_factors(column)[:, None]))
+                at[:] = np.arange(end, end := end + len(at))
+        return lists.arrays, copies
 
     def backward(
         self,
@@ -116,9 +133,17 @@ class Embedding:
     ) -> None:
         """Backpropagate through the pooling of _gather_lists(), and add the row gradients to `grads`."""
         for table, (names, fields, poolings) in self._pooled_fields.items():
-            lists = inputs.lookups[table].packed_inverse(inputs.batch, names).arrays
-            out = self.row_width, self._lead, grads[table].reshape(-1)
-            scatter_pooled(dlinear, dx, times, *lists, poolings, columns[fields], *out)
+            lists, copies = self._list_indices(inputs, table, names)
+            whole, (end, width) = grads[table], grads[table].shape
+            if copies:
+                whole = np.pad(whole, ((0, sum(len(at) for at, _ in copies)), (0, 0)))
+                grads[table] = whole[:end]
+            lead, out = self._lead, whole.reshape(-1)
+            scatter_pooled(dlinear, dx, times, *lists, poolings, columns[fields], width, lead, out)
+            for at, factors in copies:
+                scaled = (whole[end : (end := end + len(at))] * factors).reshape(-1)
+                # Without a linear weight, scatter() reads only the length of its first argument.
+                scatter(factors.ravel(), scaled, np.float32(1), _FIRST, at, width, 0, out)
 
 
 def field_id_offsets(inputs: Inputs, name: str) -> I64:

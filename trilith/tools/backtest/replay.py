@@ -114,8 +114,8 @@ class _ExampleSpill:
         if self._last is None:
             return None
         columns = {
-            name: FidColumn(self._map_array(f"fids-{number}"), self._map_array(f"offsets-{number}"))
-            for number, name in enumerate(self._last.columns)
+            name: FidColumn(*(self._map_array(f"{x}-{at}") for x in ("fids", "offsets", "weights")))
+            for at, name in enumerate(self._last.columns)
         }
         examples = Batch(
             *(self._examples, columns, self._map_array("dense"), self._map_array("event")),
@@ -153,6 +153,8 @@ class _ExampleSpill:
             if offsets in self._rows:
                 self._append_array(offsets, self._rows.get(fids, 0) + np.cumsum(column.lengths))
             self._append_array(fids, column.fids)
+            if column.weights is not None:
+                self._append_array(f"weights-{number}", column.weights)
         self._waiting, self._written = [], self._examples
 
     def _append_array(self, name: str, values: Any) -> None:

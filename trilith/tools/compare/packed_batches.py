@@ -58,11 +58,12 @@ def pack_batch(
     """
     records, batch, lookups = prepared.records, prepared.batch, prepared.lookups
     fids = [column.fids for column in batch.columns.values()]
+    weighted = {name: c for name, c in batch.columns.items() if c.weights is not None}
     return PackedBatch(
         prepared=replace(
             prepared,
             records=replace(records, columns=_NO_RECORDS),
-            batch=replace(batch, columns={}),
+            batch=replace(batch, columns=weighted),
             lookups=None,
             raw=None,
         ),
@@ -98,7 +99,7 @@ def unpack_batch(packed: PackedBatch) -> PreparedBatch:
     for name in packed.features:
         offsets = packed.offsets.get(name)
         end = begin + (batch.size if offsets is None else int(offsets[-1]))
-        columns[name] = FidColumn(packed.fids[begin:end], offsets)
+        columns[name] = batch.columns.get(name) or FidColumn(packed.fids[begin:end], offsets)
         begin = end
     return replace(
         prepared,

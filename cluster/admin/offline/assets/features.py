@@ -54,11 +54,34 @@ def fids_of(name, example):
             return [prefix | (time.hour if kind == "hour_of_day" else time.weekday())]
         elif kind == "bucketised":
             return [prefix | _identity(_bucket(feature, _number(_value(feature, example))))]
-        elif kind == "multi_valued":
-            values = _several(_value(feature, example), feature["separator"])
+        elif kind in ("multi_valued", "sequence"):
+            values = [value for value, _ in entries_of(feature, example)]
         else:
             values = [_single(_value(feature, example))]
         return [prefix | _identity(_text(value)) for value in values]
+
+
+def entries_of(feature, example):
+    """Return the (value, weight) pairs of a list, with a sequence's latest first. Raises ValueError."""
+    leading = values = _split(_value(feature, example), feature["separator"])
+    if leader := feature.get("leader"):
+        leading = _split(_member(example, leader["column"]), leader["separator"])
+        values = values if any(map(_text, values)) else [None] * len(leading)
+    weights = [1] * len(values)
+    if feature["weighted"]:
+        weights = _split(_member(example, feature["weights"]), feature["separator"])
+        weights = [None] * len(values) if weights in ([], [None], [""]) else weights
+    if not len(leading) == len(values) == len(weights):
+        raise ValueError("its parallel lists or weights differ in length")
+    entries, padding = [], None if feature.get("padding") is None else _text(feature["padding"])
+    for first, value, weight in zip(map(_text, leading), values, weights, strict=True):
+        if first != padding and (first or len(values) > 1):
+            is_valid = abs(number := _number(weight, ())) <= LARGEST_INPUT
+            if _text(value) and not is_valid:
+                raise ValueError(f"the weight {weight!r} is not a number up to {LARGEST_INPUT:g}")
+            entries.append((value, number if is_valid else 0))
+    entries = entries[:: -1 if feature.get("oldest_first") else 1][: feature["longest"]]
+    return [entry for entry in entries if feature.get("keeps_gaps") or _text(entry[0])]
 
 
 def numbers_of(example):
@@ -243,14 +266,18 @@ def _single(value):
 
 def _several(given, separator):
     """Return the non-missing values of a multi-valued feature."""
+    return [value for value in _split(given, separator) if _text(value)]
+
+
+def _split(given, separator):
     values = list(given) if isinstance(given, list | tuple) else [given]
     for value in values:
         if isinstance(value, str) and BRACKETED.match(value):
             raise ValueError(f"{value!r:.80} looks like a list in a string; give a JSON array")
     if separator:
-        texts = (value if isinstance(value, str) else _text(value) for value in values)
-        values = [part.strip() for text in texts for part in text.split(separator)]
-    return [value for value in values if _text(value)]
+        parts = (map(str.strip, v.split(separator)) if isinstance(v, str) else [v] for v in values)
+        values = [value for part in parts for value in part]
+    return values
 
 
 def _statistic(feature, name, example):

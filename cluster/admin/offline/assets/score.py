@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import numpy as np
 import onnxruntime
-from features import HERE, INPUTS, fids_of, numbers_of, row_of
+from features import HERE, INPUTS, entries_of, fids_of, numbers_of, row_of
 
 SESSION = onnxruntime.InferenceSession(HERE / "model.onnx")
 
@@ -23,6 +23,9 @@ def predict(examples):
         for at, own in enumerate(fids):
             rows[at, : len(own)] = [row_of(field["table"], fid) for fid in own] or 0
         feed[f"rows:{name}"] = rows if field["pooling"] else rows[:, 0]
+        if field["weighted"]:
+            weights = ([w for _, w in entries_of(field, example)] for example in examples)
+            feed[f"weights:{name}"] = np.float32([w + [0] * (longest - len(w)) for w in weights])
         feed[f"lengths:{name}"] = np.array([*map(len, fids)], np.int64)
         feed[f"fids:{name}"] = np.array([(own or [0])[0] for own in fids], np.uint64).view(np.int64)
     return SESSION.run(None, {node.name: feed[node.name] for node in SESSION.get_inputs()})[0]
