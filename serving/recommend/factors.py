@@ -139,8 +139,8 @@ class Factoriser:
         self._predictor, self._layout = predictor, spec.layout
         self._lookups = LookupBuilder(spec.tables)
         self._lead = model.leading_zeros
-        self.dim = model.row_width - self._lead
         [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
+        self.dim = model.width_of(self.item.table) - self._lead
         own = {self.item.name, *(f.name for f in spec.features if f.attribute_of == self.item.name)}
         own |= {f.name for f in spec.features if isinstance(f, Cross) and own.issuperset(f.of)}
         counted = () if spec.statistics is None else spec.statistics.inputs
@@ -154,7 +154,7 @@ class Factoriser:
         self._unknown_inputs = spec.neutral_inputs
         self.shares = SamplingShares.from_spec(spec)
         self._scores_candidates = predictor.order_fields(()) is not None
-        steps = np.eye(self.dim, model.row_width, self._lead, np.float32) * _STEP
+        steps = np.eye(self.dim, self._lead + self.dim, self._lead, np.float32) * _STEP
         self._steps = np.concatenate([steps, -steps])
         self._baselines = np.repeat([0, 2 * self.dim], 2 * self.dim)
 
@@ -172,7 +172,9 @@ class Factoriser:
         if self.shares is not None:
             factors[:-1, 0] += self.shares.logit_offsets(fids, self._predictor.pull)
         for field in self._layout.fields:
-            if self.dim and field.name in self._own:
+            # An attribute of another size is not in the item's vector space, so it counts only in the bias.
+            has_item_size = inputs.rows[field.table].shape[1] == self._lead + self.dim
+            if self.dim and has_item_size and field.name in self._own:
                 places = inputs.lookups[field.table].inverse[field.name]
                 rows = inputs.rows[field.table].take(places, axis=0)[:, self._lead :]
                 if field.pooling is None:
@@ -183,7 +185,8 @@ class Factoriser:
                 divisors = field.pooling_divisors(lengths)[owners, None]
                 np.add.at(factors[:, 1:], owners, (rows / divisors).astype(np.float32))
         for name in self._own.intersection(self._layout.vectors):
-            if (projection := inputs.dense.get(projection_variable_name(name))) is not None:
+            projection = inputs.dense.get(projection_variable_name(name))
+            if projection is not None and projection.shape[1] == self.dim:
                 factors[:, 1:] += (
                     inputs.batch.dense[:, self._layout.dense_slices[name]] @ projection
                 )

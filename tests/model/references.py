@@ -42,8 +42,11 @@ def random_inputs(
 ) -> Inputs:
     """Parameters drawn large enough that every term of the model matters."""
     lookups = LookupBuilder(layout.tables).build(batch)
+    lead, dim = model.leading_zeros, model.row_width - model.leading_zeros
     rows = {
-        table: rng.normal(scale=0.5, size=(len(lookup.fids), model.row_width)).astype(np.float32)
+        table: rng.normal(
+            scale=0.5, size=(len(lookup.fids), lead + layout.dim_of(table, dim))
+        ).astype(np.float32)
         for table, lookup in lookups.items()
     }
     dense = {

@@ -187,6 +187,7 @@ class Inputs:
 
     lookups and rows are keyed by table. rows[t] is float32[u, width], aligned with lookups[t].fids. dense
     holds the dense variables by name. The layers multiply with `products`, which only training replaces.
+    slates: In training, each example's slate number, or None if each example is its own slate.
     """
 
     batch: Batch
@@ -194,6 +195,7 @@ class Inputs:
     rows: Mapping[str, F32]
     dense: Mapping[str, F32]
     products: LayerProducts = FLOAT32
+    slates: I64 | None = None
 
     @property
     def numbers(self) -> F32:

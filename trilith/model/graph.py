@@ -15,7 +15,7 @@ from trilith.model.extras import import_extra
 from trilith.model.features.layout import LEAST_WEIGHT_SUM
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32
     from trilith.model.features import FeatureLayout
@@ -171,12 +171,12 @@ class GraphInputs(NamedTuple):
 
     @classmethod
     def from_layout(
-        cls, layout: FeatureLayout, width: int, dense: Mapping[str, F32]
+        cls, layout: FeatureLayout, width_of: Callable[[str], int], dense: Mapping[str, F32]
     ) -> GraphInputs:
         """Create a graph with the inputs `rows:FEATURE`, `numbers`, and a list's `lengths:` and `weights:`."""
         graph, rows, lists = Graph(), {}, {}
         for field in layout.fields:
-            name = field.name
+            name, width = field.name, width_of(field.table)
             if field.pooling is None:
                 rows[name] = graph.add_input(f"rows:{name}", np.float32, width)
                 continue

@@ -102,6 +102,10 @@ class Loss:
         """
         return predictions - labels
 
+    def label_weights(self, labels: F32) -> F32:
+        """Return the weight of each label in the loss, which is 0 if the label is missing."""
+        return np.ones_like(labels)
+
     def label_stats_shape(self) -> DenseShape:
         """Return the shape of the label statistics. Logistic loss uses a prior of one label of 0.5."""
         optimizer = RunningMean(group=2, horizon=_HORIZON, prior=1.0, start=0.5)

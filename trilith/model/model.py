@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Gradients, Inputs
     from trilith.ps.dense.spec import Parts
     from trilith.ps.optimizers import Optimizer
@@ -94,6 +94,16 @@ class LayeredModel(Model, Protocol):
 
         The gradients of the linear part and of each row's first weight are omitted or zero.
         """
+        ...
+
+
+class OwnLossModel(Model, Protocol):
+    """A model that replaces the label's loss in training if `has_own_loss` is set."""
+
+    has_own_loss: bool
+
+    def loss_gradients(self, logits: F32, labels: F32, weights: F32, slates: I64 | None) -> F32:
+        """Return the `dlogits` for backward(), given the logits of the last forward pass."""
         ...
 
 

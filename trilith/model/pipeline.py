@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
-    from trilith.model.model import DenseShape, LayeredOutputs, Model
+    from trilith.model.model import DenseShape, LayeredOutputs, Model, OwnLossModel
 
 # All stages, in the order in which they run.
 STAGES: list[type[Stage]] = [
@@ -95,6 +95,8 @@ class Pipeline:
         self._forward_candidates = getattr(self.core, "forward_candidates", None)
         # Another core may at least take each list as one pooled row, if it reads no feature IDs.
         self._takes_pooled_rows = getattr(self.core, "takes_pooled_rows", False)
+        has_own_loss = getattr(self.core, "has_own_loss", False)
+        self.own_loss = cast("OwnLossModel", self.core) if has_own_loss else None
         unweighted = [name for stage in self.inputs for name in stage.unweighted]
         self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
         self._linear = {
@@ -124,6 +126,11 @@ class Pipeline:
         from trilith.model.models.bfloat16 import select_training_matmuls
 
         return select_training_matmuls(self.spec.precision)
+
+    def width_of(self, table: str) -> int:
+        """Return the number of floats in each row of an embedding table."""
+        lead = self.leading_zeros
+        return lead + self.spec.layout.dim_of(table, self.row_width - lead)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         parts: list[Model | Stage | BaseRate] = [self.core, *self.inputs, self._base_rate]

@@ -80,8 +80,10 @@ class ScorerTraining:
         if self._model.loss.heads:
             labels[len(rows) :] = np.nan  # each click trains once, with its own example
             labels = np.column_stack([labels, shown[:, self._logits.stop :]])
+        if (slates := prepared.slates) is not None:  # a late label is alone in its slate
+            slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
         trained = self._gradients(
-            Inputs(replace(batch, labels=labels), lookups, pulled.rows, pulled.dense)
+            Inputs(replace(batch, labels=labels), lookups, pulled.rows, pulled.dense, slates=slates)
         )
         step = replace(step, rows=trained.rows, dense=trained.dense)
         return self._compensation.apply_to(step, prepared, pulled)
@@ -115,7 +117,9 @@ class ScorerTraining:
 
     def _gradients(self, inputs: Inputs) -> TrainingStep:
         """Return gradients that every shard accepts, because the batch's counts share their push."""
-        step = compute_step(self._model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense)
+        step = compute_step(
+            self._model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense, inputs.slates
+        )
         try:
             step.check()
         except NonFiniteGradientError as error:

@@ -217,6 +217,7 @@ class BatchLearner(SynchronousLearner):
         batch, clock = ready.prepared.batch, self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "pull"
         pulled = None
+        slates = ready.prepared.slates
         if batch.size == 0:
             step = empty_step(batch)
             pulled_s = computed_s = began_s
@@ -224,14 +225,16 @@ class BatchLearner(SynchronousLearner):
             fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
             pulled = self._client.begin_pull(fids, dense=True).result()
             pulled_s, self._stages.at = clock.monotonic_s(), "compute"
-            step = compute_step(self._model, batch, ready.lookups, pulled.rows, pulled.dense)
+            step = compute_step(
+                self._model, batch, ready.lookups, pulled.rows, pulled.dense, slates
+            )
             computed_s = clock.monotonic_s()
         self._stages.at = "push"
         try:
             receipt = self._push(ready, step, pulled)
         except NonFiniteGradientError as error:
             assert pulled is not None  # noqa: S101  # an empty batch has no gradients
-            inputs = Inputs(batch, ready.lookups, pulled.rows, pulled.dense)
+            inputs = Inputs(batch, ready.lookups, pulled.rows, pulled.dense, slates=slates)
             step = step_without_outliers(self._model, inputs, non_finite_reason(error))
             receipt = self._push(ready, step, pulled)
         self._stages.add("pull", pulled_s - began_s)

@@ -167,13 +167,13 @@ class PipelinedLearner(CloseOnExit):
     def _compute_step(self, ready: Ready, pulled: PulledWeights | None) -> TrainingStep:
         if pulled is None:
             return empty_step(ready.prepared.batch)
-        batch, lookups = ready.prepared.batch, ready.lookups
-        step = compute_step(self._model, batch, lookups, pulled.rows, pulled.dense)
+        batch, slates, lookups = ready.prepared.batch, ready.prepared.slates, ready.lookups
+        step = compute_step(self._model, batch, lookups, pulled.rows, pulled.dense, slates)
         # Check here, because a rejected push also fails the pushes sent after it.
         try:
             step.check()
         except NonFiniteGradientError as error:
-            inputs = Inputs(batch, lookups, pulled.rows, pulled.dense)
+            inputs = Inputs(batch, lookups, pulled.rows, pulled.dense, slates=slates)
             step = step_without_outliers(self._model, inputs, non_finite_reason(error))
         if self._compensation is None:
             return step

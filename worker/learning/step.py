@@ -193,13 +193,14 @@ def compute_step(
     lookups: Mapping[str, Lookup],
     rows: Mapping[str, F32],
     dense: Mapping[str, F32],
+    slates: I64 | None = None,
 ) -> TrainingStep:
     """Predict a non-empty batch and compute its gradients.
 
     The model runs forward and backward, and retains no part of the batch. Raises WorkerError if the batch
     does not come from a stream.
     """
-    inputs = Inputs(batch, lookups, rows, dense)
+    inputs = Inputs(batch, lookups, rows, dense, slates=slates)
     step = _step_excluding_rows(Pipeline.from_model(model), inputs)
     return step or step_without_outliers(model, inputs, "the model's output is not finite")
 
@@ -246,7 +247,7 @@ def _step_excluding_rows(
     model: Pipeline, inputs: Inputs, left_out: I64 | None = None
 ) -> TrainingStep | None:
     """Compute a step that trains on all rows except `left_out`. Return None if a logit is not finite."""
-    loss = model.loss
+    loss, slates = model.loss, inputs.slates
     batch, extremes = neutralize_outliers(inputs.batch, loss, inputs.dense)
     batch, histogram, metrics_unit = scale_sample_weights(batch, loss, inputs.dense)
     inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense)
@@ -254,11 +255,18 @@ def _step_excluding_rows(
     if not np.isfinite(logits).all():
         return None
     predictions = loss.predictions(logits)
-    errors = logit_gradients(batch, loss, logits, predictions)
     if left_out is not None:
         weights = np.ones(batch.size, np.float32) if batch.weights is None else batch.weights.copy()
-        errors[left_out] = weights[left_out] = 0.0
+        weights[left_out] = 0.0
         inputs = replace(inputs, batch=replace(batch, weights=weights))
+    if model.own_loss is None:
+        errors = logit_gradients(batch, loss, logits, predictions)
+    else:
+        labels = require_labels(batch)
+        weights = _apply_example_weights(loss.label_weights(labels), inputs.batch)
+        errors = model.own_loss.loss_gradients(logits, labels, weights, slates)
+    if left_out is not None:
+        errors[left_out] = 0.0
     gradients = model.backward(errors)
     corrected, updates = model.apply_stages(logits, inputs)
     final, of_floors = model.apply_stages(corrected, inputs, floors=True)
@@ -328,10 +336,15 @@ def logit_gradients(batch: Batch, loss: Loss, logits: F32, predictions: F32) -> 
     Raises WorkerError if the batch has no labels.
     """
     errors = loss.logit_gradients(logits, predictions, require_labels(batch))
+    return _apply_example_weights(errors, batch)
+
+
+def _apply_example_weights(values: F32, batch: Batch) -> F32:
+    """Multiply each example's values by its weight, in place."""
     if batch.weights is not None:
-        each_label = errors.T
+        each_label = values.T
         each_label *= batch.weights
-    return errors
+    return values
 
 
 def require_labels(batch: Batch) -> F32:

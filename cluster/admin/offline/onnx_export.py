@@ -46,7 +46,7 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         checkpoint = Checkpoint.of(resolve_job_config(loaded), location, manifest, lambda _: None)
         dense = checkpoint.read_replica(SystemClock(), buckets=NO_BUCKETS).read({}).dense
         plan, model = checkpoint.spec, Pipeline.from_model(checkpoint.spec.make_model())
-        given = GraphInputs.from_layout(plan.examples.features.layout, model.row_width, dense)
+        given = GraphInputs.from_layout(plan.examples.features.layout, model.width_of, dense)
         found = model.loss.to_onnx(model.to_onnx(given))
         if (value := plan.examples.features.value) is not None:
             found = concat_tensors([found, _value_to_onnx(value, found)])
@@ -119,6 +119,7 @@ def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict
         "tables": {
             table.name: {
                 "file": files[table.name],
+                "width": table.width,
                 "served_as": table.served_as,
                 **asdict(table.initializer),
                 "slots_with_admission": [

@@ -55,6 +55,8 @@ _LAYERS = "mlp."
 _FULL_BATCH = 32
 # Stores from before the base rate was tracked. They also have other default optimizers.
 _EARLY_BIAS = Decision[float | None](0.0, "the store does not track the base rate")
+# Stored recipes are compared with this decision, so its reason must keep its wording.
+RAW_LOGITS = Decision[float | None](0.0, "the module's logits stay unchanged", "model.raw_logits")
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +120,12 @@ class Defaults:
             return Decision(-self._sampling_logit_shift)
         if (given := self.job.settings.train.initial_bias) is not None:
             return Decision(given, "the job sets it", "train.initial_bias")
+        was_raw = None if stored is None else stored.initial_bias == RAW_LOGITS
+        if self._model_options.has_raw_logits(self.job.code_folder, stored=was_raw):
+            return RAW_LOGITS
         if self._presets.initial_bias is not None:
             return self._presets.initial_bias
-        was_fixed = stored is not None and stored.initial_bias.value is not None
+        was_fixed = stored is not None and stored.initial_bias.value is not None and not was_raw
         has_base_rate = self.loss.variable == BASE_RATE
         return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)
 
@@ -133,6 +138,8 @@ class Defaults:
             return NO_FLOOR
         if settings.train.floor is not None:
             return Decision(settings.train.floor, "the job sets it", key)
+        if self.initial_bias(stored) == RAW_LOGITS:
+            return Decision(False, RAW_LOGITS.reason, RAW_LOGITS.key)
         if stored is not None:
             return Decision(stored.floor.value, stored.floor.reason or "the store has none", key)
         chosen = [
@@ -179,6 +186,9 @@ class Defaults:
         self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
     ) -> Callable[[], Model]:
         """Return the factory for the job's model. `stages` has each stage's settings, or None."""
+        tables = self.job.settings.tables.items()
+        if dims := tuple((name, table.dim) for name, table in tables if table.dim):
+            layout = replace(layout, table_dims=dims)
         options = {name: stage for name, stage in stages.items() if stage is not None}
         if self.recipe.stacking.value:
             required = (

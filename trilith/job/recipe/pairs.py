@@ -46,6 +46,11 @@ def with_cross_counts(
     if loss.of_numbers and given.job.settings.base is not None:
         advice = "set pairs: off, also in the base model's job"
         errors.reject(("pairs",), f"a regression with a base model has no pair counts; {advice}")
+    if loss.of_numbers and Defaults(given.job).initial_bias(given.stored).value is not None:
+        errors.reject(
+            ("pairs",),
+            "a regression with raw logits or an initial bias has no pair counts; set pairs: off",
+        )
     section = wanted if isinstance(wanted, PairsSection) else PairsSection()
     members = _countable_features(features, section.boundaries or {}, errors)
     if not members:

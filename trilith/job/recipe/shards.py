@@ -103,7 +103,7 @@ def build_shard_specs(
         optional = {HISTOGRAM: job.settings.weight, WARM_UP: job.settings.dense.warm_up_steps}
         stored = learned.description.dense if learned else {}
         dense += [spec for spec, setting in optional.items() if setting or spec.name in stored]
-    _check_sizes(initial_batch_size(job, defaults.recipe), features, model, dense, errors)
+    _check_sizes(initial_batch_size(job, defaults.recipe), features, tables, dense, errors)
     fingerprint = f"{job.name}@{_model_fingerprint(defaults, features, tables, dense)}"
     with errors.located_at("tables"):
         whole = ShardSpec(
@@ -123,7 +123,7 @@ def build_shard_specs(
 def _check_sizes(
     batch_size: int,
     features: FeatureSpec,
-    model: Model,
+    tables: Sequence[TableSpec],
     dense: Sequence[DenseSpec],
     errors: ErrorLocations,
 ) -> None:
@@ -135,9 +135,9 @@ def _check_sizes(
             f"the model has layers of {weights:,} floats in all; at most {_MOST_DENSE_FLOATS:,} are "
             "possible: lower hidden, rank or dim",
         )
-    tabled = sum(len(among) for among in features.tables.values())
+    tabled = sum(len(features.tables[table.name]) * table.width for table in tables)
     layers = sum(variable.shape[-1] for variable in dense if len(variable.shape) > 1)
-    floats = batch_size * (tabled * model.row_width + layers)
+    floats = batch_size * (tabled + layers)
     if floats > _MOST_BATCH_FLOATS:
         errors.reject(
             ("train", "batch_size"),
@@ -221,7 +221,7 @@ def _table_spec(
     with errors.located_at(*path):
         return TableSpec(
             name=name,
-            width=job.settings.model.table_widths().get(name, model.row_width),
+            width=_row_width(job, name, model),
             rule=optimizer,
             initializer=initializer,
             slots=slots,
@@ -231,6 +231,12 @@ def _table_spec(
             serves_evidence=job.settings.serve.uncertainty,
             **optional,
         )
+
+
+def _row_width(job: LoadedJob, table: str, model: Model) -> int:
+    if dim := job.settings.tables.get(table, _NO_SETTINGS).dim:
+        return model.leading_zeros + dim
+    return job.settings.model.table_widths().get(table, model.row_width)
 
 
 def _check_table(section: TableSection, path: KeyPath, errors: ErrorLocations) -> None:

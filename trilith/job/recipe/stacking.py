@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import Decision
-from trilith.job.recipe.defaults import Defaults
+from trilith.job.recipe.defaults import RAW_LOGITS, Defaults
 from trilith.job.tasks import task_of
 
 if TYPE_CHECKING:
@@ -32,6 +32,8 @@ def decide_stacking(given: RecipeInputs) -> Decision[bool]:
     wanted = getattr(settings.statistics, "stacking", None)
     if wanted is not None and not given.is_loaded:
         return Decision(wanted, "the job sets it", _KEY)
+    if not wanted and Defaults(given.job).initial_bias(given.stored) == RAW_LOGITS:
+        return Decision(False, RAW_LOGITS.reason, RAW_LOGITS.key)
     if given.stored is not None and given.stored.statistics.value is not None:
         return given.stored.stacking
     corrected = ", ".join(loss.logistic_labels) or "the model"

@@ -19,6 +19,7 @@ from trilith.model.models import MODELS
 _NUMERIC = "|".join(name for name, loss in LOSSES.items() if loss.of_numbers)
 _FAKE = "fake_negative_weighted|fake_negative_calibration"
 _HEADLESS = "|".join(name for name, kind in MODELS.items() if not kind.has_heads)
+_MIXED_DIMS = "|".join(name for name, kind in MODELS.items() if kind.mixes_dims)
 _BATCHED = "|".join(name for name, kind in MODELS.items() if not kind.by_example)
 
 # What a job file shows: other terms, or a key with a test of its value.
@@ -186,8 +187,18 @@ REJECTED = {
         "single-label model": "this model kind supports only one label; use deepfm for several labels",
         "train.grain: example": "models with several labels train on batches",
     },
-    "labels, regression": {
+    f"no model.kind: {_MIXED_DIMS}": {
+        "tables.*.dim": "fm and deepfm multiply embeddings, which needs one size, and linear models have none; "
+        "set model.dim instead, or use dcn or torch",
+    },
+    "model.raw_logits": {
+        "train.initial_bias, train.floor, calibration, pair counts, statistics.stacking": "it would change the "
+        "module's logits; remove it or model.raw_logits",
+    },
+    "labels, regression and no model.kind: torch": {
         "train.initial_bias": "with these labels, predictions begin at the mean of the labels so far",
+    },
+    "labels, regression": {
         "serve.uncertainty": "uncertainty needs a single label that is 0 or 1",
     },
     "regression, fake negatives, model.kind: counting": {

@@ -112,7 +112,7 @@ def _optimizer_field() -> Any:
 
 @section
 class TableSection:
-    """An embedding table, whose embeddings share one optimizer and one initializer."""
+    """An embedding table, whose embeddings share one size, optimizer and initializer."""
 
     optimizer: OptimizerSetting | None = _optimizer_field()
     initializer: InitializerSection | None = key(
@@ -155,6 +155,13 @@ class TableSection:
         "rounds stochastically and is limited to -4 to 4. An embedding takes at least 4 bytes.",
         "int8",
         default="float32",
+    )
+    dim: int | None = key(
+        "Size of this table's embeddings, for the model kinds dcn and torch. If null, it is `model.dim`.",
+        64,
+        ge=1,
+        le=4_096,
+        default=None,
     )
 
 

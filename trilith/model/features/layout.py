@@ -66,6 +66,7 @@ class FeatureLayout:
     vectors: The names of the vector features, which span several dense inputs.
     attributes: The features that are stored for each recommended item. selection: Its selection rules, if any.
     contexts: The features by which a feed counts clicks. rates_vectors: See ModelRecipe.
+    table_dims: The name and embedding size of each table that does not use the model's size.
     """
 
     fields: tuple[FidField, ...]
@@ -79,6 +80,11 @@ class FeatureLayout:
     selection: SelectionRules | None = field(default=None, compare=False, repr=False)
     contexts: tuple[Feature, ...] = field(default=(), compare=False, repr=False)
     rates_vectors: bool = field(default=False, compare=False, repr=False)
+    table_dims: tuple[tuple[str, int], ...] = field(default=(), repr=False)
+
+    def dim_of(self, table: str, model_dim: int) -> int:
+        """Return the size of a table's embeddings."""
+        return dict(self.table_dims).get(table, model_dim)
 
     @cached_property
     def field_names(self) -> tuple[str, ...]:
@@ -125,7 +131,7 @@ class FeatureLayout:
 
     def input_widths(self, dim: int) -> Parts:
         """Return (feature name, width) for each embedding and dense input of the first layer, in order."""
-        vectors = ((member.name, dim) for member in self.fields)
+        vectors = ((member.name, self.dim_of(member.table, dim)) for member in self.fields)
         return (*vectors, *((name, 1) for name in self.numbers))
 
     @property

@@ -89,6 +89,10 @@ class HeadsLoss(Loss):
             )
         return found
 
+    def label_weights(self, labels: F32) -> F32:
+        weights = np.array([head.weight for head in self._heads], np.float32)
+        return np.where(np.isnan(labels), np.float32(0), weights)
+
     def label_stats_shape(self) -> DenseShape:
         """Return the shape of the label statistics, which have one row per head."""
         optimizer = RunningMean(group=_KNOWN, horizon=_HORIZON)

@@ -9,6 +9,7 @@ import numpy as np
 
 from trilith.base.section import key, section
 from trilith.model.batch import Gradients
+from trilith.model.graph import concat_tensors
 from trilith.model.model import DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
@@ -99,7 +100,9 @@ class Dcn:
         return logits
 
     def to_onnx(self, given: GraphInputs) -> Value:
-        x0 = given.concat_with_dense(given.stack_fields(self._layout))
+        x0 = concat_tensors(
+            [*(given.rows[name] for name in self._layout.field_names), given.numbers]
+        )
         crossed = self._cross.to_onnx(x0, given.dense)
         deep = self._mlp.to_onnx(x0 if self._parallel else crossed, given.dense)
         logits = given.linear_term(LINEAR) + deep @ given.dense[_OUT_DEEP][:, None]
@@ -133,6 +136,7 @@ class DcnModel(ModelOptions):
 
     has_layers = True
     pools = True
+    mixes_dims = True
 
     dim: int = dim_option()
     hidden: Widths = hidden_option()

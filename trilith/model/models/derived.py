@@ -84,14 +84,29 @@ class DerivedModel:
     """A model wrapper that adds attention-pooled histories and projected vectors as embedding fields."""
 
     def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:
-        fields = [FidField(f.name, 0, _TABLE) if f.uses_attention else f for f in layout.fields]
-        fields += [FidField(_projected_field_name(name), 0, _TABLE) for name in layout.vectors]
-        self.inner = build(replace(layout, fields=tuple(fields)))
-        shape = self.row_width, self.leading_zeros
-        self._derivations: list[DerivedFieldLayer] = [
-            *(AttentionPooling(field, *shape) for field in layout.fields if field.uses_attention),
-            *(Projection(name, layout.dense_slices[name], *shape) for name in layout.vectors),
+        # Attention keeps the size of its embeddings, so each table with its own size needs a derived one.
+        own_tables = {table: f"{_TABLE}:{table}" for table, _ in layout.table_dims}
+        dims = (*layout.table_dims, *((own_tables[table], dim) for table, dim in layout.table_dims))
+        fields = [
+            FidField(f.name, 0, own_tables.get(f.table, _TABLE)) if f.uses_attention else f
+            for f in layout.fields
         ]
+        fields += [FidField(_projected_field_name(name), 0, _TABLE) for name in layout.vectors]
+        self.inner = build(replace(layout, fields=tuple(fields), table_dims=dims))
+        width, lead = self.row_width, self.leading_zeros
+        self._widths = {_TABLE: width} | {table: lead + dim for table, dim in dims}
+        self._derivations: list[DerivedFieldLayer] = [
+            *(
+                AttentionPooling(field, self._widths.get(field.table, width), lead)
+                for field in layout.fields
+                if field.uses_attention
+            ),
+            *(Projection(name, layout.dense_slices[name], width, lead) for name in layout.vectors),
+        ]
+        tables = {field.name: field.table for field in fields}
+        self._by_table: dict[str, list[DerivedFieldLayer]] = {}
+        for derivation in self._derivations:
+            self._by_table.setdefault(tables[derivation.name], []).append(derivation)
         self._pending: SavedForward[None] = SavedForward()
 
     @property
@@ -125,29 +140,27 @@ class DerivedModel:
         return given._replace(rows={**given.rows, **rows}).apply_model(self.inner)
 
     def _add_derived_embeddings(self, inputs: Inputs) -> Inputs:
-        """Return the inputs with an extra table that holds the attention-pooled and projected embeddings."""
-        names, n = [derivation.name for derivation in self._derivations], inputs.batch.size
-        rows = np.zeros((len(names), n, self.row_width), np.float32)
-        for derivation, own in zip(self._derivations, rows, strict=True):
-            derivation.forward(inputs, own)
-        indexes = np.arange(len(names) * n)
-        inverse = dict(zip(names, indexes.reshape(len(names), n), strict=True))
-        lookup = Lookup(indexes.view(np.uint64), np.ones(len(indexes), np.uint32), inverse, indexes)
-        return Inputs(
-            inputs.batch,
-            {**inputs.lookups, _TABLE: lookup},
-            {**inputs.rows, _TABLE: rows.reshape(-1, self.row_width)},
-            inputs.dense,
-            inputs.products,
-        )
+        """Return the inputs with extra tables that hold the attention-pooled and projected embeddings."""
+        lookups, tables, n = dict(inputs.lookups), dict(inputs.rows), inputs.batch.size
+        for table, derivations in self._by_table.items():
+            rows = np.zeros((len(derivations), n, self._widths[table]), np.float32)
+            indexes, inverse = np.arange(len(derivations) * n), {}
+            for at, derivation in enumerate(derivations):
+                derivation.forward(inputs, rows[at])
+                inverse[derivation.name] = indexes[at * n : (at + 1) * n]
+            counts = np.ones(len(indexes), np.uint32)
+            lookups[table] = Lookup(indexes.view(np.uint64), counts, inverse, indexes)
+            tables[table] = rows.reshape(-1, self._widths[table])
+        return Inputs(inputs.batch, lookups, tables, inputs.dense, inputs.products)
 
     def _backpropagate_derived(self, inputs: Inputs, found: Gradients) -> Gradients:
         """Backpropagate the gradients of derived rows to the variables and rows they were computed from."""
         tables, dense, n = dict(found.rows), dict(found.dense), inputs.batch.size
-        drows = tables.pop(_TABLE).reshape(len(self._derivations), n, self.row_width)
-        for derivation, own in zip(self._derivations, drows, strict=True):
-            summed = derivation.backward(inputs, own, tables)
-            dense |= {name: grad / np.float32(max(n, 1)) for name, grad in summed.items()}
+        for table, derivations in self._by_table.items():
+            drows = tables.pop(table).reshape(len(derivations), n, self._widths[table])
+            for derivation, own in zip(derivations, drows, strict=True):
+                summed = derivation.backward(inputs, own, tables)
+                dense |= {name: grad / np.float32(max(n, 1)) for name, grad in summed.items()}
         return Gradients(tables, dense)
 
 

@@ -45,18 +45,20 @@ def group_fields(layout: FeatureLayout, *, pooled: bool) -> dict[str, FieldGroup
 
 
 class Embedding:
-    """An embedding layer. Each row holds a linear weight (if `lead` is True) and `dim` embedding values.
+    """An embedding layer. Each row holds a linear weight (if `lead` is True) and an embedding.
 
-    Field f starts at output column f * dim. A multi-valued field is pooled, or zero if empty.
+    Embeddings have `dim` values, unless their table has its own size. The output concatenates them in the order
+    of the fields. A multi-valued field is pooled, or zero if empty.
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, *, lead: bool) -> None:
         self._dim = dim
         self._lead = int(lead)
-        self.row_width = self._lead + dim
+        self._widths = {table: self._lead + layout.dim_of(table, dim) for table in layout.tables}
+        dims = np.array([layout.dim_of(field.table, dim) for field in layout.fields], np.int64)
         # The number of output columns that forward() fills.
-        self.width = len(layout.fields) * dim
-        self._columns = np.arange(len(layout.fields), dtype=np.int64) * dim
+        self.width = int(dims.sum())
+        self._columns = dims.cumsum() - dims
         self._single_fields = group_fields(layout, pooled=False)
         self._pooled_fields = group_fields(layout, pooled=True)
         self._weighted = [field for field in layout.fields if field.weighted]
@@ -64,11 +66,11 @@ class Embedding:
     def forward(self, inputs: Inputs, linear: F32, x: F32) -> None:
         """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width]."""
         rows = {table: as_kernel_input(found).reshape(-1) for table, found in inputs.rows.items()}
-        width, lead, out = self.row_width, self._lead, x.reshape(-1)
+        widths, lead, out = self._widths, self._lead, x.reshape(-1)
         columns = self._columns
         for table, (names, fields, _) in self._single_fields.items():
             inverse = inputs.lookups[table].inverse_index(names)
-            gather(rows[table], width, lead, inverse, columns[fields], linear, out)
+            gather(rows[table], widths[table], lead, inverse, columns[fields], linear, out)
         self._gather_lists(inputs, columns, linear, _NO_SUMS, out)
 
     def _gather_lists(self, inputs: Inputs, columns: I64, linear: F32, sums: F32, x: F32) -> None:
@@ -79,7 +81,15 @@ class Embedding:
             if scaled := [inputs.rows[table].take(at, 0) * factors for at, factors in copies]:
                 rows = np.concatenate([rows, *scaled], axis=None)
             gather_pooled(
-                rows, self.row_width, self._lead, *lists, poolings, columns[fields], linear, sums, x
+                rows,
+                self._widths[table],
+                self._lead,
+                *lists,
+                poolings,
+                columns[fields],
+                linear,
+                sums,
+                x,
             )
 
     def _list_indices(
@@ -109,16 +119,16 @@ class Embedding:
         columns: int64[fields], each field's offset in dx, or -1 if dx omits it. The default is layout order.
         """
         grads = {
-            table: np.zeros((len(lookup.fids), self.row_width), np.float32)
+            table: np.zeros((len(lookup.fids), inputs.rows[table].shape[1]), np.float32)
             for table, lookup in inputs.lookups.items()
         }
-        width, lead, dvectors = self.row_width, self._lead, as_kernel_input(dx).reshape(-1)
+        widths, lead, dvectors = self._widths, self._lead, as_kernel_input(dx).reshape(-1)
         columns = self._columns if columns is None else columns
         times = np.float32(scale)
         for table, (names, fields, _) in self._single_fields.items():
             inverse = inputs.lookups[table].inverse_index(names)
             out = grads[table].reshape(-1)
-            scatter(dlinear, dvectors, times, columns[fields], inverse, width, lead, out)
+            scatter(dlinear, dvectors, times, columns[fields], inverse, widths[table], lead, out)
         self._scatter_lists(inputs, columns, dlinear, dvectors, times, grads)
         return grads
 

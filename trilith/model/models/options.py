@@ -52,6 +52,7 @@ class ModelOptions:
     by_example, has_layers: It can train per example; it has dense layers that always train per batch.
     has_heads, pools: It supports several labels; it supports attention pooling and vector projections.
     needs_ids, is_linear: It needs a categorical feature; each ID has only one weight, initially zero.
+    mixes_dims: Its tables may differ in embedding size.
     """
 
     __slots__ = ()
@@ -62,6 +63,7 @@ class ModelOptions:
     needs_ids: ClassVar[bool] = True
     is_linear: ClassVar[bool] = False
     pools: ClassVar[bool] = False
+    mixes_dims: ClassVar[bool] = False
 
     if TYPE_CHECKING:
 
@@ -110,6 +112,11 @@ class ModelOptions:
         """Return a copy of the options with the job's seed and the directory of user-defined model code."""
         del folder, seed
         return self
+
+    def has_raw_logits(self, folder: Path, *, stored: bool | None) -> bool:
+        """Return whether the core's logits are used unchanged. `stored` is the answer for a trained model, if any."""
+        del folder, stored
+        return False
 
     def table_widths(self) -> Mapping[str, int]:
         """Return the widths of the tables whose rows differ from the model's `row_width`."""

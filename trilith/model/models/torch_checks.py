@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -11,11 +12,19 @@ import numpy as np
 
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
-from trilith.model.models.torch_module import import_torch, persistent_buffers, seeded_rng
+from trilith.model.models.torch_context import ContextInputs, Sharing
+from trilith.model.models.torch_loss import ModuleLoss, Targets, loss_arguments
+from trilith.model.models.torch_module import (
+    encodes_context,
+    import_torch,
+    persistent_buffers,
+    seeded_rng,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from trilith.base.arrays import F32, I64
     from trilith.model.models.torch_module import ModuleSpec
 
 logger = logging.getLogger(__name__)
@@ -27,8 +36,11 @@ _TOLERANCE = 1e-4
 
 
 @cache
-def validate_spec(spec: ModuleSpec) -> ModuleSpec:
-    """Test a PyTorch module, and return its spec with any needed workarounds. Raises ModelOptionsError."""
+def validate_spec(spec: ModuleSpec) -> tuple[ModuleSpec, ModuleSpec | None]:
+    """Test a PyTorch module, and return its spec with any needed workarounds. Raises ModelOptionsError.
+
+    If the module has encode_context(), the second result is the spec for examples that share their context.
+    """
     torch = import_torch()
     with seeded_rng(0), torch.enable_grad():
         module = spec.create_module()
@@ -43,7 +55,8 @@ def validate_spec(spec: ModuleSpec) -> ModuleSpec:
         trial.check_empty_histories()
         trial.check_row_independence()
         trial.check_buffers()
-    return trial.spec
+        trial.check_loss()
+        return trial.spec, trial.check_context()
 
 
 class _ModuleChecker:
@@ -129,6 +142,73 @@ class _ModuleChecker:
                 self.spec.path,
                 ", ".join(own),
             )
+
+    def check_loss(self) -> None:
+        """Check the module's own loss, if it has one, and find out whether it is a sum or a mean."""
+        if loss_arguments(type(self._module)) is None:
+            if hasattr(self._module, "loss"):
+                logger.warning(
+                    "%s trains with the label's loss. To use its own, define the method loss(self, logits, labels), "
+                    "which may also take weights, slates and extras",
+                    self.spec.path,
+                )
+            return
+        rows = np.arange(_EXAMPLES)
+        labels = (rows % 2).astype(np.float32)
+        once, repeated = (self._loss_gradient_size(labels, rows // 4, k) for k in (1, 4))
+        if np.isfinite(once) and not np.isfinite(self._loss_gradient_size(0 * labels, rows, 1)):
+            raise self.spec.make_error(
+                "has a loss() whose gradient is not finite for a batch without positives or pairs, which is common "
+                "on a stream. Use clamp(min=1) on any count that it divides by"
+            )
+        # Four copies of a batch quadruple the gradient of a sum, and do not change that of a mean.
+        self.spec = replace(self.spec, has_loss=True, averages_loss=repeated < 2 * once)
+
+    def _loss_gradient_size(self, labels: F32, slates: I64, copies: int) -> float:
+        """Return the summed magnitudes of the loss's input gradients, for a batch that is repeated in new slates."""
+        self._reset_module(training=True)
+        copy, rows = np.divmod(np.arange(copies * _EXAMPLES), _EXAMPLES)
+        tensors = self._to_tensors([array[rows] for array in self.spec.synthetic_inputs(_EXAMPLES)])
+        leaves = self.spec.enable_gradients(tensors)
+        with streaming_batch_norm(len(rows)):
+            logits, extras = self.spec.outputs(self._module, tensors)
+        labels = labels[rows, None].repeat(self.spec.labels, 1)
+        targets = Targets(labels, np.ones_like(labels), slates[rows] + copy * _EXAMPLES)
+        loss = ModuleLoss(self.spec, self._module)(logits, extras, targets)
+        with self.spec.translate_errors("has no gradient"):
+            gradients = self._torch.autograd.grad(loss, [logits, *leaves], materialize_grads=True)
+        sizes = [float(gradient.abs().sum()) for gradient in gradients]
+        # Dropout disturbs the logits' gradient least, but a loss may use only the extras.
+        return sizes[0] if sizes[0] and np.isfinite(sizes).all() else sum(sizes)
+
+    def check_context(self) -> ModuleSpec | None:
+        """Return the spec that shares the result of encode_context() most cheaply, or None without that method."""
+        if not encodes_context(self._module):
+            if hasattr(self._module, "encode_context"):
+                logger.warning(
+                    "%s encodes the context once per candidate. To share it, define forward(self, x, context)",
+                    self.spec.path,
+                )
+            return None
+        self._reset_module(training=False)
+        arrays = self.spec.synthetic_inputs(_EXAMPLES, empty=())
+        x = ContextInputs(self.spec.inputs(self._to_tensors(arrays)))
+        self._module.encode_context(x)
+        for name in x.read:
+            for values in self.spec.feature_arrays(arrays, name):
+                values[:] = values[-2]
+        expected = self._predict_logits(arrays)
+        for sharing in Sharing:
+            spec = replace(self.spec, context=frozenset(x.read), sharing=sharing)
+            marked = zip(arrays, spec.shared_inputs, strict=True)
+            tensors = self._to_tensors([array[:1] if shared else array for array, shared in marked])
+            with suppress(ModelOptionsError), self._torch.no_grad():
+                if _are_close(expected, spec.logits(self._module, tensors)):
+                    return spec
+        raise self.spec.make_error(
+            "cannot share the result of encode_context() among candidates. Return a tensor, or a tuple or dict of "
+            "tensors, with the batch in dimension 0, and give each squeeze() its dimension"
+        )
 
     def _describe_failure(self, empty: Collection[str], *, expects_finite: bool) -> str | None:
         """Describe how the module fails when the given histories are empty, or return None if it works."""

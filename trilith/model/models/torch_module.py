@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import threading
@@ -10,61 +11,23 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from trilith.model.columns.computed import conflicting_source_path, import_function
 from trilith.model.errors import FeatureError, ModelOptionsError
 from trilith.model.extras import import_extra
+from trilith.model.models.torch_context import ContextInputs, Sharing
+from trilith.model.models.torch_inputs import ModuleInputs, ModuleShapes
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Sequence
 
     from trilith.model.features import FeatureLayout, FidField
 
 # PyTorch has one global random generator per process.
 _chance = threading.RLock()
-
-
-class ModuleShapes(NamedTuple):
-    """The input and output shapes of a PyTorch module, passed as the first argument of its class.
-
-    Attributes:
-        dim: The embedding size.
-        ids: The feature names in ModuleInputs.ids, in order.
-        numbers: Those in ModuleInputs.numbers.
-        histories: Each history's maximum length.
-        vectors: Each vector's size.
-        labels: The logits per example.
-    """
-
-    dim: int
-    ids: tuple[str, ...]
-    numbers: tuple[str, ...]
-    histories: Mapping[str, int]
-    vectors: Mapping[str, int]
-    labels: int
-
-
-class ModuleInputs(NamedTuple):
-    """The tensors of a batch of n examples, passed to a PyTorch module's forward().
-
-    Attributes:
-        ids: `[n, len(ids), dim]`, embeddings, pooled if multi-valued.
-        linear: `[n]`, the sum of the IDs' linear weights.
-        numbers: `[n, len(numbers)]`, scaled.
-        vectors: Each `[n, size]`.
-        histories: Each `[n, longest, dim]`, latest first and zero-padded.
-        lengths: Their lengths, int64[n].
-    """
-
-    ids: Any
-    linear: Any
-    numbers: Any
-    histories: Mapping[str, Any]
-    lengths: Mapping[str, Any]
-    vectors: Mapping[str, Any]
 
 
 def import_torch() -> Any:
@@ -89,11 +52,15 @@ def seeded_rng(seed: int) -> Iterator[None]:
 class ModuleSpec:
     """The settings needed to create the same PyTorch module in any process.
 
-    Tensors are passed as a flat list: ids, linear, dense inputs, then each history's embeddings and lengths.
+    Tensors are passed as a flat list: the concatenated embeddings, linear, dense inputs, then each history's
+    embeddings and lengths, and last the weights of sequences. The fields with defaults come from torch_checks.
 
     path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
     never_empty: The histories that get one all-zero entry when they are empty.
     has_own_statistics: Whether the module's own code updates buffers from each batch.
+    has_loss, averages_loss: Whether the module has its own loss, and whether that is a mean instead of a sum.
+    context, sharing: Set only for batches whose examples have the same context. `context` names the features that
+        encode_context() reads, whose histories then have one row.
     """
 
     path: str
@@ -105,6 +72,10 @@ class ModuleSpec:
     seed: int
     never_empty: tuple[str, ...] = ()
     has_own_statistics: bool = False
+    has_loss: bool = False
+    averages_loss: bool = False
+    context: frozenset[str] = frozenset()
+    sharing: Sharing | None = None
 
     @cached_property
     def id_fields(self) -> tuple[FidField, ...]:
@@ -115,16 +86,48 @@ class ModuleSpec:
         return tuple(field for field in self.layout.fields if field.longest is not None)
 
     @cached_property
+    def weighted(self) -> tuple[str, ...]:
+        return tuple(field.name for field in self.history_fields if field.weighted)
+
+    @cached_property
+    def _input_names(self) -> list[str]:
+        """The history that each input tensor belongs to. The first three have none."""
+        pairs = (name for name in self.shapes.histories for _ in range(2))
+        return ["", "", "", *pairs, *self.weighted]
+
+    @cached_property
+    def shared_inputs(self) -> list[bool]:
+        """For each input tensor, whether it has one row for all examples."""
+        return [name in self.context for name in self._input_names]
+
+    def feature_arrays(self, arrays: Sequence[Any], name: str) -> list[Any]:
+        """Return views of the parts of the inputs that belong to one feature."""
+        if name in self.layout.dense_slices:
+            return [arrays[2][:, self.layout.dense_slices[name]]]
+        if name in (ids := self.shapes.ids):
+            begin = sum(self.shapes.dims[earlier] for earlier in ids[: ids.index(name)])
+            return [arrays[0][:, begin : begin + self.shapes.dims[name]]]
+        return [arrays[at] for at, owner in enumerate(self._input_names) if owner == name]
+
+    @cached_property
+    def has_mixed_dims(self) -> bool:
+        return any(self.shapes.dims[name] != self.shapes.dim for name in self.shapes.ids)
+
+    @cached_property
     def shapes(self) -> ModuleShapes:
         spans, vectors = self.layout.dense_slices, self.layout.vectors
-        return ModuleShapes(
-            dim=self.dim,
+        dims = {f.name: self.layout.dim_of(f.table, self.dim) for f in self.layout.fields}
+        id_dims = {dims[field.name] for field in self.id_fields}
+        shapes = ModuleShapes(
+            dim=id_dims.pop() if len(id_dims) == 1 else self.dim,
             ids=tuple(field.name for field in self.id_fields),
             numbers=tuple(name for name in spans if name not in vectors),
             histories={field.name: field.longest or 0 for field in self.history_fields},
             vectors={name: spans[name].stop - spans[name].start for name in vectors},
             labels=self.labels,
         )
+        shapes.dims = dims
+        return shapes
 
     def create_module(self) -> Any:
         """Create and initialize the PyTorch module. Raises ModelOptionsError or MissingExtraError."""
@@ -149,41 +152,68 @@ class ModuleSpec:
         return module
 
     def inputs(self, tensors: Sequence[Any]) -> ModuleInputs:
-        ids, linear, dense, *lists = tensors
+        flat, linear, dense, *lists = tensors
         spans, shapes = self.layout.dense_slices, self.shapes
-        lengths = dict(zip(shapes.histories, lists[1::2], strict=True))
-        return ModuleInputs(
-            ids=ids,
+        end = 2 * len(shapes.histories)
+        lengths = dict(zip(shapes.histories, lists[1:end:2], strict=True))
+        x = ModuleInputs(
+            ids=None
+            if self.has_mixed_dims
+            else flat.view(flat.shape[0], len(shapes.ids), shapes.dim),
             linear=linear,
             numbers=dense[:, [spans[name].start for name in shapes.numbers]]
             if shapes.vectors
             else dense,
-            histories=dict(zip(shapes.histories, lists[::2], strict=True)),
+            histories=dict(zip(shapes.histories, lists[:end:2], strict=True)),
             lengths=lengths | {name: lengths[name].clamp(min=1) for name in self.never_empty},
             vectors={name: dense[:, spans[name]] for name in shapes.vectors},
         )
+        x.flat, x.shapes = flat, shapes
+        x.weights = dict(zip(self.weighted, lists[end:], strict=True))
+        return x
 
-    @staticmethod
-    def enable_gradients(tensors: Sequence[Any]) -> list[Any]:
+    def enable_gradients(self, tensors: Sequence[Any]) -> list[Any]:
         """Enable gradients for the input tensors that come from embeddings, and return those tensors."""
-        return [tensor.requires_grad_() for tensor in (*tensors[:2], *tensors[3::2])]
+        histories = tensors[3::2][: len(self.history_fields)]
+        return [tensor.requires_grad_() for tensor in (*tensors[:2], *histories)]
+
+    def call(self, module: Any, tensors: Sequence[Any]) -> tuple[Any, Any]:
+        """Run the module without checks, and return its logits and any extra output for its loss."""
+        contexts = []
+        if encodes_context(module):
+            x = ContextInputs(self.inputs([t[:1] for t in tensors] if self.sharing else tensors))
+            contexts = [module.encode_context(x)]
+            if self.sharing:
+                if others := x.read - self.context:
+                    raise self.make_error(
+                        f"reads {min(others)} in only some calls of encode_context(); read it in every call"
+                    )
+                contexts = self.sharing.repeat(contexts, tensors[0].shape[0])
+                tensors = max(self.sharing, Sharing.EXPAND).repeat(tensors, tensors[0].shape[0])
+        output = module(self.inputs(tensors), *contexts)
+        return output if isinstance(output, tuple) and len(output) == 2 else (output, None)
 
     def logits(self, module: Any, tensors: Sequence[Any]) -> Any:
         """Run the module and return its logits, [n, labels]. Raises ModelOptionsError."""
+        return self.outputs(module, tensors)[0]
+
+    def outputs(self, module: Any, tensors: Sequence[Any]) -> tuple[Any, Any]:
+        """Return logits(), and the module's extra output."""
         torch, size = import_torch(), len(tensors[0])
         if size == 1:  # squeeze() would remove the batch dimension
             tensors = [torch.cat([tensor, tensor]) for tensor in tensors]
         # The module may write into its inputs, which autograd forbids for a leaf.
         tensors = [tensor.clone() if tensor.requires_grad else tensor for tensor in tensors]
         with self.translate_errors("failed"):
-            found, n = module(self.inputs(tensors)), len(tensors[0])
+            found, extras = self.call(module, tensors)
+        n = len(tensors[0])
         shape = [*found.shape] if torch.is_tensor(found) else type(found).__name__
         wanted = [n] if self.labels == 1 else [n, self.labels]
         if shape not in (wanted, [n, self.labels]):
             raise self.make_error(
                 f"returned {shape} for {n} examples; return logits of shape {wanted}"
             )
-        return found.reshape(n, self.labels)[:size].float()
+        return found.reshape(n, self.labels)[:size].float(), extras
 
     def synthetic_inputs(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
         """Return random module inputs for n examples, as a flat list of arrays.
@@ -191,14 +221,22 @@ class ModuleSpec:
         empty: The histories that are empty in the first example, by default all.
         """
         rng = np.random.default_rng(n)
-        shapes = ((n, len(self.id_fields), self.dim), (n,), (n, self.layout.dense_width))
+        dims, weights = self.shapes.dims, []
+        shapes = (
+            (n, sum(dims[name] for name in self.shapes.ids)),
+            (n,),
+            (n, self.layout.dense_width),
+        )
         found: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
         for name, longest in self.shapes.histories.items():
             lengths = np.resize(np.array([1, 2, 1, longest, 3], np.int64), n).clip(max=longest)
             lengths[0] = 0 if empty is None or name in empty else 1
             mask = np.arange(longest)[:, None] < lengths[:, None, None]
-            found += [rng.standard_normal((n, longest, self.dim), np.float32) * mask, lengths]
-        return found
+            found += [rng.standard_normal((n, longest, dims[name]), np.float32) * mask, lengths]
+            if name in self.weighted:
+                weights.append(rng.random((n, longest), np.float32) * mask[..., 0])
+        arrays = zip(found + weights, self.shared_inputs, strict=True)
+        return [array[-1:] if is_shared else array for array, is_shared in arrays]
 
     @contextmanager
     def translate_errors(self, what: str) -> Iterator[None]:
@@ -217,10 +255,25 @@ class ModuleSpec:
                 if f.filename.endswith(os.sep + file)
             ]
             where = f" at {file}:{lines[-1]}" if lines else ""
-            raise self.make_error(f"{what}{where}: {type(error).__name__}: {error}") from error
+            problem = f"{what}{where}: {type(error).__name__}: {error}"
+            if self.has_mixed_dims and "NoneType" in problem:
+                problem += (
+                    ". The tables differ in size, so use x.embeddings or x.flat instead of x.ids"
+                )
+            raise self.make_error(problem) from error
 
     def make_error(self, problem: str) -> ModelOptionsError:
         return ModelOptionsError("torch", [f"{self.path} {problem}"])
+
+
+def encodes_context(module: Any) -> bool:
+    """Return whether a module has encode_context(), and a forward() that takes its result."""
+    if not hasattr(module, "encode_context"):
+        return False
+    further = [*inspect.signature(module.forward).parameters.values()][1:]
+    return bool(further) and (
+        further[0].name == "context" or further[0].default is further[0].empty
+    )
 
 
 def persistent_buffers(module: Any) -> dict[str, Any]:

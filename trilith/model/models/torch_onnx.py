@@ -152,18 +152,24 @@ def _export_module(spec: ModuleSpec) -> bytes:
     given = [*map(torch.from_numpy, spec.synthetic_inputs(7))]
     base: Any = torch.nn.Module
 
+    class WithContext(base):  # type: ignore[misc]
+        def forward(self, tensors: list[Any]) -> Any:
+            return spec.call(self.inner, tensors)[0].reshape(-1, spec.labels).float()
+
     class Stateless(base):  # type: ignore[misc]
         def forward(self, values: list[Any]) -> Any:
-            own = dict(zip(state, values[len(given) :], strict=True))
-            found = torch.func.functional_call(module, own, (spec.inputs(values[: len(given)]),))
-            return found.reshape(-1, spec.labels).float()
+            own = dict(zip((f"inner.{name}" for name in state), values[len(given) :], strict=True))
+            return torch.func.functional_call(whole, own, (values[: len(given)],))
 
+    whole = WithContext()
+    whole.inner = module
+    sizes = [None if shared else {0: torch.export.Dim.DYNAMIC} for shared in spec.shared_inputs]
     weights = [tensor.detach().clone() for tensor in state.values()]
     program = torch.onnx.export(
         Stateless().eval(),
         (given + weights,),
         input_names=[*inputs_by_name(given + weights)],
-        dynamic_shapes=([{0: torch.export.Dim.DYNAMIC}] * len(given) + [None] * len(weights),),
+        dynamic_shapes=(sizes + [None] * len(weights),),
         opset_version=OPSET,
         dynamo=True,
         verbose=False,

@@ -110,7 +110,7 @@ def row_of(table, fid):
     at = np.searchsorted(fids, np.uint64(fid))
     if at < len(fids) and int(fids[at]) == fid:
         return weights[at]
-    rules, row = INPUTS["tables"][table], np.zeros(INPUTS["width"], np.float32)
+    rules, row = INPUTS["tables"][table], np.zeros(weights.shape[1], np.float32)
     if rules["kind"] == "zeros" or fid >> 48 in rules["slots_with_admission"]:
         return row
     stream = _mix(_mix(INPUTS["seed"] + GOLDEN) ^ fid)
@@ -132,7 +132,7 @@ def _rows(table):
     rows = pq.read_table(HERE / rules["file"], columns=["fid", "last_seen", "weights"]).sort_by(
         "fid"
     )
-    weights = rows["weights"].combine_chunks().flatten().to_numpy().reshape(-1, INPUTS["width"])
+    weights = rows["weights"].combine_chunks().flatten().to_numpy().reshape(-1, rules["width"])
     return rows["fid"].to_numpy(), _rounded(weights, rules["served_as"], rows)
 
 
@@ -188,7 +188,7 @@ def _rounded(weights, served_as, rows):
     if served_as == "q2.13":
         seconds = rows["last_seen"].cast(pa.timestamp("s", "UTC")).cast(pa.int64()).fill_null(0)
         mixed = rows["fid"].to_numpy() ^ seconds.to_numpy().astype(np.uint64) * np.uint64(GOLDEN)
-        mixed = mixed[:, None] + np.arange(1, INPUTS["width"] + 1, dtype=np.uint64) * np.uint64(
+        mixed = mixed[:, None] + np.arange(1, weights.shape[1] + 1, dtype=np.uint64) * np.uint64(
             GOLDEN
         )
         for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):

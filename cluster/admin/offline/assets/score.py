@@ -19,7 +19,9 @@ def predict(examples):
     for name, field in INPUTS["ids"].items():
         fids = [fids_of(name, example) for example in examples]
         longest = field["longest"] or max(1, *map(len, fids))
-        rows = np.zeros((len(examples), longest, INPUTS["width"]), np.float32)
+        rows = np.zeros(
+            (len(examples), longest, INPUTS["tables"][field["table"]]["width"]), np.float32
+        )
         for at, own in enumerate(fids):
             rows[at, : len(own)] = [row_of(field["table"], fid) for fid in own] or 0
         feed[f"rows:{name}"] = rows if field["pooling"] else rows[:, 0]

@@ -1,0 +1,211 @@
+"""A module's own loss, raw logits and context encoder, and tables with their own embedding sizes."""
+
+import importlib.util
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.e2e.exported import check_export
+from tests.e2e.shop import (
+    BEFORE,
+    BRAND,
+    ITEM,
+    LOOK,
+    USER,
+    open_job_store,
+    query,
+    records,
+    shop_job,
+    train,
+)
+from tests.model.gradients import check_gradients
+from tests.model.references import example_batch, random_inputs
+from trilith import Model
+from trilith.base.clock import SystemClock
+from trilith.job import load_job
+from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve_plan
+from trilith.model.features.lookup import LookupBuilder
+from trilith.model.models.torch_onnx import Runtime
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs the torch extra"),
+]
+TAGS = {"name": "tags", "kind": "multi_valued", "separator": "|", "table": "small"}
+SIZES = {"small": {"dim": 3}, "large": {"dim": 20}}
+SIZED = [USER, {**ITEM, "table": "large"}, TAGS, BRAND, LOOK]
+ATTENTION = {**BEFORE, "pooling": "attention"}
+DCN = {"kind": "dcn", "dim": 4, "hidden": [8]}
+
+
+def module(name, variant=None, **keys):
+    path = f"tests.model.ranker_modules:{name}"
+    return {"kind": "torch", "module": path, "dim": 4, "arguments": {"variant": variant}, **keys}
+
+
+def trained_predictor(folder, shown, **keys):
+    folder.mkdir(exist_ok=True)
+    job = shop_job(folder, shown, **{"features": [USER, ITEM], **keys})
+    train(job)
+    return open_job_store(job).predictor(SystemClock())
+
+
+def predictions(folder, shown, **keys):
+    predictor = trained_predictor(folder, shown, **keys)
+    response = predictor.predict(query(predictor, {}, shown[:40]))
+    return np.stack([*response.heads.values()] or [response.probabilities], axis=1)
+
+
+@pytest.mark.parametrize("reduction", ["sum", "mean", "none"])
+@pytest.mark.parametrize("name", ["LogLoss", "WeightedLogLoss", "LossOfExtras"])
+def test_own_log_loss_trains_like_the_built_in_one(tmp_path, name, reduction):
+    # The last batch has one example, and the second label is missing without a click.
+    shown = [{**r, "buy": int(r["age"] > 3), "w": 0.5 + r["user"] / 7} for r in records(201, 20)]
+    labels = [{"column": "click"}, {"column": "buy", "given": "click", "weight": 3}]
+    keys = {"label": None, "labels": labels, "weight": {"column": "w", "counts": False}}
+    expected = predictions(tmp_path / "a", shown, model=module("Plain", raw_logits=True), **keys)
+    own = predictions(tmp_path / "b", shown, model=module(name, reduction), **keys)
+    assert expected.std(axis=0).min() > 0.05
+    np.testing.assert_allclose(own, expected, atol=1e-4)
+
+
+def test_pairwise_loss_compares_only_within_a_slate(tmp_path, caplog):
+    # Item a wins wherever it meets b, but b has far more clicks in slates of its own.
+    slates = [[("a", 1), ("b", 0)], [("b", 1)] * 4, [("a", 0)] * 4] * 150
+    shown = [
+        {"ts": 1_700_000_000 + at, "page": at, "user": 0, "item": item, "click": click}
+        for at, slate in enumerate(slates)
+        for item, click in slate
+    ]
+    pages = {"column": "page"}
+    a, b = predictions(tmp_path / "pairs", shown, model=module("Pairwise"), slates=pages)[:2, 0]
+    assert a > b + 0.2
+    a, b = predictions(tmp_path / "points", shown, model=module("Plain"), slates=pages)[:2, 0]
+    assert b > a + 0.2
+    assert "Set slates.column" not in caplog.text
+    predictions(tmp_path / "none", shown, model=module("Pairwise"))
+    assert "Set slates.column" in caplog.text
+
+
+def test_loss_with_another_signature_is_reported_and_not_used(tmp_path, caplog):
+    own, plain = (
+        predictions(tmp_path / name, records(100), model=module(name))
+        for name in ("OtherLoss", "Plain")
+    )
+    assert own.tolist() == plain.tolist()
+    assert "OtherLoss trains with the label's loss" in caplog.text
+
+
+def test_raw_logits_are_served_unchanged_also_after_the_key_is_removed(tmp_path):
+    labels = [{"column": "click"}, {"column": "spent", "loss": "squared"}]
+    keys = {"label": None, "labels": labels, "statistics": "auto"}
+    for count, raw_logits in ((300, True), (600, None)):
+        model = module("Constant", raw_logits=raw_logits)
+        served = predictions(tmp_path, records(count), model=model, **keys)
+        np.testing.assert_allclose(served, [[1 / (1 + np.exp(-2)), 2]] * 40, rtol=1e-6)
+
+
+def encoder_predictor(folder, variant):
+    features = [USER, ITEM, BEFORE, {"name": "age", "kind": "numeric"}]
+    return trained_predictor(
+        folder, records(300), model=module("Encoder", variant), features=features
+    )
+
+
+def candidates(**last):
+    """Return nine candidates with the same context, apart from these changes to the last."""
+    shown = [{"user": 1, "age": 3, "item": f"i{item}"} for item in range(9)]
+    return [*shown[:-1], shown[-1] | last]
+
+
+@pytest.mark.parametrize("variant", ["broadcast", "expand", "copy"])
+def test_context_is_encoded_once_only_if_all_candidates_share_it(tmp_path, variant):
+    predictor = encoder_predictor(tmp_path, variant)
+    model, lookups = predictor.make_model(), LookupBuilder(predictor.spec.tables)
+    assert model.core._shared_spec.sharing.name.lower() == variant
+
+    def run(shown):
+        batch = predictor.build_batch(query(predictor, {}, shown))
+        return model.forward(predictor.inputs(batch, lookups)[0]), model.core._module.sizes[-1]
+
+    shared, encoded = run(candidates())
+    assert encoded == 1
+    for change in ({"user": 2}, {"age": 8}):
+        separate, encoded = run(candidates(**change))
+        assert encoded == 9
+        np.testing.assert_allclose(separate[:-1], shared[:-1], atol=1e-5)
+        assert separate[-1] != pytest.approx(shared[-1], abs=1e-3)
+        assert separate[-1] == pytest.approx(run(candidates(**change)[-1:])[0][0], abs=1e-5)
+
+
+def test_onnx_runtime_gets_a_shared_history_once(tmp_path, monkeypatch):
+    predictor = encoder_predictor(tmp_path, "expand")
+    queries = [query(predictor, {}, shown) for shown in (candidates(), candidates(user=2))]
+    by_torch = [predictor.predict(own).probabilities for own in queries]
+    predictor.warm_up_model()
+    sizes, call = [], Runtime.__call__
+    monkeypatch.setattr(
+        Runtime, "__call__", lambda self, arrays: sizes.append(len(arrays[3])) or call(self, arrays)
+    )
+    by_onnx = [predictor.predict(own).probabilities for own in queries]
+    np.testing.assert_allclose(by_onnx, by_torch, atol=1e-5)
+    assert sizes == [1, 9]
+
+
+SIZED_MODELS = pytest.mark.parametrize(
+    ("model", "history"), [(DCN, ATTENTION), (module("Plain"), BEFORE)], ids=["dcn", "torch"]
+)
+
+
+@SIZED_MODELS
+def test_gradients_with_several_sizes_match_central_differences(tmp_path, model, history):
+    job = shop_job(tmp_path, model=model, features=[*SIZED, history], tables=SIZES)
+    plan, rng = resolve_plan(load_job(job)), np.random.default_rng(1)
+    pipeline = plan.make_model()
+    core, layout = pipeline.core, pipeline.core_layout
+    dims = {table.name: table.width - core.leading_zeros for table in plan.shards[0].tables}
+    assert dims.items() >= {"default": 4, "small": 3, "large": 20}.items()
+    batch = replace(example_batch(rng, layout, 9), labels=np.zeros(9, np.float32))
+    check_gradients(core.forward, core.backward, random_inputs(rng, core, layout, batch), rng)
+
+
+@SIZED_MODELS
+def test_export_with_several_sizes_matches_the_server(tmp_path, model, history):
+    keys = {"tables": SIZES, "train": {"batch_size": 50, "floor": False, "shards": 2}}
+    check_export(shop_job(tmp_path, model=model, features=[*SIZED, history], **keys))
+
+
+def test_retrieval_with_several_sizes_finds_the_best_items():
+    keys = {"features": SIZED, "tables": SIZES, "serve": {"recommend": {"item": "item"}}}
+    model = Model(label="click", time="ts", model=DCN, **keys).fit(records(600, 20))
+    scores = model.predict([{"user": 1, "tags": "a", "item": f"i{item}"} for item in range(20)])
+    best = [f"i{item}" for item in np.argsort(-scores)[:3]]
+    assert [*model.recommend({"user": 1, "tags": "a"}, k=3).items] == best
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"model": module("Pairwise", "unguarded")}, "not finite for a batch without positives"),
+        ({"model": module("LogLoss", "most")}, r"failed in loss\(\) at .*ranker_modules.py:\d+"),
+        ({"model": module("Encoder", "unnamed")}, "has no x.ids, .* by name from x.embeddings"),
+        (
+            {"model": module("Plain", raw_logits=True), "calibration": {}},
+            "change the module's logits",
+        ),
+        ({"model": {"kind": "deepfm"}, "features": SIZED, "tables": SIZES}, "use dcn or torch"),
+        (
+            {
+                "model": {"kind": "torch", "module": "tests.model.modules:Everything"},
+                "features": SIZED,
+                "tables": SIZES,
+            },
+            "use x.embeddings or x.flat instead of x.ids",
+        ),
+    ],
+)
+def test_unusable_job_is_rejected_before_startup(tmp_path, keys, message):
+    with pytest.raises(JobFileError, match=message):
+        resolve_plan(load_job(shop_job(tmp_path, records(1), **keys)))

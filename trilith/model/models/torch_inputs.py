@@ -1,0 +1,76 @@
+"""The arguments of a user's PyTorch module.
+
+Both classes are tuples of six fields, which programs may unpack. Their other members are plain attributes.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class _ShapeFields(NamedTuple):
+    dim: int
+    ids: tuple[str, ...]
+    numbers: tuple[str, ...]
+    histories: Mapping[str, int]
+    vectors: Mapping[str, int]
+    labels: int
+
+
+class ModuleShapes(_ShapeFields):
+    """The input and output shapes of a PyTorch module, passed as the first argument of its class.
+
+    Attributes:
+        dim: The embedding size.
+        dims: Each feature's embedding size.
+        ids: The feature names in ModuleInputs.ids, in order.
+        numbers: Those in ModuleInputs.numbers.
+        histories: The maximum length of each history or sequence.
+        vectors: Each vector's size.
+        labels: The logits per example.
+    """
+
+    dims: Mapping[str, int]
+
+
+class _InputFields(NamedTuple):
+    ids: Any
+    linear: Any
+    numbers: Any
+    histories: Mapping[str, Any]
+    lengths: Mapping[str, Any]
+    vectors: Mapping[str, Any]
+
+
+class ModuleInputs(_InputFields):
+    """The tensors of a batch of n examples, passed to a PyTorch module's forward().
+
+    Attributes:
+        ids: `[n, len(ids), dim]`, embeddings, pooled if multi-valued. None if their sizes differ.
+        flat: `[n, sum of sizes]`, the same embeddings, concatenated.
+        linear: `[n]`, the sum of the IDs' linear weights.
+        numbers: `[n, len(numbers)]`, scaled.
+        vectors: Each `[n, size]`.
+        histories: Each history or sequence, `[n, longest, dim]`, zero-padded.
+        lengths: Their lengths, int64[n].
+        weights: The weights of each sequence that has them, `[n, longest]`.
+    """
+
+    flat: Any
+    weights: Mapping[str, Any]
+    shapes: ModuleShapes
+
+    @cached_property
+    def embeddings(self) -> Mapping[str, Any]:
+        """The embeddings of `flat` by feature, each `[n, size]`."""
+        sizes = [self.shapes.dims[name] for name in self.shapes.ids]
+        return dict(zip(self.shapes.ids, self.flat.split(sizes, 1), strict=True))
+
+    @cached_property
+    def scalars(self) -> Mapping[str, Any]:
+        """The columns of `numbers` by feature, each `[n, 1]`."""
+        return {name: self.numbers[:, at : at + 1] for at, name in enumerate(self.shapes.numbers)}

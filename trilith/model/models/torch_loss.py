@@ -1,0 +1,95 @@
+"""Call the `loss` method of a user's PyTorch module (docs/guides/pytorch.md#your-own-loss)."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from functools import cache
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from trilith.model.models.torch_module import import_torch
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64
+    from trilith.model.models.torch_module import ModuleSpec
+
+logger = logging.getLogger(__name__)
+
+OPTIONAL_ARGUMENTS = frozenset({"weights", "slates", "extras"})
+# A live stream may begin with some examples that are alone in their slates.
+_MOST_SINGLES = 1_000
+
+
+class Targets(NamedTuple):
+    """A batch's labels and their weights, both float32[n, labels], and each example's slate if there are any."""
+
+    labels: F32
+    weights: F32
+    slates: I64 | None = None
+
+
+def loss_arguments(module_class: Any) -> frozenset[str] | None:
+    """Return the optional arguments that a class's loss() takes, or None if it has no such method that can be called."""
+    if not inspect.isroutine(method := getattr(module_class, "loss", None)):
+        return None
+    signature = inspect.signature(method)
+    names = OPTIONAL_ARGUMENTS.intersection(signature.parameters)
+    takes_self = inspect.isfunction(inspect.getattr_static(module_class, "loss"))
+    try:
+        signature.bind(*range(2 + takes_self), **dict.fromkeys(names))
+    except TypeError:
+        return None
+    return names
+
+
+class ModuleLoss:
+    """Computes a module's own loss as a sum over the batch."""
+
+    def __init__(self, spec: ModuleSpec, module: Any) -> None:
+        self._spec, self._module = spec, module
+        self._arguments = loss_arguments(type(module)) or frozenset()
+        self._examples, self._has_slates = 0, False
+
+    def __call__(self, logits: Any, extras: Any, targets: Targets) -> Any:
+        """Return the loss of `logits` ([n, labels]) as a scalar tensor. Raises ModelOptionsError."""
+        torch, n = import_torch(), len(logits)
+        self._check_targets(targets)
+        # ModuleSpec.outputs() runs a single example twice, so its extras have two rows.
+        rows = np.arange(max(n, 2)) % n
+        slates = np.arange(len(rows))
+        if n > 1 and targets.slates is not None:
+            slates = np.unique(targets.slates, return_inverse=True)[1]
+        labels, weights, slates = (
+            torch.from_numpy(array).to(logits.device)
+            for array in (np.nan_to_num(targets.labels[rows]), targets.weights[rows], slates)
+        )
+        logits = logits.repeat(len(rows) // n, 1)
+        if "weights" not in self._arguments:
+            logits.register_hook(lambda gradient: gradient * weights)
+        offered = {"weights": weights, "slates": slates, "extras": extras}
+        with self._spec.translate_errors("failed in loss()"):
+            arguments = {name: offered[name] for name in self._arguments}
+            loss = torch.as_tensor(self._module.loss(logits, labels, **arguments)).sum()
+        # The second term gives a constant loss, as for a batch without pairs, a gradient of zero.
+        return loss * (n if self._spec.averages_loss else n / len(rows)) + 0 * logits.sum()
+
+    def _check_targets(self, targets: Targets) -> None:
+        self._examples += len(targets.labels)
+        self._has_slates |= targets.slates is not None
+        if "slates" in self._arguments and not self._has_slates and self._examples > _MOST_SINGLES:
+            warn_once(
+                f"{self._spec.path} has a loss() that takes slates, but each example so far is alone in its slate. "
+                "Set slates.column, and keep the records of a slate together"
+            )
+        if "weights" not in self._arguments and (targets.weights != 1).any():
+            warn_once(
+                f"{self._spec.path} has a loss() without the argument `weights`, so weights and missing labels only "
+                "scale each logit's gradient. Add that argument if the loss combines several examples or labels"
+            )
+
+
+@cache
+def warn_once(message: str) -> None:
+    logger.warning("%s", message)

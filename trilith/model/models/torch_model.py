@@ -1,0 +1,314 @@
+"""Run a PyTorch module as a model. Its parameters and buffers become dense variables (docs/design/models.md#pytorch)."""
+
+from __future__ import annotations
+
+import os
+from contextlib import nullcontext
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from xxhash import xxh3_64_intdigest
+
+from trilith.base.arrays import as_kernel_input
+from trilith.base.machine import available_cpus
+from trilith.model.batch import Gradients
+from trilith.model.graph import concat_tensors
+from trilith.model.kernels.embedding import scatter
+from trilith.model.model import BUFFER, DenseShape
+from trilith.model.models.embedding import Embedding
+from trilith.model.models.scratch import SavedForward, Scratch
+from trilith.model.models.torch_batch_norm import streaming_batch_norm
+from trilith.model.models.torch_checks import validate_spec
+from trilith.model.models.torch_loss import ModuleLoss, Targets
+from trilith.model.models.torch_module import (
+    ModuleSpec,
+    import_torch,
+    persistent_buffers,
+    seeded_rng,
+)
+from trilith.model.models.torch_onnx import get_runtime, inputs_by_name, onnx_graph, start_runtime
+from trilith.ps.optimizers import RunningMean
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.base.arrays import F32, I64
+    from trilith.model.batch import Inputs
+    from trilith.model.features import FidField
+    from trilith.model.graph import GraphInputs, Value
+    from trilith.model.models.torch_onnx import Runtime
+
+# The work (examples * parameters) that justifies one more thread. With less, threads mostly wait.
+_WORK_OF_A_THREAD = 1 << 25
+# With a count this large, a running mean becomes exactly the pushed value.
+_REPLACES = np.float32(2.0**30)
+# The threads of OpenMP do not survive a fork.
+_FIRST_PROCESS = os.getpid()
+
+
+class RunOptions(NamedTuple):
+    """The job-file keys that say how a module runs."""
+
+    device: str | None
+    threads: int | None
+    served_by: str
+
+
+class _Trace(NamedTuple):
+    """The tensors of a training pass. `leaves` are the embeddings, and `loss` is the module's own, once computed."""
+
+    leaves: list[Any]
+    logits: Any
+    extras: Any
+    loss: Any = None
+
+
+class ModuleModel:
+    """A model that runs a user's PyTorch module on the embeddings. Batches without labels use eval() mode."""
+
+    def __init__(self, spec: ModuleSpec, options: RunOptions, *, has_heads: bool) -> None:
+        """Create and check the module. Raises ModelOptionsError or MissingExtraError."""
+        self._options, self._has_heads = options, has_heads
+        self._torch = import_torch()
+        self._set_thread_count(1)
+        self._spec, self._shared_spec = validate_spec(spec)
+        self._module = self._spec.create_module()
+        self._parameters = {
+            f"module.{name}": parameter for name, parameter in self._module.named_parameters()
+        }
+        self._initial = {
+            name: _to_numpy(parameter).copy() for name, parameter in self._parameters.items()
+        }
+        self._buffers = {
+            n: _to_numpy(buffer).copy() for n, buffer in persistent_buffers(self._module).items()
+        }
+        self._size = sum(array.size for array in self._initial.values())
+        self._cpu_count = available_cpus()
+        self._device: str | None = None
+        # The ONNX runtimes, by whether they share the context.
+        self._runtimes: dict[bool, Runtime | None] = {}
+        self._loss, self.has_own_loss = ModuleLoss(self._spec, self._module), self._spec.has_loss
+        self.row_width, self.leading_zeros = 1 + spec.dim, 1
+        self._embedding = Embedding(
+            replace(spec.layout, fields=spec.id_fields), spec.dim, lead=True
+        )
+        self._scratch = Scratch()
+        self._pending: SavedForward[_Trace] = SavedForward()
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        """Return the dense variable shapes for the PyTorch module's parameters and buffers."""
+        shapes = {
+            name: DenseShape(array.shape or (1,), initial=array)
+            for name, array in self._initial.items()
+            if array.size
+        }
+        for name, buffer in self._buffers.items():
+            latest = RunningMean(group=1 + buffer.size, horizon=1.0)
+            shapes[BUFFER + name] = DenseShape((1 + buffer.size,), optimizer=latest)
+        return shapes
+
+    def prepare_to_serve(self) -> None:
+        if self._options.served_by == "onnx":
+            self._set_thread_count(1)
+            for spec in filter(None, (self._spec, self._shared_spec)):
+                start_runtime(spec)
+
+    def forward(self, inputs: Inputs) -> F32:
+        """Return the logits. Any exception from the module is raised as ModelOptionsError."""
+        run = self._forward_training if inputs.has_labels else self._forward_inference
+        logits = run(inputs, self._state_arrays(inputs.dense))
+        return logits if self._has_heads else logits.reshape(-1)
+
+    def loss_gradients(self, logits: F32, labels: F32, weights: F32, slates: I64 | None) -> F32:
+        """Return the derivatives of the module's own loss by the logits. The first three arrays have one shape."""
+        inputs, trace = self._pending.take()
+        shape = trace.logits.shape
+        leaf = self._to_tensor(logits.reshape(shape)).requires_grad_()
+        targets = Targets(labels.reshape(shape), weights.reshape(shape), slates)
+        with seeded_rng(self._batch_seed(inputs) + 1), self._torch.enable_grad():
+            loss = self._loss(leaf, trace.extras, targets)
+        with self._spec.translate_errors("has no gradient"):
+            [errors] = self._torch.autograd.grad(loss, leaf, retain_graph=True)
+        self._pending.put(inputs, trace._replace(loss=loss))
+        return np.array(_to_numpy(errors), order="C").reshape(logits.shape)
+
+    def backward(self, dlogits: F32) -> Gradients:
+        inputs, (leaves, logits, _, loss) = self._pending.take()
+        outputs, doutputs = [logits], [self._to_tensor(dlogits).reshape(logits.shape)]
+        if loss is not None:  # auxiliary terms reach the weights without passing through the logits
+            outputs.append(loss)
+            doutputs.append(None)
+        moved = {
+            n: parameter
+            for n, parameter in self._parameters.items()
+            if parameter.requires_grad and parameter.numel()
+        }
+        with self._spec.translate_errors("has no gradient"):
+            found = self._torch.autograd.grad(
+                outputs, [*leaves, *moved.values()], doutputs, materialize_grads=True
+            )
+        dids, dlinear, *dhistories = (
+            as_kernel_input(_to_numpy(grad)) for grad in found[: len(leaves)]
+        )
+        rows = self._embedding.backward(inputs, dlinear, dids)
+        for field, padded in zip(self._spec.history_fields, dhistories, strict=True):
+            places = _padded_places(inputs, field, len(dlogits)).reshape(-1)
+            grads = _with_zero_row(rows[field.table])
+            none, first = np.zeros(len(places), np.float32), np.zeros(1, np.int64)
+            out = grads.shape[1], 1, grads.reshape(-1)
+            scatter(none, padded.reshape(-1), np.float32(1), first, places, *out)
+            rows[field.table] = grads[:-1]
+        mean = np.float32(1 / len(dlogits))
+        dense = {
+            name: np.ascontiguousarray(_to_numpy(grad.to_dense()) * mean)
+            for name, grad in zip(moved, found[len(leaves) :], strict=True)
+        }
+        for name in self._buffers:
+            now = _to_numpy(self._module.get_buffer(name))
+            if not np.array_equal(now, self._buffer_value(name, inputs.dense)):
+                dense[BUFFER + name] = np.append(_REPLACES, now.astype(np.float32))
+        return Gradients(rows, dense)
+
+    def to_onnx(self, given: GraphInputs) -> Value:
+        spec, dims = self._spec, self._spec.shapes.dims
+        # A module may have no IDs apart from its histories.
+        flat, linear = (
+            [given.numbers.columns(0, 0)],
+            [given.numbers.apply("Pad", [0, 1, 0, 0]).columns(0, 1)],
+        )
+        for name in spec.shapes.ids:
+            flat.append(given.rows[name].columns(1, 1 + dims[name]))
+            linear.append(given.rows[name].columns(0, 1))
+        values = [concat_tensors(flat), concat_tensors(linear).sum(1), given.numbers]
+        for name in spec.shapes.histories:
+            values += [given.lists[name].rows.columns(1, 1 + dims[name]), given.lists[name].lengths]
+        weights = [given.lists[name].weights for name in spec.weighted]
+        inputs = inputs_by_name([*values, *weights, *self._state_arrays(given.dense)])
+        return given.numbers.graph.inline_model(onnx_graph(spec), inputs)
+
+    def _forward_training(self, inputs: Inputs, state: list[Any]) -> F32:
+        batch = inputs.batch
+        if self._device is None:
+            has_gpu = self._torch.cuda.is_available()
+            self._device = self._options.device or ("cuda" if has_gpu else "cpu")
+            with self._spec.translate_errors(f"cannot be moved to device {self._device}"):
+                self._module.to(self._device)
+        worth = min(max(batch.size * self._size // _WORK_OF_A_THREAD, 1), self._cpu_count)
+        self._set_thread_count(self._options.threads or worth)
+        # A single example has no variance.
+        self._load_state(state, training=batch.size > 1 or not self._spec.has_own_statistics)
+        tensors = [*map(self._to_tensor, self._input_arrays(inputs, self._spec))]
+        leaves = self._spec.enable_gradients(tensors)
+        # The context slows every operation down, and a module without buffers does not need it.
+        norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
+        with seeded_rng(self._batch_seed(inputs)), self._torch.enable_grad(), norms:
+            logits, extras = self._spec.outputs(self._module, tensors)
+        self._pending.put(inputs, _Trace(leaves, logits, extras))
+        return np.array(_to_numpy(logits), order="C")
+
+    def _batch_seed(self, inputs: Inputs) -> int:
+        """Derive a seed from the stream position, so that a replayed batch gets the same dropout masks."""
+        spans = ((int(span.begin), int(span.end)) for span in inputs.batch.spans)
+        return xxh3_64_intdigest(repr([self._spec.seed, *spans]).encode())
+
+    def _forward_inference(self, inputs: Inputs, state: list[Any]) -> F32:
+        if not inputs.batch.size:
+            return np.empty((0, self._spec.labels), np.float32)
+        spec = self._spec
+        if self._shared_spec and _examples_agree(inputs, self._shared_spec):
+            spec = self._shared_spec
+        arrays, shares = self._input_arrays(inputs, spec), spec.sharing is not None
+        if self._runtimes.get(shares) is None and self._options.served_by == "onnx":
+            self._runtimes[shares] = get_runtime(spec)
+        if runtime := self._runtimes.get(shares):
+            return np.array(runtime(arrays + state))
+        self._set_thread_count(1)
+        self._load_state(state, training=False)
+        with self._torch.no_grad():
+            logits = spec.logits(self._module, [*map(self._to_tensor, arrays)])
+        return np.array(_to_numpy(logits), order="C")
+
+    def _input_arrays(self, inputs: Inputs, spec: ModuleSpec) -> list[Any]:
+        """Return the module's inputs as a flat list of arrays (see ModuleSpec), which the module may modify."""
+        n = inputs.batch.size
+        ids, linear = self._scratch.matrix("ids", n, self._embedding.width), np.zeros(n, np.float32)
+        self._embedding.forward(inputs, linear, ids)
+        arrays: list[Any] = [ids, linear, inputs.batch.dense.copy()]
+        weights = []
+        for field in spec.history_fields:
+            column, count = inputs.batch.columns[field.name], 1 if field.name in spec.context else n
+            vectors = _with_zero_row(inputs.rows[field.table][:, 1:])
+            lengths = column.lengths[:count]
+            arrays += [vectors.take(_padded_places(inputs, field, count), axis=0), lengths]
+            if field.name in spec.weighted:
+                weights.append(_pad_lists(column.weights, lengths, field, 0))
+        return arrays + weights
+
+    def _state_arrays(self, dense: Mapping[str, F32]) -> list[Any]:
+        """Return the values of all parameters, followed by all buffers."""
+        initial = self._initial.items()
+        parameters = [
+            dense[name].reshape(array.shape) if array.size else array for name, array in initial
+        ]
+        return parameters + [self._buffer_value(name, dense) for name in self._buffers]
+
+    def _buffer_value(self, name: str, dense: Mapping[str, F32]) -> Any:
+        kept, initial = dense[BUFFER + name], self._buffers[name]
+        return kept[1:].reshape(initial.shape).astype(initial.dtype) if kept[0] else initial
+
+    def _load_state(self, state: Sequence[Any], *, training: bool) -> None:
+        if self._module.training != training:
+            self._module.train(training)
+        own = [*self._parameters.values(), *map(self._module.get_buffer, self._buffers)]
+        with self._torch.no_grad():
+            for tensor, values in zip(own, state, strict=True):
+                tensor.copy_(self._torch.from_numpy(as_kernel_input(values)))
+
+    def _to_tensor(self, array: Any) -> Any:
+        return self._torch.from_numpy(as_kernel_input(array)).to(self._device or "cpu")
+
+    def _set_thread_count(self, threads: int) -> None:
+        """Set the number of PyTorch threads for the calling thread. A forked process always gets one."""
+        threads = threads if os.getpid() == _FIRST_PROCESS else 1
+        if self._torch.get_num_threads() != threads:
+            self._torch.set_num_threads(threads)
+
+
+def _to_numpy(tensor: Any) -> Any:
+    """Return a tensor as a NumPy array, which is a view if the tensor is on the CPU."""
+    return tensor.numpy(force=True)
+
+
+def _with_zero_row(rows: F32) -> F32:
+    return np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
+
+
+def _padded_places(inputs: Inputs, history: FidField, count: int) -> I64:
+    """Return the rows of the first examples' entries, int64[count, longest]. Padding gets the row after the last."""
+    places = inputs.lookups[history.table].inverse[history.name]
+    lengths = inputs.batch.columns[history.name].lengths[:count]
+    padded: I64 = _pad_lists(places, lengths, history, len(inputs.rows[history.table]))
+    return padded
+
+
+def _pad_lists(values: Any, lengths: I64, history: FidField, padding: int) -> Any:
+    """Return the first lists of the concatenated `values` as the rows of a matrix."""
+    mask = np.arange(history.longest or 0) < lengths[:, None]
+    padded = np.full(mask.shape, padding, values.dtype)
+    padded[mask] = values[: lengths.sum()]
+    return padded
+
+
+def _examples_agree(inputs: Inputs, spec: ModuleSpec) -> bool:
+    """Return whether all examples have the same values of the features in `spec.context`."""
+    batch, spans = inputs.batch, spec.layout.dense_slices
+    arrays: list[Any] = [batch.dense[:, spans[name]] for name in spec.context if name in spans]
+    for field in (field for field in spec.layout.fields if field.name in spec.context):
+        if field.pooling:
+            column = batch.columns[field.name]
+            arrays += [column.lengths, column.weights]
+        arrays.append(inputs.lookups[field.table].inverse[field.name])
+    # A list's lengths are compared first, so its values can then be split evenly.
+    rows = (array.reshape(batch.size, -1) for array in arrays if array is not None)
+    return all((values == values[0]).all() for values in rows)
