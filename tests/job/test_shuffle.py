@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import trilith
+from tests.ingest.sources.tf_examples import tfrecords
 from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.ownership import Partitions
@@ -47,6 +48,8 @@ def write(path, rows):
     path.parent.mkdir(exist_ok=True)
     if path.suffix == ".parquet":
         pq.write_table(rows, path)
+    elif path.name == "part-0":
+        path.write_bytes(tfrecords(rows.to_pylist()))
     elif path.suffix == ".gz":
         path.write_bytes(gzip.compress("\n".join(map(json.dumps, rows.to_pylist())).encode()))
     else:
@@ -89,7 +92,8 @@ def is_shuffled(plan):
 
 
 @pytest.mark.parametrize(
-    ("name", "kind"), [("a.csv", "csv"), ("a.parquet", "parquet"), ("a.jsonl.gz", "jsonl")]
+    ("name", "kind"),
+    [("a.csv", "csv"), ("a.parquet", "parquet"), ("a.jsonl.gz", "jsonl"), ("part-0", "tfrecord")],
 )
 def test_file_larger_than_the_buffers_is_mixed_evenly_and_resumes_in_the_same_order(
     tmp_path, monkeypatch, name, kind

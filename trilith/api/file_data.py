@@ -61,7 +61,7 @@ class FileData:
             names,
             lambda name: first.column(name) if first.schema.get_all_field_indices(name) else None,
             varies,
-            are_texts=self._section["format"] not in ("parquet", "arrow", "jsonl"),
+            are_texts=self._section["format"] not in ("parquet", "arrow", "jsonl", "tfrecord"),
         )
         # Some formats imply the time.
         time = model_definition(self._load_job(keys)).get("event_time")

@@ -58,7 +58,7 @@ def append(
         typer.Option(
             "--format",
             metavar="FORMAT",
-            help="File format: csv, tsv, jsonl, parquet or arrow. Default: inferred from the file name.",
+            help="File format: csv, tsv, jsonl, parquet, arrow or tfrecord. Default: inferred from the file name.",
         ),
     ] = None,
     *,

@@ -126,7 +126,8 @@ def init(
         ),
     ] = None,
     file_format: Annotated[
-        str | None, _option("--format", "FORMAT", "csv, tsv, jsonl, parquet or arrow.", _FORMAT)
+        str | None,
+        _option("--format", "FORMAT", "csv, tsv, jsonl, parquet, arrow or tfrecord.", _FORMAT),
     ] = None,
     delimiter: Annotated[
         str | None, _option("--delimiter", "TEXT", "The field delimiter.", _FORMAT)

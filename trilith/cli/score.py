@@ -67,7 +67,7 @@ def score(
         typer.Option(
             "--format",
             metavar="FORMAT",
-            help="Input format: csv, tsv, jsonl, parquet or arrow. Default: inferred from the file name.",
+            help="Input format: csv, tsv, jsonl, parquet, arrow or tfrecord. Default: inferred from the file name.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a summary as JSON.")] = False,

@@ -11,6 +11,7 @@ import pytest
 
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
+from tests.ingest.sources.tf_examples import encode
 from trilith.ingest.arrow import serialize
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
@@ -67,11 +68,22 @@ def test_topic_may_contain_only_tombstones(cluster: MockCluster) -> None:
     assert (chunk.span.end, chunk.skipped, len(chunk.offsets)) == (3, 3, 0)
 
 
-@pytest.mark.parametrize("payload", ["msgpack", "arrow"])
+@pytest.mark.parametrize("payload", ["msgpack", "arrow", "tf_example"])
 def test_tombstone_is_valid_in_every_payload_format(cluster: MockCluster, payload: str) -> None:
     chunks = read(cluster, f"deleted-{payload}", [None] * 3, payload=payload)
     assert not [record for chunk in chunks for record in chunk.rejected]
     assert sum(chunk.skipped for chunk in chunks) == chunks[-1].span.end
+
+
+def test_tf_examples_need_no_registry(cluster: MockCluster) -> None:
+    values = [encode({"id": -1, "tags": ["a", "b"]}), None, b'{"id": 2}', encode({"id": 3})]
+    columns = ("id", "kafka.timestamp_ms")
+    chunks = read(cluster, "tf", values, payload="tf_example", columns=columns)
+    assert ids(chunks) == [-1, 3]
+    assert {tuple(chunk.columns.schema.names) for chunk in chunks} == {columns}
+    assert [record.offset for chunk in chunks for record in chunk.rejected] == [2]
+    source = KafkaTopicSource(KafkaTopic(cluster.servers, "tf"), KafkaSettings("tf_example"))
+    assert source.known_columns() == ["id", "tags"]
 
 
 def test_arrow_messages_of_changing_schemas_give_the_selected_columns(cluster: MockCluster) -> None:

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
 
-PayloadFormat = Literal["json", "msgpack", "arrow"]
+_ObjectFormat = Literal["json", "msgpack", "tf_example"]
+PayloadFormat = Literal[_ObjectFormat, "arrow"]
 
 ROWS_A_MESSAGE = 4_096
 _OFFSET: Callable[[Message], int] = methodcaller("offset")
@@ -82,13 +83,15 @@ class _ObjectPayload:
     stride = 1
 
     def __init__(
-        self,
-        encoding: Literal["json", "msgpack"],
-        columns: Sequence[str] | None,
-        meta: Sequence[str],
+        self, encoding: _ObjectFormat, columns: Sequence[str] | None, meta: Sequence[str]
     ) -> None:
         self.columns = (*(columns or ()), *meta)
-        self._parser = ObjectParser(columns, encoding=encoding)
+        if encoding == "tf_example":
+            from trilith.ingest.sources.tf_example import ExampleParser
+
+            self._parser: ExampleParser | ObjectParser = ExampleParser(columns)
+        else:
+            self._parser = ObjectParser(columns, encoding=encoding)
         self._is_json = encoding == "json"
         self._meta = meta
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, BinaryIO, Self, cast
 
 from trilith.base.system import is_open_for_writing
 from trilith.ingest.errors import MovedError, SourceError
-from trilith.ingest.sources.files import READ_ERRORS
-from trilith.ingest.sources.fingerprint import open_decompressed
+from trilith.ingest.sources.files import READ_ERRORS, is_tfrecord
+from trilith.ingest.sources.fingerprint import detect_codec, open_decompressed, salvage_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -147,11 +147,11 @@ class TextContent:
         self.encoding = encoding
         self._block_bytes = block_bytes
         self._file = file
-        self._codec = file.codec
-        # A compressed file is complete, so it is never followed.
-        self._follows = file.bookmarks is not None and file.codec is None
-        self._is_wide = False
         self._raw = WatchedFile(file, appends=True)
+        self._codec = detect_codec(cast("BinaryIO", self._raw), file.codec)
+        # A compressed file is complete, so it is never followed.
+        self._follows = file.bookmarks is not None and self._codec is None
+        self._is_wide = False
         self._stream = open_decompressed(cast("BinaryIO", self._raw), self._codec)
 
     def __enter__(self) -> Self:
@@ -180,7 +180,7 @@ class TextContent:
         """
         wide: codecs.IncrementalDecoder | None = None
         old_mac = False
-        for i, block in enumerate(self._read_decompressed()):
+        for i, block in enumerate(self.read_bytes()):
             if i == 0:
                 block, wide = self._detect_encoding(block)
                 self._is_wide = wide is not None
@@ -197,6 +197,8 @@ class TextContent:
         for signature, what in _SIGNATURES:
             if block.startswith(signature):
                 raise SourceError(self._file.partition, 0, f"{self._file} {what}")
+        if is_tfrecord(block):
+            raise SourceError(self._file.partition, 0, f"{self._file} needs format: tfrecord")
         encoding = None if is_ascii_compatible(self.encoding) else self.encoding
         for mark, marked in _BYTE_ORDER_MARKS:
             if block.startswith(mark):
@@ -208,7 +210,8 @@ class TextContent:
         self.encoding = "utf-8"
         return block, codecs.getincrementaldecoder(encoding)("surrogatepass")
 
-    def _read_decompressed(self) -> Iterator[bytes]:
+    def read_bytes(self) -> Iterator[bytes]:
+        """Yield the decompressed bytes like blocks(), but without treating them as text."""
         delivered = 0
         while True:
             try:
@@ -222,24 +225,10 @@ class TextContent:
             delivered += len(block)
             yield block
         if self._codec is not None and not isinstance(failure, FileChangedError):
-            rest = self._salvage_bytes(delivered)
+            rest = salvage_bytes(cast("BinaryIO", self._raw), self._codec, delivered, BLOCK_BYTES)
             if rest:
                 yield rest
         raise BrokenStreamError(str(failure)) from failure
-
-    def _salvage_bytes(self, skip: int) -> bytes:
-        """Recover the readable bytes of a damaged compressed file after the first `skip` bytes, up to one
-        block.
-        """
-        found = bytearray()
-        with suppress(*READ_ERRORS):
-            self._raw.seek(0)
-            stream = open_decompressed(cast("BinaryIO", self._raw), self._codec)
-            while skip > 0:
-                skip -= len(stream.read(min(skip, BLOCK_BYTES)))
-            while len(found) < BLOCK_BYTES and (byte := stream.read(1)):
-                found += byte
-        return bytes(found)
 
 
 def is_ascii_compatible(encoding: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import zlib
 from bisect import bisect_right
 from dataclasses import dataclass, field
@@ -99,12 +100,9 @@ class DataFile:
 
     @property
     def format_suffix(self) -> str:
-        """The format suffix, such as ".csv" for "day-1.csv.gz" or "day.csv.1". Empty if there is none."""
-        telling = [
-            suffix
-            for suffix in self.suffixes
-            if suffix not in _CODEC_OF_SUFFIX and not suffix[1:].isdecimal()
-        ]
+        """The format suffix, such as ".csv" for "a.csv.gz", "a.csv.1" or "a.csv-0-of-9". It may be empty."""
+        bare = [re.sub(r"(-of)?[-_]\d.*", "", suffix) for suffix in self.suffixes]
+        telling = [end for end in bare if end not in _CODEC_OF_SUFFIX and not end[1:].isdecimal()]
         return telling[-1] if telling else ""
 
     def open(self) -> BinaryIO:
@@ -166,6 +164,15 @@ def find_files(url: str) -> Sequence[DataFile]:
 def is_local(file: DataFile) -> bool:
     """Return whether a file is on the local file system, where polling is cheap."""
     return isinstance(file.filesystem, LocalFileSystem)
+
+
+def is_tfrecord(head: bytes) -> bool:
+    """Return whether bytes begin like a TFRecord, with a length and its masked CRC-32C."""
+    crc = int.from_bytes(head[:8], "little") ^ 0xFFFFFFFF
+    for _ in range(64):
+        crc = crc >> 1 ^ (crc & 1) * 0x82F63B78
+    crc ^= 0xFFFFFFFF
+    return head[8:12] == ((crc >> 15 | crc << 17) + 0xA282EAD8).to_bytes(8, "little")[:4]
 
 
 def would_include(url: str, file: Path) -> bool:

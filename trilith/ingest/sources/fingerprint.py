@@ -7,6 +7,7 @@ fingerprint covers the bytes that existed when the file was first seen, so it st
 from __future__ import annotations
 
 import re
+import zlib
 from contextlib import suppress
 from dataclasses import dataclass
 from io import BytesIO
@@ -17,7 +18,7 @@ import pyarrow as pa
 import xxhash
 
 from trilith.ingest.errors import MovedError, SourceError
-from trilith.ingest.sources.files import READ_ERRORS, DataFile
+from trilith.ingest.sources.files import READ_ERRORS, DataFile, is_tfrecord
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -135,14 +136,27 @@ def read_blocks(file: DataFile) -> Iterator[bytes]:
     """Yield the readable part of a file, decompressed, in fixed-size pieces. Raises MovedError if gone."""
     try:
         with file.open() as raw:
-            yield from _iter_blocks(raw, file.codec)
+            yield from _iter_blocks(raw, detect_codec(raw, file.codec))
     except MovedError:
         raise
     except (SourceError, *READ_ERRORS):
         return
 
 
+def detect_codec(raw: BinaryIO, named: Codec | None) -> Codec | None:
+    """Return the codec of a TFRecord file, whose name rarely shows it, or else `named`. Rewinds `raw`."""
+    with suppress(*READ_ERRORS):
+        start, inflater = raw.read(1_024), zlib.decompressobj(47)  # GZIP or ZLIB, like Arrow's gzip
+        raw.seek(0)
+        if is_tfrecord(start):
+            return None
+        if is_tfrecord(head := inflater.decompress(start, 12)) or (inflater.eof and not head):
+            return "gzip"
+    return named
+
+
 def _read_head_from(raw: BinaryIO, codec: Codec | None) -> bytes:
+    codec = detect_codec(raw, codec)
     packed = raw if codec is None else BytesIO(raw.read(_PACKED_BYTES))
     head = next(_iter_blocks(packed, codec), b"")
     if not head.startswith(_WRITTEN_ONCE):
@@ -161,18 +175,22 @@ def _iter_blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
             done += len(block)
             yield block
     except READ_ERRORS:
-        if codec is None:
-            return
-        # A file that is still being compressed ends abruptly, so read its last part byte by byte.
-        raw.seek(0)
-        again, rest = open_decompressed(raw, codec), b""
-        with suppress(*READ_ERRORS):
-            while done > 0:
-                done -= len(again.read(min(done, HEAD_BYTES)))
-            while len(rest) < HEAD_BYTES and (byte := again.read(1)):
-                rest += byte
-        if rest:
+        # A file that is still being compressed ends abruptly.
+        if codec is not None and (rest := salvage_bytes(raw, codec, done, HEAD_BYTES)):
             yield rest
+
+
+def salvage_bytes(raw: BinaryIO, codec: Codec, skip: int, most: int) -> bytes:
+    """Recover up to `most` readable bytes of a damaged compressed file, after the first `skip` bytes."""
+    rest = bytearray()
+    with suppress(*READ_ERRORS):
+        raw.seek(0)
+        stream = open_decompressed(raw, codec)
+        while skip > 0:
+            skip -= len(stream.read(min(skip, most)))
+        while len(rest) < most and (byte := stream.read(1)):
+            rest += byte
+    return bytes(rest)
 
 
 def open_decompressed(raw: BinaryIO, codec: Codec | None) -> BinaryIO | pa.NativeFile:

@@ -12,12 +12,14 @@ from trilith.ingest.sources.constant_columns import ConstantColumnsReader
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.files import find_files, is_tfrecord
+from trilith.ingest.sources.fingerprint import read_head
 from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.last_line import LastLinePolicy
 from trilith.ingest.sources.missing_columns import find_missing_columns
 from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
 from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
+from trilith.ingest.sources.tfrecord import TfRecordReader
 from trilith.job.opening.reader import make_reader
 from trilith.job.schema.columns import number_columns, used_columns
 from trilith.job.schema.problems import did_you_mean
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.reader import Reader
     from trilith.job.schema.job_file import LoadedJob
 
-FORMATS = ("csv", "tsv", "jsonl", "parquet", "arrow")
+FORMATS = ("csv", "tsv", "jsonl", "parquet", "arrow", "tfrecord")
 _BY_SUFFIX = {
     **{f".{name}": name for name in FORMATS},
     ".ndjson": "jsonl",
@@ -53,25 +55,23 @@ def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
     kind: The file format, or None to infer it from the extension.
     """
     match kind or detect_format(file):
-        case "csv":
-            return DelimitedReader(
-                DelimitedFormat(newlines_in_values=True), last_lines=LastLinePolicy(are_final=True)
-            )
-        case "tsv":
-            return DelimitedReader(
-                DelimitedFormat(delimiter="\t", newlines_in_values=True),
-                last_lines=LastLinePolicy(are_final=True),
-            )
+        case "csv" | "tsv" as name:
+            layout = DelimitedFormat("," if name == "csv" else "\t", newlines_in_values=True)
+            return DelimitedReader(layout, last_lines=LastLinePolicy(are_final=True))
         case "jsonl":
             return JsonLinesReader(last_lines=LastLinePolicy(are_final=True))
         case "parquet":
             return columnar.ParquetReader()
         case "arrow":
             return columnar.ArrowReader()
+        case "tfrecord":
+            return TfRecordReader(None)
     raise _unknown_format_error(file)
 
 
 def detect_format(file: DataFile) -> str | None:
+    if is_tfrecord(read_head(file)):
+        return "tfrecord"
     suffixes = [suffix for suffix in file.suffixes if suffix in _BY_SUFFIX]
     return _BY_SUFFIX[suffixes[-1]] if suffixes else None
 

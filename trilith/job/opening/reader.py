@@ -20,6 +20,7 @@ from trilith.job.schema.sources import (
     CsvSource,
     JsonlSource,
     ParquetSource,
+    TfRecordSource,
     TsvSource,
 )
 
@@ -30,15 +31,8 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.reader import Reader
     from trilith.job.schema.job_file import LoadedJob
 
-    FilesSection = (
-        CsvSource
-        | TsvSource
-        | JsonlSource
-        | ParquetSource
-        | ArrowSource
-        | CriteoSource
-        | AvazuSource
-    )
+    _TextSection = CsvSource | TsvSource | JsonlSource | CriteoSource | AvazuSource
+    FilesSection = _TextSection | ParquetSource | ArrowSource | TfRecordSource
 
 
 def make_job_reader(
@@ -98,6 +92,10 @@ def make_reader(
             from trilith.ingest.sources.columnar import ArrowReader
 
             return ArrowReader(select=columns)
+        case TfRecordSource():
+            from trilith.ingest.sources.tfrecord import TfRecordReader
+
+            return TfRecordReader(columns)
         case CriteoSource():
             return click_logs.criteo_reader()
         case AvazuSource():

@@ -166,9 +166,9 @@ class KafkaSourceSection(EventSource):
     format: Literal["kafka"]
     servers: Text = servers_field()
     topic: Text = key("Name of the Kafka topic.", "clicks")
-    payload: KafkaPayload = key(
-        "Message encoding: one JSON or MessagePack object, an Arrow IPC stream of up to 4,096 rows, or "
-        "an Avro or Protobuf record whose schema is in `registry`.",
+    payload: Literal[KafkaPayload, "tf_example"] = key(
+        "Message encoding: one JSON or MessagePack object, an Arrow IPC stream of up to 4,096 rows, "
+        "a tf.train.Example, or an Avro or Protobuf record whose schema is in `registry`.",
         "msgpack",
         default="json",
     )

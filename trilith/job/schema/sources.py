@@ -123,6 +123,12 @@ class ArrowSource(FilesSource):
     format: Literal["arrow"]
 
 
+class TfRecordSource(FilesSource):
+    """TFRecord files of tf.train.Example, uncompressed or compressed with GZIP or ZLIB."""
+
+    format: Literal["tfrecord"]
+
+
 class MovieLensSource(EventSource):
     """MovieLens as published, 1M (ratings.dat) or 100K (*.inter), with users.dat and movies.dat."""
 
@@ -157,6 +163,7 @@ SourceSection = Annotated[
     | JsonlSource
     | ParquetSource
     | ArrowSource
+    | TfRecordSource
     | EmbeddedLogSource
     | KafkaSourceSection
     | MovieLensSource

@@ -23,7 +23,7 @@ from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.ingest.stream.events import BEYOND, DEFAULT_CHUNK_ROWS, close_stream, count_records
 from trilith.job.data_notes.data_facts import partitions_to_sample
-from trilith.job.opening.file import FORMATS, all_columns_reader
+from trilith.job.opening.file import FORMATS, all_columns_reader, detect_format
 from trilith.job.opening.reader import make_reader
 from trilith.job.schema.sources import SourceSection
 from trilith.tools.init.errors import InitError
@@ -151,9 +151,10 @@ def infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, An
     """Return the source settings of a file, and its column names."""
     with file.open() as opened:
         kind = options.format or _SIGNATURES.get(opened.read(4))
+    kind = kind or ("tfrecord" if detect_format(file) == "tfrecord" else None)
     settings: dict[str, Any] = {"format": kind}
     names: list[str] = []
-    if kind not in ("parquet", "arrow"):
+    if kind not in ("parquet", "arrow", "tfrecord"):
         try:
             settings, names = infer_text_settings(
                 file,
