@@ -240,15 +240,26 @@ def test_feature_kinds_are_inferred(tmp_path):
         "tags": ["|".join(random(row).choice(words[:9], 2)) for row in range(N)],
         "title": [" ".join(random(row).choice(words, 5)) for row in range(N)],
         "picture": random(8).random((N, 3)).tolist(),
+        "values": [[0.5] * min(1 + row % 50, 3) for row in range(N)],
+        "genres": [np.arange(row % 5.0) for row in range(N)],
+        "jpeg": [random(row).bytes(3) for row in range(N)],
+        "C7": random(10).integers(200, size=N),
         "no: {1..3}": random(9).choice(["a", "b"], N),
     }
     draft, facts = draft_from_columns(tmp_path, columns)
     assert facts.usable == N
-    assert {entry.column for entry in draft.left_out} == {"row", "token", "constant", "empty"}
+    assert {entry.column for entry in draft.left_out} == {
+        "row",
+        "token",
+        "constant",
+        "empty",
+        "values",
+        "jpeg",
+    }
     assert kinds(draft) == {
-        **dict.fromkeys(["user", "shopId", "no_1_3"], "categorical"),
+        **dict.fromkeys(["user", "shopId", "C7", "no_1_3"], "categorical"),
         **dict.fromkeys(["price", "n_visits", "height"], "numeric"),
-        **dict.fromkeys(["tags", "title"], "multi_valued"),
+        **dict.fromkeys(["tags", "title", "genres"], "multi_valued"),
         "picture": "vector",
     }
 

@@ -188,6 +188,13 @@ class ColumnProfile:
         values = as_lists(self.column.slice(0, _LISTS_SAMPLED)).values
         return self.is_typed_list and pt.is_integer(values.type) and values.null_count < len(values)
 
+    @property
+    def has_ragged_floats(self) -> bool:
+        """Whether the column has float lists of several lengths, which are neither vectors nor IDs."""
+        is_float = self.is_typed_list and pt.is_floating(self.column.type.value_type)
+        values = {value for row in self.lists for value in row} if is_float else set()
+        return (len(values) == 1 or "." in "".join(values)) and len({0, *map(len, self.lists)}) > 3
+
     @cached_property
     def lists(self) -> list[list[str]]:
         """The first records' values as lists of strings. A single value is a list of one."""

@@ -320,6 +320,8 @@ class _LabelDrafter(Drafter):
             return ExcludedColumn(name, "it is a time, but not the event time")
         if useless is not None:
             return ExcludedColumn(name, useless)
+        if not self._label.explode and column.has_ragged_floats:
+            return ExcludedColumn(name, "its length varies; it may be the `weights` of a list")
         if column.is_id and column.has_name_in(_SLATES) and column.words[-1] == "id":
             if not self._label.explode and self._label.is_binary:
                 self._train.setdefault("metrics", {}).setdefault("impression", name)

@@ -84,6 +84,8 @@ def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | Non
     if column.is_typed_list:
         return None if column.has_integer_lists or any(column.lists) else "it has no plain values"
     count, distinct = int(column.present.sum()), len(column.values)
+    if pt.is_binary(column.column.type) and 2 * count < len(column.column.drop_null()):
+        return "it holds bytes that are not text"
     if not distinct:
         return "it is empty"
     if distinct == 1 and column.present.all():
@@ -185,6 +187,7 @@ def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
     if (
         len(column.values) <= _FEW
         or column.name_has_any_word(_CATEGORIES)
+        or (pt.is_integer(column.column.type) and re.fullmatch(r"C\d+", column.name))  # Criteo's
         or _are_irregular_integers(given)
     ):
         return "categorical", distinct + (UNSURE if typed["kind"] == "numeric" else "")
