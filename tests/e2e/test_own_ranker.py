@@ -1,7 +1,10 @@
 """A module's own loss, raw logits and context encoder, and tables with their own embedding sizes."""
 
 import importlib.util
+import runpy
+import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -209,3 +212,10 @@ def test_retrieval_with_several_sizes_finds_the_best_items():
 def test_unusable_job_is_rejected_before_startup(tmp_path, keys, message):
     with pytest.raises(JobFileError, match=message):
         resolve_plan(load_job(shop_job(tmp_path, records(1), **keys)))
+
+
+@pytest.mark.parametrize("name", ["din", "two-tasks"])
+def test_example_learns_from_its_sequences(tmp_path, name):
+    examples = shutil.copytree(Path(__file__).parents[2] / "examples", tmp_path / "examples")
+    runpy.run_path(str(examples / "views.py"), run_name="__main__")
+    assert train(examples / f"{name}.yaml")[1].auc > 0.65  # it is 0.5 without the sequences

@@ -1,4 +1,4 @@
-"""Locate, load and run the sentence encoders of text features (docs/design/models.md#pytorch).
+"""Locate, load and run the sentence encoders of text features (docs/design/pytorch.md).
 
 Interface: `files.EncoderSpec`, `files.locate_encoder_files` and `text_encoder.TextEncoder`.
 """

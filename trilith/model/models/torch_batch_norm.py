@@ -1,4 +1,4 @@
-"""Batch normalization for streams, where a batch can be one example or one user's slate (docs/design/models.md#pytorch)."""
+"""Batch normalization for streams, where a batch can be one example or one user's slate (docs/design/pytorch.md)."""
 
 from __future__ import annotations
 

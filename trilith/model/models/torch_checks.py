@@ -1,4 +1,4 @@
-"""Check a PyTorch module on the kinds of batch that a stream produces, before the job starts (docs/design/models.md#pytorch)."""
+"""Check a PyTorch module on the kinds of batch that a stream produces, before the job starts (docs/design/pytorch.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Let a module's encode_context() run once for all candidates of a request (docs/design/models.md#pytorch)."""
+"""Let a module's encode_context() run once for all candidates of a request (docs/design/pytorch.md)."""
 
 from __future__ import annotations
 

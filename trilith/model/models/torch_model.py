@@ -1,4 +1,4 @@
-"""Run a PyTorch module as a model. Its parameters and buffers become dense variables (docs/design/models.md#pytorch)."""
+"""Run a PyTorch module as a model. Its parameters and buffers become dense variables (docs/design/pytorch.md)."""
 
 from __future__ import annotations
 
@@ -135,10 +135,11 @@ class ModuleModel:
 
     def backward(self, dlogits: F32) -> Gradients:
         inputs, (leaves, logits, _, loss) = self._pending.take()
-        outputs, doutputs = [logits], [self._to_tensor(dlogits).reshape(logits.shape)]
-        if loss is not None:  # auxiliary terms reach the weights without passing through the logits
-            outputs.append(loss)
-            doutputs.append(None)
+        # A scalar needs no output gradients, whose check would make PyTorch import SymPy.
+        with self._torch.enable_grad():
+            objective = logits.reshape(-1) @ self._to_tensor(dlogits.reshape(-1))
+            if loss is not None:  # auxiliary terms do not pass through the logits
+                objective += loss
         moved = {
             n: parameter
             for n, parameter in self._parameters.items()
@@ -146,7 +147,7 @@ class ModuleModel:
         }
         with self._spec.translate_errors("has no gradient"):
             found = self._torch.autograd.grad(
-                outputs, [*leaves, *moved.values()], doutputs, materialize_grads=True
+                objective, [*leaves, *moved.values()], materialize_grads=True
             )
         dids, dlinear, *dhistories = (
             as_kernel_input(_to_numpy(grad)) for grad in found[: len(leaves)]
