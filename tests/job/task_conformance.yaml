@@ -100,6 +100,8 @@ values:
 
 # The other keys that a key needs.
 needs:
+  features.x.of sequence: {features: {video: {kind: categorical, column: item}}}
+  features.x.aligned_with: {features: {watched: {kind: sequence, column: x}}}
   source\.unique\..*: {source: {unique: {column: page}}}
   event_time\.(format|zone): {event_time: {unit: null}}
   event_time\.records_per_s: {event_time: {unit: null, column: null}}
