@@ -265,6 +265,8 @@ class Checkpoints:
     def _commit(self, saved: _SavedBlocks, worker: bytes | None, skips: Skips) -> Manifest:
         n_bytes = sum(block.n_bytes for block in saved.blocks.values())
         rows = _sum_row_counts([self._rows[shard] for shard in sorted(self._rows)])
+        if not rows and (start := self._store.newest) and not start.positions:  # a warm start
+            rows = {name: n for name, n in start.rows.items() if name in start.description.tables}
         written = WrittenEpoch(saved.heads(), n_bytes, saved.at, worker, skips, rows)
         try:
             manifest = self._store.commit(written)

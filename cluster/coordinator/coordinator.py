@@ -204,7 +204,7 @@ class Coordinator:
         store.start_writer(recovery.specs, recovery.chains, recovery.manifest)
         try:
             self.job.deletions.current = store.read_deletions()
-            if start is not None:
+            if start is not None and start.url:
                 inherited = read_deletions(open_location(start.url)).ids
                 self.job.deletions.change(lambda deletions: deletions.with_ids(inherited))
             resumed = None if recovery.is_new else recovery.manifest

@@ -100,7 +100,7 @@ def check_plan(plan: AnyConfig, wanted: ResumeSpec) -> FittedPlan[AnyConfig]:
     location = open_location(plan.store.url)
     catalog = CheckpointCatalog(location)
     fitted = adapt_plan_to_checkpoint(plan, catalog, wanted)
-    restorer = Restorer(location, catalog, _ignore_message, plan.store.compact_after.memory_bytes)
+    restorer = Restorer(location, catalog, lambda _: None, plan.store.compact_after.memory_bytes)
     restorer.check(fitted.plan.shards, wanted)
     return fitted
 
@@ -139,7 +139,3 @@ def plan_recovery(
         bool(damaged) or wanted.epoch is not None or chosen.is_rewritten
     )
     return Recovery(tuple(specs), chosen.chains, manifest, chosen.newest, is_new)
-
-
-def _ignore_message(message: str) -> None:
-    del message

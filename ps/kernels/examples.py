@@ -98,11 +98,14 @@ def _read_rows(
 
 @inlined
 def _read_priors(policies: SlotPolicies, fids: U64, columns: F32) -> None:
-    """Copy the initial variances of one example's IDs to `columns`."""
+    """Copy the initial variances of one example's IDs to `columns`. Frozen IDs have no variance."""
     height = columns.shape[0] // COLUMNS
     for i in range(fids.shape[0]):
         slot = policy_index(policies, load(fids, i)) * HYPER_WIDTH
         store(columns, _FIRST * height + i, load(policies.hyper, slot + KALMAN_WEIGHT))
+        if slot == policies.frozen * HYPER_WIDTH:
+            for column in (_FIRST, _VARIANCE, _TRACE):
+                store(columns, column * height + i, _ZERO)
 
 
 @inlined
@@ -157,9 +160,9 @@ def _write_rows(
     height = columns.shape[0] // COLUMNS
     for i in range(rows.shape[0]):
         row = load(rows, i)
-        if row >= 0:
-            if not are_seen:
-                mark_seen(t, layout, row, now_s, epoch)
+        if row >= 0 and not are_seen:
+            mark_seen(t, layout, row, now_s, epoch)
+        if row >= 0 and load(columns, _FIRST * height + i) > _ZERO:
             at = row * layout.stride
             store(t.words, at + layout.weights_at, load(columns, _WEIGHT * height + i))
             store(t.words, at + layout.state_at, load(columns, _VARIANCE * height + i))
@@ -231,7 +234,7 @@ def learn_examples(
     for i in range(field_of.shape[0]):
         store(field_of, i, np.int64(i))
     # Most jobs have the same values and initial variances in every example, so fill in those columns once.
-    first, is_uniform = load(policies.hyper, KALMAN_WEIGHT), True
+    first, is_uniform = load(policies.hyper, KALMAN_WEIGHT), policies.frozen < 0
     for setting in range(KALMAN_WEIGHT, policies.hyper.shape[0], HYPER_WIDTH):
         is_uniform &= load(policies.hyper, setting) == first
     for i in range(_VALUE * height, COLUMNS * height):
@@ -310,7 +313,7 @@ def learn_examples(
             logit += load(columns, _WEIGHT * height + i) * value
             variance = load(columns, _GAIN * height + i) * load(columns, _VARIANCE * height + i)
             uncertainty += variance * value * value
-        vectors = own, field_of, own_values, pooled, distances
+        vectors = own, field_of, own_values, columns[_FIRST * height :], pooled, distances
         if dim:
             if dim == USUAL_DIM:
                 product, uncertainty = pool_vectors(t, layout, *vectors, uncertainty, USUAL_DIM)

@@ -1,7 +1,7 @@
 """Per-example factorization machine kernels: the pairwise logit term and the Kalman update of embeddings.
 
 rows: int64[m], each feature ID's row, or -1. field_of (int64), values (float32): Each ID's field and value.
-pooled: float32[(fields + 2) * dim], each field's embedding, their sum, and the sum of their squares.
+priors: float32[m], 0 for a frozen ID. pooled: float32[(fields + 2) * dim], each field's embedding, their sum, and the sum of their squares.
 distances: float32[fields], the squared norm of each field's gradient (the sum of the other embeddings).
 """
 
@@ -55,6 +55,7 @@ def pool_vectors(
     rows: I64,
     field_of: I64,
     values: F32,
+    priors: F32,
     pooled: F32,
     distances: F32,
     uncertainty: np.float32,
@@ -102,11 +103,9 @@ def pool_vectors(
         store(distances, f, _squared_distance(pooled, sums_at, f * dim, dim))
     for i in range(rows.shape[0]):
         row = load(rows, i)
-        if row >= 0:
-            value, variance = (
-                load(values, i),
-                load(t.words, row * layout.stride + layout.state_at + 2),
-            )
+        if row >= 0 and load(priors, i) > _ZERO:
+            value = load(values, i)
+            variance = load(t.words, row * layout.stride + layout.state_at + 2)
             uncertainty += variance * value * value * load(distances, load(field_of, i))
     return product, uncertainty
 
@@ -118,6 +117,7 @@ def step_vectors(
     rows: I64,
     field_of: I64,
     values: F32,
+    priors: F32,
     pooled: F32,
     distances: F32,
     damped: np.float32,
@@ -133,7 +133,7 @@ def step_vectors(
     sums_at = distances.shape[0] * dim
     for i in range(rows.shape[0]):
         row = load(rows, i)
-        if row < 0:
+        if row < 0 or load(priors, i) <= _ZERO:
             continue
         value, f = load(values, i), load(field_of, i)
         variance_at = row * layout.stride + layout.state_at + 2

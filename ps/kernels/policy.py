@@ -24,12 +24,14 @@ class SlotPolicies(NamedTuple):
 
     slot_policy: uint8[65536], each slot's index into ttl_s (int64[k], NEVER_S for no TTL) and hyper
         (float32[k * HYPER_WIDTH]). expires: 1 if any slot has a TTL, else 0.
+    frozen: The index of the slots whose rows take no steps, or -1.
     The admit_* arrays belong to ps.admission.AdmissionFilter.
     """
 
     slot_policy: U8
     ttl_s: I64
     expires: Int
+    frozen: Int
     hyper: F32
     optimizer_kind: Int
     init_kind: Int

@@ -38,6 +38,8 @@ def update_row(
     """Apply one optimizer step to a row with the sum of `count` gradients, and mark it seen and dirty."""
     at = row * layout.stride
     mark_seen(t, layout, row, now_s, epoch)
+    if policy_index(policies, fid) == policies.frozen:
+        return
     apply_gradient(
         policies.optimizer_kind,
         t.words,

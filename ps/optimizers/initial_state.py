@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.kernels.dense import init_variable
-from trilith.ps.optimizers.ftrl import FtrlProximal
+from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
@@ -15,10 +15,11 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers.spec import Optimizer
 
 
-def initial_state(optimizer: Optimizer, weights: F32) -> F32:
+def initial_state(optimizer: Optimizer, weights: F32, *, are_trained: bool = False) -> F32:
     """Return the initial optimizer state, float32[n, state_width], for weights, float32[n, width].
 
     FTRL computes its weights from its state, so its state is set to reproduce the given weights.
+    are_trained: Also offset its penalties, which would otherwise shrink the weights at their first step.
     """
     width = weights.shape[1]
     words = np.zeros(width + optimizer.state_width(width), np.float32)
@@ -35,4 +36,9 @@ def initial_state(optimizer: Optimizer, weights: F32) -> F32:
     state: F32 = np.tile(words[width:], (len(weights), 1))
     if isinstance(optimizer, FtrlProximal):
         state[:, :width] = weights * -np.float32(optimizer.beta / optimizer.alpha)
+        if are_trained:
+            state[:, :width] -= optimizer.l2 * weights + optimizer.l1 * np.sign(weights)
+    if are_trained and isinstance(optimizer, GroupLassoFtrl):
+        norms = np.linalg.norm(weights, axis=1, keepdims=True).clip(min=1e-18)
+        state[:, :width] -= optimizer.group_l21 * width**0.5 * weights / norms
     return state

@@ -54,6 +54,8 @@ _EXPIRY_FLOOR_ROWS = 1_024
 _EXPIRY_ROWS_PER_FID = 2
 _WHOLE_TABLE = 1 << 62
 _DELAY_RATE = 1 / 64
+# Imported rows that can expire have this time until the first batch (docs/design/checkpoints.md#import).
+NOT_SEEN_S = (1 << 32) - 1
 
 
 class Shard:
@@ -252,6 +254,12 @@ class Shard:
     def finish_push(self, push: Push | ExamplePush, fids: int) -> None:
         """Apply the state updates of a batch that has trained `fids` IDs, record its offsets, and expire some rows."""
         now_s = self._progress.now_s(push.event_ts_us)
+        if push.event_ts_us and not self._progress.event_ts_us:
+            for table in (table for table in self._tables.values() if table.spec.has_ttl):
+                for rows in table.export_pieces():
+                    if (new := rows.last_seen_s == NOT_SEEN_S).any():
+                        seen_s = np.full(new.sum(), min(now_s, NOT_SEEN_S), np.uint32)
+                        table.upsert(rows.fids[new], rows.weights[new], rows.state[new], seen_s)
         if push.state:
             self._state.apply(push.state, now_s)
         self.gradient_delay += _DELAY_RATE * (

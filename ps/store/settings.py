@@ -130,16 +130,17 @@ class StoreSection:
 
 @section
 class InitFromSection:
-    """Warm-start settings, which initialize a job from the compatible weights in another job's checkpoint.
+    """Warm-start settings, which initialize a job from another job's checkpoint, or from files.
 
     They are ignored once the job has a checkpoint of its own.
     """
 
-    url: Text = key(
+    url: Text | None = key(
         "The other job's checkpoint store: a folder relative to the job file, or a URL.",
         "runs/clicks-monday/store",
         "s3://bucket/clicks",
         name="store",
+        default=None,
         repr=False,
     )
     checkpoint: Annotated[str | None, written_as(Count | Text | None)] = key(
@@ -149,3 +150,13 @@ class InitFromSection:
         120,
         default=None,
     )
+    embeddings: dict[str, Text] | None = key(
+        "Parquet files of IDs and vectors, by feature.", {"item": "items"}, default=None, repr=False
+    )
+    state_dict: Text | None = key(
+        "File with the state_dict of a PyTorch module.", "ranker.pt", default=None, repr=False
+    )
+
+    def __post_init__(self) -> None:
+        if (self.url or self.checkpoint) if self.embeddings or self.state_dict else not self.url:
+            raise SpecError("give either a store, or the files of embeddings and state_dict")

@@ -24,15 +24,14 @@ def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> Slo
     hypers = [
         np.zeros(HYPER_WIDTH, np.float32)
         if spec.is_state_table
-        else (
-            spec.optimizer if rate is None else spec.optimizer.with_learning_rate(rate)
-        ).hyperparameters()
+        else (spec.optimizer.with_learning_rate(rate) if rate else spec.optimizer).hyperparameters()
         for _, rate in known
     ]
     return SlotPolicies(
         slot_policy,
         np.array([NEVER_S if ttl_s is None else ttl_s for ttl_s, _ in known], dtype=np.int64),
         int(spec.has_ttl),
+        known.get((None, 0.0), -1),
         np.concatenate(hypers),
         0 if spec.is_state_table else spec.optimizer.kind,
         spec.initializer.code,

@@ -30,7 +30,7 @@ class SlotPolicy:
     """The expiry, admission and learning rate settings of one feature (slot) in an embedding table.
 
     ttl_s: An ID that is not seen for this many seconds of event time loses its row. None disables expiry.
-    learning_rate: Overrides the optimizer's learning rate.
+    learning_rate: Overrides the optimizer's learning rate. 0 freezes the rows, and needs ttl_s=None.
     """
 
     slot: int

@@ -61,7 +61,8 @@ def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32]:
 def _can_use_fast_path(spec: TableSpec, hyper: F32) -> bool:
     """Return whether a table qualifies for the fast path of ps.kernels.logistic. Examples must qualify too."""
     settings = hyper.reshape(-1, HYPER_WIDTH)
-    return isinstance(spec.rule, FtrlProximal) and bool((settings == settings[0]).all())
+    is_uniform = (settings == settings[0]).all() and all(p.learning_rate != 0 for p in spec.slots)
+    return isinstance(spec.rule, FtrlProximal) and bool(is_uniform)
 
 
 class Table:

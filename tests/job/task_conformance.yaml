@@ -18,6 +18,7 @@ untested:
   - .*\.(tls|tokens|kafka|webhook)
   - stages
   - base
+  - init_from\.state_dict
   - join\.(path|partitions|on_lost|lateness|idle|max_ahead|commit_every|memory|impressions|actions|examples)
   - .* (text|torch)
   - bandit$|candidates$|label$  # they choose the task
@@ -152,7 +153,7 @@ needs:
   serve\.recommend\.selection\..*: {serve: {recommend: {selection: {}}}}
   serve\.recommend\.selection\.user: {features: {x: {kind: categorical}}}
   store\..*|init_from|guard\.on_alarm: {store: {url: store}}
-  init_from\..*: {init_from: {store: other}}
+  init_from\.(store|checkpoint): {init_from: {store: other}}
   guard\.columns: {train: {max_unusable: 0.5}}
   statistics\.stacking: {statistics: {stacking: false}}
   train\.floor: {train: {floor: false}}

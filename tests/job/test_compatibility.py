@@ -127,6 +127,8 @@ Kafka: {source: &kafka {format: kafka, path: null, servers: "127.0.0.1:1", topic
 attribute with ttl: {features: {z: {kind: categorical, attribute_of: item, ttl: 1h}}}
 attribute with slot: {features: {z: {kind: categorical, attribute_of: item, slot: 9}}}
 pair counts: {pairs: auto}
+init_from.embeddings: {init_from: {embeddings: {item: items.parquet}}}
+init_from.state_dict: {init_from: {state_dict: module.pt}}
 stacking off: {statistics: {stacking: false}}
 downsampling: {negatives: {keep: 0.5}}
 stateful feature: {features: {seen: {kind: history, of: item, by: user}}}

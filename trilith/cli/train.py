@@ -23,7 +23,6 @@ from trilith.cli.options import (
     InitFrom,
     JobFile,
     KeepGoing,
-    MaxExamples,
     MetricsFile,
     Plain,
     Quiet,
@@ -49,7 +48,9 @@ if TYPE_CHECKING:
 
 def train(
     job_file: JobFile,
-    max_examples: MaxExamples = None,
+    max_examples: Annotated[
+        int | None, typer.Option(min=0, help="Stop after this many records. 0 only runs init_from.")
+    ] = None,
     json_file: MetricsFile = None,
     report: Report = None,
     no_report: NoReport = False,

@@ -61,6 +61,10 @@ class OriginalIds:
         if self._rows >= _BUFFERED_ROWS:
             self._flush_buffer()
 
+    def add_values(self, name: str, parts: list[Any]) -> None:
+        """Remember the original IDs of a feature's imported embeddings."""
+        self._new[name] = [part.drop_null() for part in parts if part.null_count < len(part)]
+
     def flush(self) -> None:
         """Bring `values` up to date."""
         self._flush_buffer()

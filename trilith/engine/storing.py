@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from trilith.base.units import RoutineMessage
 from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.engine.engine import Engine
-from trilith.engine.warm_start import plan_warm_start, write_warm_start
+from trilith.engine.warm_start import StoreStart, plan_warm_start, write_warm_start
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -41,11 +41,8 @@ Notify = Callable[[str], None]
 
 def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     """Return an engine with a checkpoint's model. Raises IncompatibleModelError or StoreError."""
-    location, manifest, as_stored = (
-        checkpoint.location,
-        checkpoint.manifest,
-        checkpoint.shard_specs(),
-    )
+    location, manifest = checkpoint.location, checkpoint.manifest
+    as_stored = checkpoint.shard_specs()
     spec = checkpoint.spec if manifest.aligned else replace(checkpoint.spec, shards=as_stored)
     shards = _build_restorer(location, checkpoint.notify).restore(manifest, spec.shards)
     for shard in shards:  # the model may be saved to another store
@@ -67,10 +64,14 @@ def warm_start_engine(
         notify(line)
     with TemporaryDirectory(prefix="trilith-") as folder:
         location, memory_bytes = open_location(folder), CompactSection().memory_bytes
-        manifest = write_warm_start(start, location, Cursor(1, 1), lambda _: None, memory_bytes)
+        manifest = write_warm_start(start, location, Cursor(1, 1), _warnings(notify), memory_bytes)
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
     engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
-    _adopt_deletions(engine, open_location(start.url), start.manifest)
+    if isinstance(start, StoreStart):
+        _adopt_deletions(engine, open_location(start.url), start.manifest)
+    else:
+        for name in init_from.embeddings or ():
+            engine.ids.add_values(name, [ids for _, _, ids, _, _ in start.read(name)])
     return engine
 
 
@@ -90,10 +91,8 @@ def save_engine_to_store(
     try:
         location = open_location(url)
         catalog = CheckpointCatalog(location)
-        at, found = (
-            Cursor(catalog.newest_cursor().epoch + 1, store.generation),
-            catalog.take_inventory(),
-        )
+        at = Cursor(catalog.newest_cursor().epoch + 1, store.generation)
+        found = catalog.take_inventory()
         saves = {
             manifest.at: _record_count(manifest)
             for manifest in found.manifests.values()
@@ -193,10 +192,10 @@ def _is_checkpoint_ahead(
     return has_more and (is_related or _record_count(newest) not in saves)
 
 
-def _build_restorer(location: Location, notify: Notify) -> Restorer:
-    def notify_unless_routine(message: str) -> None:
-        if not isinstance(message, RoutineMessage):
-            notify(message)
+def _warnings(notify: Notify) -> Notify:
+    return lambda message: None if isinstance(message, RoutineMessage) else notify(message)
 
+
+def _build_restorer(location: Location, notify: Notify) -> Restorer:
     memory_bytes = CompactSection().memory_bytes
-    return Restorer(location, CheckpointCatalog(location), notify_unless_routine, memory_bytes)
+    return Restorer(location, CheckpointCatalog(location), _warnings(notify), memory_bytes)

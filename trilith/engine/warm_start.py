@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError
 from trilith.base.redaction import redact_url
@@ -18,6 +18,7 @@ from trilith.ps.store.transfer import TransferFilter, transfer_differences
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
+    from trilith.engine.importing import FileImport
     from trilith.ps.block.block import Cursor
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.location import Location
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class WarmStart:
+class StoreStart:
     """A description of how a new model is initialized from another model's checkpoint, `manifest`.
 
     url: The other model's store. shards: The specs of the new model's shards.
@@ -40,6 +41,9 @@ class WarmStart:
     reported: tuple[str, ...]
 
 
+WarmStart: TypeAlias = "StoreStart | FileImport"
+
+
 def plan_warm_start(
     spec: AnySpec, wanted: InitFromSection, reset: Collection[str]
 ) -> tuple[AnySpec, WarmStart]:
@@ -48,6 +52,11 @@ def plan_warm_start(
     Also returns the spec with its features assigned to the other model's ID namespaces (slots).
     Raises NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError, JobFileError.
     """
+    if wanted.url is None:
+        from trilith.engine.importing import FileImport
+
+        spec = spec.with_pinned_encoders()
+        return spec, FileImport(spec, wanted)
     location = open_location(wanted.url)
     catalog = CheckpointCatalog(location)
     manifest = (
@@ -71,7 +80,7 @@ def plan_warm_start(
         dropped |= found.reset_model_parts
     named = transfer_differences(stored, describe_model(fitted.shards), frozenset(reset))
     reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.messages())
-    return fitted, WarmStart(wanted.url, fitted.shards, manifest, dropped, reported)
+    return fitted, StoreStart(wanted.url, fitted.shards, manifest, dropped, reported)
 
 
 def write_warm_start(
@@ -86,6 +95,8 @@ def write_warm_start(
     `at` is an unused model version with the caller's fencing token. See ps.store.reshard for memory use.
     Raises SpecError or StoreError.
     """
+    if not isinstance(start, StoreStart):
+        return start.write(location, at, notify)
     source, other, specs = open_location(start.url), start.manifest, start.shards
     progress = ThrottledProgress("copying the source model", notify)
     transfer = TransferFilter(other, specs, start.reset)

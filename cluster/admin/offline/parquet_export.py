@@ -253,7 +253,7 @@ def _rows_to_batch(
     width = manifest.description.tables[table].width
     fids: U64 = rows.fids[alive]
     slots = fids >> np.uint64(_SLOT_BITS)
-    features = manifest.description.features or ()
+    features = (f for f in manifest.description.features or () if f.kind != "sequence")
     titles = {feature.slot: feature.name for feature in features if table in (feature.table, PAIRS)}
     titles.update(_SHARED_SLOTS.items())
     known, codes = np.unique(slots, return_inverse=True)

@@ -92,5 +92,7 @@ def step_rows(
     width = layout.width
     for i in range(fids.shape[0]):
         at, settings = i * layout.stride, policy_index(policies, load(fids, i)) * HYPER_WIDTH
+        if settings == policies.frozen * HYPER_WIDTH:
+            continue
         count = np.int64(load(counts, i))
         kalman_step(words, at, at + width, width, grads, i * width, policies.hyper, settings, count)

@@ -13,7 +13,7 @@ from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.lanes import LANES, broadcast, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import prefetch_ahead
-from trilith.ps.kernels.policy import SlotPolicies
+from trilith.ps.kernels.policy import SlotPolicies, policy_index
 from trilith.ps.kernels.push import create_row, create_row_if_admitted
 from trilith.ps.kernels.rows import mark_seen
 
@@ -77,6 +77,9 @@ def merge_rows(
             row = create_row_if_admitted(
                 t, layout, policies, fid, mix64(fid), count, now_s, salt, capacity_rows, removed
             )
+        elif policy_index(policies, fid) == policies.frozen:
+            mark_seen(t, layout, row, now_s, epoch)
+            continue
         if row >= 0:
             mark_seen(t, layout, row, now_s, epoch)
             at = row * layout.stride + layout.weights_at

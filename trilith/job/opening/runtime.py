@@ -279,9 +279,10 @@ def resolve_init_section(job: LoadedJob, url: str | None = None) -> InitFromSect
     if section is None:
         return None
     checkpoint = None if section.checkpoint is None else str(section.checkpoint)
-    return replace(
-        section, url=url_or_path(section.url, job.document.folder), checkpoint=checkpoint
-    )
+    folder = job.document.folder
+    url, state = (path and url_or_path(path, folder) for path in (section.url, section.state_dict))
+    files = {name: url_or_path(path, folder) for name, path in (section.embeddings or {}).items()}
+    return InitFromSection(url, checkpoint, files or None, state)
 
 
 def check_warm_start(
@@ -295,7 +296,7 @@ def check_warm_start(
             ("init_from",),
             "a warm start needs a store to copy the initial weights into; add store: {url: ...}",
         )
-    if os.path.realpath(init_from.url) == os.path.realpath(store.url):
+    if init_from.url and os.path.realpath(init_from.url) == os.path.realpath(store.url):
         errors.reject(
             ("init_from", "store"),
             "init_from is the job's own store, from which it resumes automatically; give the new model "

@@ -240,9 +240,7 @@ def _row_width(job: LoadedJob, table: str, model: Model) -> int:
 
 
 def _check_table(section: TableSection, path: KeyPath, errors: ErrorLocations) -> None:
-    if section.admission_window_s is None:
-        return
-    if section.admission_window_s < 2:
+    if section.admission_window_s is not None and section.admission_window_s < 2:
         errors.reject(
             (*path, "admission_window"),
             "the admission window is below 2s; set it to 2s or more, or leave it out",
@@ -270,6 +268,12 @@ def _slot_policies(
             continue
         path: KeyPath = ("features", place)
         _check_feature(section, path, errors)
+        on_full = job.settings.tables.get(table, _NO_SETTINGS).on_full, job.settings.train.on_full
+        if section.learning_rate == 0 and (section.ttl or "evict" in on_full):
+            problem = "frozen embeddings cannot be relearned; leave out ttl and on_full: evict"
+            errors.reject((*path, "learning_rate"), problem)
+        if 0 < (section.learning_rate or 0) < 1e-9:
+            errors.reject((*path, "learning_rate"), "it is too small; use 0, or at least 1e-9")
         with errors.located_at(*path):
             policy = _slot_policy(section, slot_of[section.name])
         plain.setdefault(policy.slot, SlotPolicy(policy.slot))
@@ -307,11 +311,9 @@ def _slot_policy(section: FidFeatureSection, slot: int) -> SlotPolicy:
 
 
 def _admission_policy(section: Admission | None) -> AdmissionPolicy:
-    if section is None:
-        return AdmitAll()
-    if section.after is not None:
+    if section and section.after is not None:
         return AdmitAfter(section.after)
-    if section.probability is not None:
+    if section and section.probability is not None:
         return AdmitWithProbability(section.probability)
     return AdmitAll()
 

@@ -146,6 +146,8 @@ REJECTED = {
         "dense.optimizer, tables.*.optimizer, tables.*.initializer, train.initial_bias, "
         "features.*.learning_rate, train.keep_adapting": "a recommender has no embeddings or layers to configure",
     },
+    "bandit, model.kind: recommender|counting": {"init_from.embeddings": "this model has none"},
+    "no model.kind: torch": {"init_from.state_dict": "only a PyTorch module has a state_dict"},
     "candidates": {
         "model.kind: recommender|counting": "this kind cannot rescore candidates; use fm, deepfm or torch, or leave candidates out",
         "statistics.mean": "a feed averages its labels itself; list the column in labels instead",

@@ -107,9 +107,9 @@ class FidFeatureSection(FeatureSection):
     )
     learning_rate: float | None = key(
         "Learning rate for this feature (alpha for ftrl). If null, the rate of the table's optimizer "
-        "is used.",
+        "is used. 0 freezes the feature's embeddings and linear weights.",
         0.01,
-        ge=1e-9,
+        ge=0,
         le=1e6,
         default=None,
     )

@@ -191,7 +191,7 @@ class JobSettings(PydanticSection):
         default=None,
     )
     init_from: InitFromSection | None = key(
-        "Checkpoint of another model to warm-start from. If null, training starts from scratch.",
+        "Checkpoint or files of another model to warm-start from. If null, training starts from scratch.",
         {"store": "runs/clicks-monday/store"},
         default=None,
     )

@@ -1,0 +1,245 @@
+"""Write a new model's first checkpoint from the files of `init_from` (docs/design/checkpoints.md#import)."""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from pickle import UnpicklingError
+from tempfile import TemporaryFile
+from typing import IO, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from trilith.base.arrays import F32, I64, U64, Bool
+from trilith.base.errors import SpecError
+from trilith.ingest.sources.files import READ_ERRORS, find_files
+from trilith.job.model_spec import ModelSpec
+from trilith.model.columns.arrow import as_lists, null_mask, to_simplest_type
+from trilith.model.columns.canonical import canonical_text
+from trilith.model.columns.values import to_identifiers
+from trilith.model.features import Categorical, Cross, ValueFeature
+from trilith.model.features.id_names import extract_id_strings
+from trilith.model.fids import column_fids, slot_prefix
+from trilith.model.model import BUFFER
+from trilith.model.models.torch_module import import_torch
+from trilith.ps.block.block import Cursor, TableDelta
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.optimizers.initial_state import initial_state
+from trilith.ps.shard.shard import NOT_SEEN_S, Shard
+from trilith.ps.state.names import encode_names
+from trilith.ps.store.base_format import section_ends
+from trilith.ps.store.base_writer import BaseWriter
+from trilith.ps.store.description import describe_model
+from trilith.ps.store.location import Location
+from trilith.ps.store.manifest import Manifest, ShardChain
+from trilith.ps.store.resume import ThrottledProgress
+from trilith.ps.store.rows import BUCKETS, bucket_ranges, empty_delta, row_buckets
+from trilith.ps.store.settings import InitFromSection
+from trilith.ps.table.spec import TableSpec
+
+_CHUNK_FLOATS = 1 << 21
+_PREFIXES = ("module.", BUFFER)
+
+
+class SpilledRows:
+    """A table's rows, as runs sorted by hash bucket in a shared temporary file. Add all before reading."""
+
+    def __init__(self, file: IO[bytes], width: int) -> None:
+        self._file = file
+        self._row = np.dtype([("fid", np.uint64), ("weights", np.float32, (width,))])
+        self._runs: list[I64] = []  # the file offset of each bucket, and of the run's end
+        self.counts = np.zeros(BUCKETS)
+
+    def add(self, fids: U64, weights: F32) -> None:
+        rows, buckets = np.empty(len(fids), self._row), row_buckets(fids)
+        order = np.argsort(buckets, kind="stable")
+        rows["fid"], rows["weights"] = fids[order], weights[order]
+        self.counts += (counts := np.bincount(buckets, minlength=BUCKETS))
+        self._runs.append(self._file.tell() + np.append(0, counts.cumsum()) * rows.itemsize)
+        self._file.write(rows.tobytes())
+
+    def sections(self, first: int, last_end: int) -> Iterator[tuple[int, U64, F32]]:
+        """Yield the end bucket, IDs and weights of each snapshot section. Equal IDs keep their order."""
+        for end in section_ends(self.counts, self._row.itemsize, first, last_end):
+            data = bytearray()
+            for offsets in self._runs:
+                self._file.seek(offsets[first])
+                data += self._file.read(offsets[end] - offsets[first])
+            rows, first = np.frombuffer(data, self._row), end
+            yield end, rows["fid"], rows["weights"]
+
+
+class FileImport:
+    """A warm start from files. Raises SpecError or SourceError if they do not fit the model."""
+
+    def __init__(self, spec: ModelSpec, section: InitFromSection) -> None:
+        self._spec, self._state_dict = spec, section.state_dict
+        self._urls, self._linear = section.embeddings or {}, spec.make_model().leading_zeros
+        self._tables = {table.name: table for table in spec.shards[0].tables}
+        self._features = {feature.name: feature for feature in spec.examples.features.fid_features}
+        if unknown := sorted(self._urls.keys() - self._features.keys()):
+            raise SpecError(
+                f"init_from.embeddings has {unknown[0]}; use one of {[*self._features]}"
+            )
+        self.url, self.reported = None, ("starting from the files of init_from",)
+
+    def read(self, name: str) -> Iterator[tuple[object, float, Any, U64, F32]]:
+        """Yield a feature's chunks: the file, the share read so far, original IDs, feature IDs and rows."""
+        feature, missing = self._features[name], self._spec.examples.features.missing
+        width, files = self._tables[feature.table].width, find_files(self._urls[name])
+        if any(file.partition == "model.json" for file in files):  # the folder of an export
+            files = [file for file in files if re.match(r"rows-(?!pairs\.)", file.partition)]
+        names = pa.array([n for n, other in self._features.items() if other.slot == feature.slot])
+        crossed = feature.of if isinstance(feature, Cross) else ()
+        for number, file in enumerate(files):
+            try:
+                with file.open() as data:
+                    reader = pq.ParquetFile(data, buffer_size=1 << 20, pre_buffer=False)
+                    found, done = {*reader.schema_arrow.names}, float(number)
+                    is_export = {"fid", "name"} <= found or not isinstance(feature, ValueFeature)
+                    sizes = {"weight": min(self._linear, 1)} if "weight" in found else {}
+                    if width > self._linear or not sizes:
+                        sizes["embedding"] = width - self._linear
+                    sizes = {"weights": width} if is_export else sizes
+                    columns = ["id", *sizes, *(("feature", "name", "slot") if is_export else ())]
+                    if not found.issuperset(columns):
+                        raise ValueError(f"it needs the columns {columns}, but has {sorted(found)}")
+                    for read in reader.iter_batches(_CHUNK_FLOATS // max(width, 32), None, columns):
+                        for member in crossed:  # the IDs of a cross depend on its members' slots
+                            slots = read.filter(pc.field("feature") == member)["slot"].to_numpy()
+                            if (slots != self._features[member].slot).any():
+                                raise ValueError(f"{member} has moved; give it slot: {slots[0]}")
+                        done += len(read) / reader.metadata.num_rows
+                        rows = read.filter(pc.is_in(read["feature"], names)) if is_export else read
+                        ids = to_identifiers(to_simplest_type(rows["id"]))[0]
+                        _reject(null_mask(ids), rows, "is null or not an ID; remove its row")
+                        fids = column_fids(slot_prefix(name, feature.slot), ids, missing)
+                        ids = rows["name"] if is_export else ids
+                        yield file, done / len(files), ids, fids, _to_weights(rows, sizes, width)
+            except READ_ERRORS as error:
+                raise SpecError(f"cannot import {name} from {file}: {error}") from error
+
+    def write(self, location: Location, at: Cursor, notify: Callable[[str], None]) -> Manifest:
+        """Write a base snapshot of each shard, and return their uncommitted manifest."""
+        specs, repeated = self._spec.shards, list[int]()
+        variables = [variable for spec in specs for variable in spec.dense]
+        values = _read_state_dict(self._state_dict, variables) if self._state_dict else {}
+        with TemporaryFile(prefix="trilith-") as file:
+            spilled = {name: SpilledRows(file, table.width) for name, table in self._tables.items()}
+            for name in self._urls:
+                self._spill(name, spilled, ThrottledProgress(f"importing {name}", notify))
+            for spec, buckets in zip(specs, bucket_ranges(len(specs)), strict=True):
+                with BaseWriter(location, spec.shard, at) as writer:
+                    for name, table in sorted(self._tables.items()):
+                        most = table.capacity_rows
+                        if most and spilled[name].counts[slice(*buckets)].sum() > most:
+                            raise SpecError(f"the import overfills {name}; raise its capacity_rows")
+                        progress = ThrottledProgress(f"saving table {name}", notify)
+                        writer.begin_table(name, table.width, table.state_width)
+                        for end, fids, weights in spilled[name].sections(*buckets):
+                            unique, firsts = np.unique(fids, return_index=True)
+                            # Collisions are so rare that a longer list would include duplicates.
+                            repeated += np.delete(fids, firsts)[:100].tolist()
+                            writer.write_section(end, _new_rows(table, unique, weights[firsts]))
+                            progress.record(end, BUCKETS)
+                    dense = (replace(v, initial=values.get(v.name, v.initial)) for v in spec.dense)
+                    header = Shard(replace(spec, tables=(), dense=(*dense,))).snapshot_header(0)
+                    writer.finish(replace(header, epoch=at.epoch, generation=at.generation))
+        if repeated:
+            self._check_repeated(np.array(repeated, np.uint64), notify)
+        chains = tuple(ShardChain(spec.shard, at, ()) for spec in specs)
+        rows = {name: int(table.counts.sum()) for name, table in spilled.items()}
+        return Manifest(at, specs[0].model, describe_model(specs), chains, {}, 0, 0, rows=rows)
+
+    def _spill(self, name: str, into: dict[str, SpilledRows], progress: ThrottledProgress) -> None:
+        feature, examples, count = self._features[name], self._spec.examples, 0
+        for _, done, ids, fids, weights in self.read(name):
+            into[feature.table].add(fids, weights)
+            if any(named.slot == feature.slot for named in examples.named):
+                column, batch = Categorical(name, "id", feature.slot), pa.record_batch({"id": ids})
+                texts = extract_id_strings([column], batch, examples.features.missing)
+                for table, rows in encode_names(*texts).items():
+                    into[table].add(*rows)
+            count += len(fids)
+            progress.record(round(100 * done), 100)
+        if not count:
+            raise SpecError(f"the files of init_from have no rows for {name}; check the path")
+
+    def _check_repeated(self, repeated: U64, notify: Callable[[str], None]) -> None:
+        """Read the files again, to tell duplicate IDs from different IDs with the same hash."""
+        files: dict[tuple[int, str], object] = {}
+        for name in self._urls:
+            for file, _, ids, fids, _ in self.read(name):
+                for at in np.flatnonzero(np.isin(fids, repeated)).tolist():
+                    text = canonical_text(str(ids[at] if ids[at].is_valid else fids[at] % 2**48))
+                    if (key := (fids[at], text)) in files:
+                        places = f"in {files[key]} and again in {file}"
+                        raise SpecError(f"ID {text!r} of {name} is {places}; remove one row")
+                    files[key] = file
+        some = [text for _, text in sorted(files)[:2]]
+        notify(f"{len(files):,} imported IDs, such as {some}, share a hash and so its first vector")
+
+
+def _new_rows(table: TableSpec, fids: U64, weights: F32) -> TableDelta:
+    rows = replace(empty_delta(0, table.state_width, len(fids)), fids=fids, weights=weights)
+    for policy in table.slots:
+        own = np.flatnonzero(fids >> np.uint64(48) == policy.slot)
+        rows.last_seen_s[own] = NOT_SEEN_S if policy.ttl_s else 0
+        if table.state_width:
+            rate, optimizer = policy.learning_rate, table.optimizer
+            optimizer = optimizer.with_learning_rate(rate) if rate else optimizer
+            rows.state[own] = initial_state(optimizer, weights[own], are_trained=True)
+    return rows
+
+
+def _to_weights(rows: pa.RecordBatch, sizes: dict[str, int], width: int) -> F32:
+    weights = np.zeros((len(rows), width), np.float32)
+    for name, size in sizes.items():
+        lengths = np.diff((lists := as_lists(rows[name])).offsets)
+        if (is_wrong := lengths != size).any():
+            problem = f"has {lengths[is_wrong][0] or 'no'} values in `{name}` instead of {size}"
+            _reject(is_wrong, rows, f"{problem}; change the file, or the job's dim")
+        flat = lists.values.cast(pa.float32(), safe=False).to_numpy(zero_copy_only=False)
+        begin = width - size if name == "embedding" else 0
+        weights[:, begin : begin + size] = flat.reshape(len(rows), size)
+    problem = "has a value that is null or not finite in float32; fix or remove its row"
+    _reject(~np.all(np.isfinite(weights), axis=1), rows, problem)
+    return weights
+
+
+def _reject(is_bad: Bool | np.bool_, rows: pa.RecordBatch, problem: str) -> None:
+    if is_bad.any():
+        raise ValueError(f"ID {rows['id'][int(is_bad.argmax())].as_py()!r} {problem}")
+
+
+def _read_state_dict(url: str, variables: Sequence[DenseSpec]) -> dict[str, F32]:
+    """Return the values of a module's dense variables. Raises SpecError or SourceError."""
+    try:
+        [file] = find_files(url)
+        with file.open() as data:
+            saved = import_torch().load(data, map_location="cpu", weights_only=True)
+        saved = {key: tensor for key, tensor in saved.items() if tensor.numel()}
+    except (*READ_ERRORS, UnpicklingError, RuntimeError, AttributeError, LookupError) as error:
+        advice = "write it with torch.save(module.state_dict(), FILE)"
+        raise SpecError(f"init_from.state_dict is not one file of tensors; {advice}") from error
+    own = {v.name[len(p) :]: v for v in variables for p in _PREFIXES if v.name.startswith(p)}
+    # A tied parameter has several keys, but one variable.
+    used = {tensor.data_ptr() for key, tensor in saved.items() if key in own}
+    problems = [f"{key} is missing" for key in own if key not in saved]
+    problems += [f"{key} is unexpected" for key in saved if saved[key].data_ptr() not in used]
+    values = {}
+    for key in sorted(own.keys() & saved.keys()):
+        tensor, name, shape = saved[key], own[key].name, own[key].shape
+        array = values[name] = np.atleast_1d(tensor.float().numpy(force=True))
+        if name.startswith(BUFFER):  # a buffer is flat, and follows a count that marks it as set
+            values[name], array, shape = np.insert(array, 0, 1), array.ravel(), (shape[0] - 1,)
+        is_exact = tensor.is_floating_point() or tensor.float().long().equal(tensor.long())
+        if array.shape != shape:
+            problems.append(f"{key} has the shape {[*array.shape]} instead of {[*shape]}")
+        elif not (is_exact and np.isfinite(array).all()):
+            problems.append(f"{key} has a value that is not finite or does not fit float32")
+    if problems:
+        raise SpecError(f"{file} does not fit the module: {', '.join(problems)}; change either")
+    return values
