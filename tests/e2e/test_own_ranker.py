@@ -31,6 +31,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.models.torch_onnx import Runtime
+from trilith.tools.backtest.run import backtest_plan
 
 pytestmark = [
     pytest.mark.system,
@@ -40,6 +41,7 @@ TAGS = {"name": "tags", "kind": "multi_valued", "separator": "|", "table": "smal
 SIZES = {"small": {"dim": 3}, "large": {"dim": 20}}
 SIZED = [USER, {**ITEM, "table": "large"}, TAGS, BRAND, LOOK]
 ATTENTION = {**BEFORE, "pooling": "attention"}
+DOMAIN = {"name": "domain", "column": "user", "kind": "numeric", "scale": 1}
 DCN = {"kind": "dcn", "dim": 4, "hidden": [8]}
 
 
@@ -108,6 +110,66 @@ def test_raw_logits_are_served_unchanged_also_after_the_key_is_removed(tmp_path)
         model = module("Constant", raw_logits=raw_logits)
         served = predictions(tmp_path, records(count), model=model, **keys)
         np.testing.assert_allclose(served, [[1 / (1 + np.exp(-2)), 2]] * 40, rtol=1e-6)
+
+
+@pytest.mark.parametrize("others", [[], [{"column": "spent", "positive_if": "> 5"}]])
+def test_own_loss_keeps_the_correction_for_fake_negatives(tmp_path, others):
+    label = {"column": "click", "loss": "fake_negative_weighted"}
+    keys = {"label": None, "labels": [label, *others]} if others else {"label": label}
+    own, expected = (
+        predictions(tmp_path / n, records(200), model=module(n, "sum", raw_logits=True), **keys)
+        for n in ("WeightedLogLoss", "Plain")
+    )
+    np.testing.assert_allclose(own, expected, atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    "first", [{"model": module("Plain", raw_logits=True)}, {"train": {"initial_bias": 1}}]
+)
+def test_stored_module_cannot_start_to_scale_its_output(tmp_path, first):
+    keys = {"label": {"column": "spent", "loss": "squared"}}
+    keys["model"] = module("Plain", raw_logits=False)
+    predictions(tmp_path, records(100), **keys | first)
+    with pytest.raises(JobFileError, match="restore that key"):
+        predictions(tmp_path, records(100), **keys)
+
+
+def test_loss_of_a_stored_model_with_a_base_rate_is_reported(tmp_path, caplog):
+    before = predictions(tmp_path, records(100), model=module("LogLoss", "sum", raw_logits=False))
+    assert "now trains the stored model" not in caplog.text
+    after = predictions(tmp_path, records(100), model=module("LogLoss", "sum"))
+    assert "now trains the stored model" in caplog.text
+    assert after.tolist() == before.tolist()
+
+
+@pytest.mark.parametrize(
+    ("name", "warning"),
+    [("UnusedExtras", "second result, which is ignored"), ("PrivateEncoder", "once per candidate")],
+)
+def test_unused_part_of_a_module_is_reported(tmp_path, caplog, name, warning):
+    predictions(tmp_path, records(50), model=module(name))
+    assert warning in caplog.text
+
+
+def test_backtest_rejects_only_a_loss_that_needs_slates(tmp_path):
+    backtest_plan(shop_job(tmp_path, records(50), model=module("LogLoss", "sum")))
+    with pytest.raises(JobFileError, match="without `slates`"):
+        backtest_plan(shop_job(tmp_path, records(50), model=module("Pairwise")))
+
+
+def test_number_with_a_fixed_scale_can_be_an_index(tmp_path):
+    model = module("ByDomain", raw_logits=True)
+    served = predictions(tmp_path, records(40), model=model, features=[ITEM, DOMAIN])[:, 0]
+    domains = np.array([record["user"] for record in records(40)])
+    np.testing.assert_allclose(served, 1 / (1 + np.exp(-domains / 10)), atol=1e-6)
+
+
+def test_branch_that_cannot_share_the_context_is_still_served(caplog):
+    model = Model(label="click", model=module("RareBranch"), features=[USER, ITEM, DOMAIN])
+    shown = [{"user": user, "item": f"i{at}"} for at, user in enumerate([7, 7, 7, 1])]
+    separate = model.fit(records(100, 5)).predict(shown)
+    np.testing.assert_allclose(model.predict(shown[:3]), separate[:3], atol=1e-6)
+    assert "cannot share the context" in caplog.text
 
 
 def encoder_predictor(folder, variant):
@@ -192,7 +254,10 @@ def test_retrieval_with_several_sizes_finds_the_best_items():
     ("keys", "message"),
     [
         ({"model": module("Pairwise", "unguarded")}, "not finite for a batch without positives"),
-        ({"model": module("LogLoss", "most")}, r"failed in loss\(\) at .*ranker_modules.py:\d+"),
+        (
+            {"model": module("LogLoss", "most")},
+            r"failed in loss\(\) at .*ranker_modules.py:\d+.*rename",
+        ),
         ({"model": module("Encoder", "unnamed")}, "has no x.ids, .* by name from x.embeddings"),
         (
             {"model": module("Plain", raw_logits=True), "calibration": {}},

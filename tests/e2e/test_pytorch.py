@@ -129,6 +129,7 @@ def test_unexportable_module_is_served_by_pytorch_and_this_is_logged(tmp_path, c
     train(job)
     assert 0 < open_job_store(job).predictor(SystemClock()).warm_up_model().probabilities[0] < 1
     assert "Does cannot be exported to ONNX: " in caplog.text
+    assert " at tests/model/modules.py:" in caplog.text
 
 
 @pytest.mark.system

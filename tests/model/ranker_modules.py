@@ -77,3 +77,33 @@ class Encoder(nn.Module):
             user = user.view(-1).view(item.shape)
         both = torch.cat([user, item], 1) if self.variant == "expand" else user + item
         return x.linear[:, None] + self.out((both + x.lengths["before"][:, None]).sin())
+
+
+class ByDomain(Plain):
+    def forward(self, x):
+        domain = nn.functional.one_hot(x.scalars["domain"][:, 0].long(), 12).float()
+        return 0 * super().forward(x) + domain @ torch.arange(12.0)[:, None] / 10
+
+
+class UnusedExtras(Plain):
+    def forward(self, x):
+        return super().forward(x), x.flat.square().mean()
+
+
+class PrivateEncoder(Plain):
+    def encode_context(self, flat):
+        return flat.sum(1, keepdim=True)
+
+    def forward(self, x, **_options):
+        return super().forward(x) + self.encode_context(x.flat)
+
+
+class RareBranch(Plain):
+    def encode_context(self, x):
+        return x.embeddings["user"]
+
+    def forward(self, x, context):
+        logits, rows = super().forward(x), x.scalars["domain"][:, 0] == 7
+        if rows.any():
+            logits[rows] += context[rows, :1]
+        return logits

@@ -102,7 +102,7 @@ class Loss:
         """
         return predictions - labels
 
-    def label_weights(self, labels: F32) -> F32:
+    def label_weights(self, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         """Return the weight of each label in the loss, which is 0 if the label is missing."""
         return np.ones_like(labels)
 
@@ -143,9 +143,11 @@ class FakeNegativeWeighted(Loss):
     kind = losses.FAKE_NEGATIVE_WEIGHTED
     name = "fake_negative_weighted"
 
+    def label_weights(self, predictions: F32, labels: F32) -> F32:
+        return (_ONE + predictions) * np.where(labels > 0, _ONE, _ONE - predictions)
+
     def logit_gradients(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
-        weights = (_ONE + predictions) * np.where(labels > 0, _ONE, _ONE - predictions)
-        return weights * (predictions - labels)
+        return self.label_weights(predictions, labels) * (predictions - labels)
 
     def base_logit(self, mean: float) -> float:
         # Of 1 + p examples, p are positive, except possibly at the start of a stream.

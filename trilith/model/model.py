@@ -101,6 +101,7 @@ class OwnLossModel(Model, Protocol):
     """A model that replaces the label's loss in training if `has_own_loss` is set."""
 
     has_own_loss: bool
+    loss_arguments: frozenset[str]
 
     def loss_gradients(self, logits: F32, labels: F32, weights: F32, slates: I64 | None) -> F32:
         """Return the `dlogits` for backward(), given the logits of the last forward pass."""

@@ -263,7 +263,7 @@ def _step_excluding_rows(
         errors = logit_gradients(batch, loss, logits, predictions)
     else:
         labels = require_labels(batch)
-        weights = _apply_example_weights(loss.label_weights(labels), inputs.batch)
+        weights = _apply_example_weights(loss.label_weights(predictions, labels), inputs.batch)
         errors = model.own_loss.loss_gradients(logits, labels, weights, slates)
     if left_out is not None:
         errors[left_out] = 0.0

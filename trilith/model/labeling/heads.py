@@ -89,8 +89,9 @@ class HeadsLoss(Loss):
             )
         return found
 
-    def label_weights(self, labels: F32) -> F32:
-        weights = np.array([head.weight for head in self._heads], np.float32)
+    def label_weights(self, predictions: F32, labels: F32) -> F32:
+        columns = zip(self._heads, predictions.T, labels.T, strict=True)
+        weights = np.column_stack([h.weight * h.loss.label_weights(p, y) for h, p, y in columns])
         return np.where(np.isnan(labels), np.float32(0), weights)
 
     def label_stats_shape(self) -> DenseShape:

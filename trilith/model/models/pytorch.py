@@ -77,12 +77,16 @@ class PyTorchModel(ModelOptions):
         return replace(self, folder=str(folder), seed=seed)
 
     def has_raw_logits(self, folder: Path, *, stored: bool | None) -> bool:
-        from trilith.model.models.torch_loss import loss_arguments
+        from trilith.model.models.torch_loss import loss_arguments, warn_once
 
-        if (decided := stored if self.raw_logits is None else self.raw_logits) is not None:
-            return decided
+        if stored or self.raw_logits is not None:
+            return self.raw_logits is not False
         with suppress(Exception):  # building the model reports why the class cannot be imported
-            return loss_arguments(import_function(self.module, folder)) is not None
+            has_loss = loss_arguments(import_function(self.module, folder)) is not None
+            if has_loss and stored is not None:
+                advice = "Set model.raw_logits: false to confirm this, or rename the method"
+                warn_once(f"{self.module} now trains the stored model with its loss(). {advice}")
+            return has_loss and stored is None
         return False
 
     def identity_settings(self) -> dict[str, Any]:

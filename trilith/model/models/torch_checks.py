@@ -41,6 +41,16 @@ def validate_spec(spec: ModuleSpec) -> tuple[ModuleSpec, ModuleSpec | None]:
 
     If the module has encode_context(), the second result is the spec for examples that share their context.
     """
+    try:
+        return _run_checks(spec)
+    except ModelOptionsError:
+        if set(spec.shapes.numbers) <= set(spec.layout.normalised):
+            raise
+    # A number with a fixed scale may be an index, such as a domain or a position.
+    return _run_checks(replace(spec, has_indexes=True))
+
+
+def _run_checks(spec: ModuleSpec) -> tuple[ModuleSpec, ModuleSpec | None]:
     torch = import_torch()
     with seeded_rng(0), torch.enable_grad():
         module = spec.create_module()

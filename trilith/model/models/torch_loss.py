@@ -49,7 +49,7 @@ class ModuleLoss:
 
     def __init__(self, spec: ModuleSpec, module: Any) -> None:
         self._spec, self._module = spec, module
-        self._arguments = loss_arguments(type(module)) or frozenset()
+        self.arguments = loss_arguments(type(module)) or frozenset()
         self._examples, self._has_slates = 0, False
 
     def __call__(self, logits: Any, extras: Any, targets: Targets) -> Any:
@@ -66,11 +66,12 @@ class ModuleLoss:
             for array in (np.nan_to_num(targets.labels[rows]), targets.weights[rows], slates)
         )
         logits = logits.repeat(len(rows) // n, 1)
-        if "weights" not in self._arguments:
+        if "weights" not in self.arguments:
             logits.register_hook(lambda gradient: gradient * weights)
         offered = {"weights": weights, "slates": slates, "extras": extras}
-        with self._spec.translate_errors("failed in loss()"):
-            arguments = {name: offered[name] for name in self._arguments}
+        advice = ". It gets logits and labels, both [n, labels]; rename it to use the label's loss"
+        with self._spec.translate_errors("failed in loss()", advice):
+            arguments = {name: offered[name] for name in self.arguments}
             loss = torch.as_tensor(self._module.loss(logits, labels, **arguments)).sum()
         # The second term gives a constant loss, as for a batch without pairs, a gradient of zero.
         return loss * (n if self._spec.averages_loss else n / len(rows)) + 0 * logits.sum()
@@ -78,12 +79,12 @@ class ModuleLoss:
     def _check_targets(self, targets: Targets) -> None:
         self._examples += len(targets.labels)
         self._has_slates |= targets.slates is not None
-        if "slates" in self._arguments and not self._has_slates and self._examples > _MOST_SINGLES:
+        if "slates" in self.arguments and not self._has_slates and self._examples > _MOST_SINGLES:
             warn_once(
                 f"{self._spec.path} has a loss() that takes slates, but each example so far is alone in its slate. "
                 "Set slates.column, and keep the records of a slate together"
             )
-        if "weights" not in self._arguments and (targets.weights != 1).any():
+        if "weights" not in self.arguments and (targets.weights != 1).any():
             warn_once(
                 f"{self._spec.path} has a loss() without the argument `weights`, so weights and missing labels only "
                 "scale each logit's gradient. Add that argument if the loss combines several examples or labels"

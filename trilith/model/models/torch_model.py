@@ -13,6 +13,7 @@ from xxhash import xxh3_64_intdigest
 from trilith.base.arrays import as_kernel_input
 from trilith.base.machine import available_cpus
 from trilith.model.batch import Gradients
+from trilith.model.errors import ModelOptionsError
 from trilith.model.graph import concat_tensors
 from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
@@ -20,7 +21,7 @@ from trilith.model.models.embedding import Embedding
 from trilith.model.models.scratch import SavedForward, Scratch
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_checks import validate_spec
-from trilith.model.models.torch_loss import ModuleLoss, Targets
+from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
 from trilith.model.models.torch_module import (
     ModuleSpec,
     import_torch,
@@ -89,6 +90,7 @@ class ModuleModel:
         # The ONNX runtimes, by whether they share the context.
         self._runtimes: dict[bool, Runtime | None] = {}
         self._loss, self.has_own_loss = ModuleLoss(self._spec, self._module), self._spec.has_loss
+        self.loss_arguments = self._loss.arguments
         self.row_width, self.leading_zeros = 1 + spec.dim, 1
         self._embedding = Embedding(
             replace(spec.layout, fields=spec.id_fields), spec.dim, lead=True
@@ -205,6 +207,9 @@ class ModuleModel:
         norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
         with seeded_rng(self._batch_seed(inputs)), self._torch.enable_grad(), norms:
             logits, extras = self._spec.outputs(self._module, tensors)
+        if extras is not None and "extras" not in self.loss_arguments:
+            advice = "To train on it, define loss(self, logits, labels, extras)"
+            warn_once(f"{self._spec.path} returns a second result, which is ignored. {advice}")
         self._pending.put(inputs, _Trace(leaves, logits, extras))
         return np.array(_to_numpy(logits), order="C")
 
@@ -216,9 +221,15 @@ class ModuleModel:
     def _forward_inference(self, inputs: Inputs, state: list[Any]) -> F32:
         if not inputs.batch.size:
             return np.empty((0, self._spec.labels), np.float32)
-        spec = self._spec
         if self._shared_spec and _examples_agree(inputs, self._shared_spec):
-            spec = self._shared_spec
+            try:
+                return self._predict(inputs, state, self._shared_spec)
+            except ModelOptionsError as error:  # in a branch that the startup checks did not reach
+                place = self._spec.path + self._spec.locate(error.__cause__ or error)
+                warn_once(f"{place} cannot share the context of some requests, which are slower")
+        return self._predict(inputs, state, self._spec)
+
+    def _predict(self, inputs: Inputs, state: list[Any], spec: ModuleSpec) -> F32:
         arrays, shares = self._input_arrays(inputs, spec), spec.sharing is not None
         if self._runtimes.get(shares) is None and self._options.served_by == "onnx":
             self._runtimes[shares] = get_runtime(spec)

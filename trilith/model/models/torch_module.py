@@ -58,6 +58,7 @@ class ModuleSpec:
     path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
     never_empty: The histories that get one all-zero entry when they are empty.
     has_own_statistics: Whether the module's own code updates buffers from each batch.
+    has_indexes: Whether synthetic numbers must be 0 or 1, because the module indexes with them.
     has_loss, averages_loss: Whether the module has its own loss, and whether that is a mean instead of a sum.
     context, sharing: Set only for batches whose examples have the same context. `context` names the features that
         encode_context() reads, whose histories then have one row.
@@ -72,6 +73,7 @@ class ModuleSpec:
     seed: int
     never_empty: tuple[str, ...] = ()
     has_own_statistics: bool = False
+    has_indexes: bool = False
     has_loss: bool = False
     averages_loss: bool = False
     context: frozenset[str] = frozenset()
@@ -186,7 +188,7 @@ class ModuleSpec:
             if self.sharing:
                 if others := x.read - self.context:
                     raise self.make_error(
-                        f"reads {min(others)} in only some calls of encode_context(); read it in every call"
+                        f"reads {min(others)} in only some encode_context() calls"
                     )
                 contexts = self.sharing.repeat(contexts, tensors[0].shape[0])
                 tensors = max(self.sharing, Sharing.EXPAND).repeat(tensors, tensors[0].shape[0])
@@ -228,6 +230,10 @@ class ModuleSpec:
             (n, self.layout.dense_width),
         )
         found: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
+        if self.has_indexes:
+            for name in set(self.shapes.numbers).difference(self.layout.normalised):
+                [values] = self.feature_arrays(found, name)
+                values[:] = values > 0
         for name, longest in self.shapes.histories.items():
             lengths = np.resize(np.array([1, 2, 1, longest, 3], np.int64), n).clip(max=longest)
             lengths[0] = 0 if empty is None or name in empty else 1
@@ -239,7 +245,7 @@ class ModuleSpec:
         return [array[-1:] if is_shared else array for array, is_shared in arrays]
 
     @contextmanager
-    def translate_errors(self, what: str) -> Iterator[None]:
+    def translate_errors(self, what: str, advice: str = "") -> Iterator[None]:
         """Re-raise any exception from the module's code as ModelOptionsError, with its file and line."""
         try:
             yield
@@ -248,19 +254,17 @@ class ModuleSpec:
         except FeatureError as error:
             raise self.make_error(error.reason) from error
         except Exception as error:
-            file = self.path.partition(":")[0].replace(".", os.sep) + ".py"
-            lines = [
-                f.lineno
-                for f in traceback.extract_tb(error.__traceback__)
-                if f.filename.endswith(os.sep + file)
-            ]
-            where = f" at {file}:{lines[-1]}" if lines else ""
-            problem = f"{what}{where}: {type(error).__name__}: {error}"
+            problem = f"{what}{self.locate(error)}: {type(error).__name__}: {error}"
             if self.has_mixed_dims and "NoneType" in problem:
-                problem += (
-                    ". The tables differ in size, so use x.embeddings or x.flat instead of x.ids"
-                )
-            raise self.make_error(problem) from error
+                advice = ". Table sizes differ, so use x.embeddings or x.flat instead of x.ids"
+            raise self.make_error(problem + advice) from error
+
+    def locate(self, error: BaseException) -> str:
+        """Return " at FILE:LINE" for the module's last line in a traceback, or "" if it has none."""
+        file = self.path.partition(":")[0].replace(".", os.sep) + ".py"
+        frames = traceback.extract_tb(error.__traceback__)
+        lines = [frame.lineno for frame in frames if frame.filename.endswith(os.sep + file)]
+        return f" at {file}:{lines[-1]}" if lines else ""
 
     def make_error(self, problem: str) -> ModelOptionsError:
         return ModelOptionsError("torch", [f"{self.path} {problem}"])
@@ -270,10 +274,9 @@ def encodes_context(module: Any) -> bool:
     """Return whether a module has encode_context(), and a forward() that takes its result."""
     if not hasattr(module, "encode_context"):
         return False
-    further = [*inspect.signature(module.forward).parameters.values()][1:]
-    return bool(further) and (
-        further[0].name == "context" or further[0].default is further[0].empty
-    )
+    second = [*inspect.signature(module.forward).parameters.values()][1:2]
+    positional = (p for p in second if p.kind <= p.POSITIONAL_OR_KEYWORD)
+    return any(p.name == "context" or p.default is p.empty for p in positional)
 
 
 def persistent_buffers(module: Any) -> dict[str, Any]:

@@ -179,11 +179,15 @@ def _export_module(spec: ModuleSpec) -> bytes:
 
 def main() -> None:
     """Export the pickled ModuleSpec on stdin to a file. On failure, stderr's last line gives the reason."""
+    spec = pickle.load(sys.stdin.buffer)  # noqa: S301  # from onnx_graph()
     try:
-        Path(sys.argv[1]).write_bytes(_export_module(pickle.load(sys.stdin.buffer)))  # noqa: S301  # from onnx_graph()
+        Path(sys.argv[1]).write_bytes(_export_module(spec))
     except Exception as error:  # noqa: BLE001  # the parent process reports it
         cause = error.__cause__ if not isinstance(error, ModelError) and error.__cause__ else error
-        sys.exit("\n" + (str(cause).strip().partition("\n")[0][:300] or type(cause).__name__))
+        reason = str(cause).strip().partition("\n")[0][:300] or type(cause).__name__
+        if place := spec.locate(cause):
+            reason += f"{place}. Use masks instead of packed sequences, and of branches, loops or shapes that depend on the data"
+        sys.exit("\n" + reason)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,8 @@ from trilith.cluster.errors import RunError
 from trilith.job import load_job
 from trilith.job.plan import with_cli_overrides
 from trilith.job.planner import resolve_plan
+from trilith.job.schema.document import ErrorLocations
+from trilith.model.pipeline import Pipeline
 from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart, iter_chunks
 from trilith.tools.backtest.replay import replay_log
 from trilith.tools.backtest.schedule import LEAST_LABELS, ScheduleError, build_schedule
@@ -87,6 +89,10 @@ def backtest_plan(
         notes.append(
             "if max_examples ends the log early, examples whose labels still wait are not scored"
         )
+    own_loss = Pipeline.from_model(plan.make_model()).own_loss
+    if own_loss and "slates" in own_loss.loss_arguments:
+        problem = "a backtest retrains on shuffled examples; use a loss() without `slates`"
+        ErrorLocations(job.document).reject(("model", "module"), problem)
     return training_only_plan(plan), notes
 
 
