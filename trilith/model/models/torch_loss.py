@@ -82,7 +82,7 @@ class ModuleLoss:
         if "slates" in self.arguments and not self._has_slates and self._examples > _MOST_SINGLES:
             warn_once(
                 f"{self._spec.path} has a loss() that takes slates, but each example so far is alone in its slate. "
-                "Set slates.column, and keep the records of a slate together"
+                "Set slates.column (in a feed, use join), and keep the records of a slate together"
             )
         if "weights" not in self.arguments and (targets.weights != 1).any():
             warn_once(
