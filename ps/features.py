@@ -40,6 +40,11 @@ class FeatureDescription:
         """The name TABLE.SLOT by which the feature's rows can be reset, or None if it has no rows."""
         return None if self.slot is None else f"{self.table}.{self.slot}"
 
+    @property
+    def borrows_rows(self) -> bool:
+        """Whether the rows in its slot belong to the item feature that its key `of` names."""
+        return self.kind in ("history", "sequence") and bool(self.members)
+
     def is_reset(self, reset: Collection[str]) -> bool:
         """Return whether `reset` names this feature, its slot or its table."""
         return any(

@@ -255,6 +255,7 @@ class Shard:
         """Apply the state updates of a batch that has trained `fids` IDs, record its offsets, and expire some rows."""
         now_s = self._progress.now_s(push.event_ts_us)
         if push.event_ts_us and not self._progress.event_ts_us:
+            # The first batch with an event time starts the TTL of imported rows.
             for table in (table for table in self._tables.values() if table.spec.has_ttl):
                 for rows in table.export_pieces():
                     if (new := rows.last_seen_s == NOT_SEEN_S).any():

@@ -94,7 +94,7 @@ def scorer_tables(stored: ModelDescription, job: ModelDescription) -> set[str]:
 
 def expand_reset_names(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:
     """Return the names in `reset`, plus the embedding slot (TABLE.SLOT) of each feature there that has its own."""
-    owners = (f for f in stored.features or () if not (f.kind == "sequence" and f.members))
+    owners = (feature for feature in stored.features or () if not feature.borrows_rows)
     slots = (feature.reset_name for feature in owners if feature.name in reset)
     return frozenset(reset) | {rows for rows in slots if rows is not None}
 

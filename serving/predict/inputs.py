@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.columns.arrow import ListColumn
+from trilith.model.features import MultiValued
 from trilith.serving.errors import FeatureValueError
 
 if TYPE_CHECKING:
@@ -61,11 +62,10 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
     for feature in spec.features:
         for column in feature.columns:
             required = feature.is_required and feature.name not in spec.held
-            found = [
-                InputField(
-                    column, feature.kind, feature.has_many, required, size=sizes.get(feature.name)
-                )
-            ]
+            is_weights = isinstance(feature, MultiValued) and column == feature.weights
+            kind = "weights" if is_weights else feature.kind
+            size = sizes.get(feature.name)
+            found = [InputField(column, kind, feature.has_many, required, size=size)]
             if column in of:
                 found = [InputField(name, "computed") for name in of[column]]
             others = dict.fromkeys((feature.name, column))

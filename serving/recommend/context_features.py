@@ -63,9 +63,10 @@ class ContextReader:
         varying = {feature.name for feature in spec.input_features} - spec.held.keys()
         self._features = [f for f in (*spec.in_dependency_order, *spec.dense) if f.name in varying]
         self._counted = frozenset(spec.counted_feature_names)
-        # The features of an empty context.
+        has_plain_lists = not any(f.is_sequence or f.weighted for f in spec.layout.fields)
+        # The features of an empty context, or None if all contexts take the general path.
         self._defaults = None
-        if not spec.computed and spec.missing == USUAL_MISSING:
+        if has_plain_lists and not spec.computed and spec.missing == USUAL_MISSING:
             nothing = pa.RecordBatch.from_pydict(dict.fromkeys(spec.columns, pa.nulls(1)))
             self._defaults = spec.extract(nothing, np.zeros(1, np.int64), requested=True)
 

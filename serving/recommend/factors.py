@@ -108,7 +108,7 @@ def build_item_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
     """
     n, spec = len(fids), predictor.spec
     columns = {
-        field.name: FidColumn.empty(n)
+        field.name: FidColumn.empty(n, weighted=field.weighted)
         if field.pooling
         else FidColumn(np.full(n, missing_fid(slot_prefix(field.name, field.slot))))
         for field in spec.layout.fields

@@ -159,7 +159,7 @@ class TrainingRecommender:
         unknown = {self.item, *self._attributes, *self._varying}
         for field in spec.layout.fields:
             if field.name in unknown and columns[field.name].offsets is not None:
-                columns[field.name] = FidColumn.empty(batch.size)
+                columns[field.name] = FidColumn.empty(batch.size, weighted=field.weighted)
             elif field.name in unknown:
                 missing = missing_fid(slot_prefix(field.name, field.slot))
                 columns[field.name] = FidColumn(np.full(batch.size, missing))

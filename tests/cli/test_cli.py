@@ -223,7 +223,7 @@ def test_full_table_exits_with_code_1(tmp_path: Path) -> None:
 
 def test_usage_error_exits_with_code_2(tmp_path: Path) -> None:
     assert trilith("train").exit_code == 2
-    assert trilith("train", write_job(tmp_path), "--max-examples", -1).exit_code == 2
+    assert trilith("train", write_job(tmp_path), "--max-examples", 0).exit_code == 2
 
 
 @pytest.mark.system

@@ -226,6 +226,17 @@ def test_a_sequence_does_not_train_or_rename_the_frozen_rows_that_it_shares():
     assert export()["item", 25] == [0, *VECTORS[25]]
 
 
+def test_features_that_share_a_slot_can_name_the_same_export():
+    write("log", **LOG, past=[[25, None, 26]] * ROWS)
+    past = {"name": "past", "kind": "sequence", "of": "item"}
+    features = [*keys_of()["features"], past, {"name": "own", "kind": "sequence", "column": "past"}]
+    train(features=features)
+    rows = export()
+    start = {"embeddings": {feature["name"]: "export" for feature in features}}
+    train(0, "next", features=features, init_from=start)
+    assert export("next", "again") == rows
+
+
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_a_zero_gradient_does_not_move_imported_rows(kind):
     optimizer = OPTIMIZERS[kind]()

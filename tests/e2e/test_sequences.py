@@ -1,5 +1,6 @@
 """Sequences and weighted lists mean the same in training, serving, scoring, exports and the closed loop."""
 
+import shutil
 from unittest.mock import patch
 
 import numpy as np
@@ -14,10 +15,13 @@ from tests.e2e.jobs import TORCH, write_job
 from tests.e2e.serving import capture_scored_batches, serving
 from tests.e2e.shop import BEFORE, FIRST_S, ITEM, USER, open_job_store, query, shop_job, train
 from tests.e2e.test_closed_loop import LOOP
+from tests.e2e.test_recommend import FM, SERVE
+from tests.ingest.sources.tf_examples import tfrecords
 from tests.model.test_sequences import split
 from tests.more import extra_cases
 from trilith.base.clock import SystemClock
 from trilith.cli.admin.app import app
+from trilith.cli.app import app as trilith_app
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
@@ -27,6 +31,7 @@ from trilith.serving.errors import FeatureValueError, ServingError
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.query import build_query_rules, read_query
 from trilith.serving.requests import packed_request
+from trilith.tools.load.synthetic import SyntheticRequests
 
 pytestmark = pytest.mark.system
 
@@ -167,6 +172,80 @@ def test_admission_expiry_names_and_deletion_reach_shared_embeddings(tmp_path, p
     ]
 
 
+def exported_ids(job, name="rows-default"):
+    """Return the feature and ID of each row in one file of a new Parquet export."""
+    shutil.rmtree(job.parent / "out", ignore_errors=True)
+    assert export(job, "--format", "parquet").exit_code == 0
+    rows = pq.read_table(job.parent / "out" / f"{name}.parquet").to_pylist()
+    return {(row["feature"], row["id"]) for row in rows}
+
+
+def test_an_export_names_the_owners_of_rows(tmp_path) -> None:
+    keys = {"features": [*WEIGHTED, BEFORE], "statistics": {"of": ["item"]}}
+    train(job := shop_job(tmp_path, records(100), **keys))
+    assert {name for name, _ in exported_ids(job)} == {"user", "item", "acts", "tags"}
+    assert ("item", 1) in exported_ids(job, "statistics")
+
+
+@pytest.mark.parametrize(
+    ("feature", "change", "owners"),
+    [
+        (BEFORE, {"pooling": "mean"}, {"user", "item"}),
+        (SEEN, {"weights": "secs"}, {"user", "item"}),
+        (SEEN, {"of": None}, {"user", "item", "seen"}),
+    ],
+)
+def test_a_reset_keeps_the_embeddings_of_the_item(tmp_path, feature, change, owners) -> None:
+    shown = records(100)
+    shown[0]["item"] = 99
+    train(shop_job(tmp_path, shown[:50], features=[USER, ITEM, feature]))
+    job = shop_job(tmp_path, shown, features=[USER, ITEM, feature | change])
+    for flags, code in ([], 2), (["--reset", feature["name"]], 0):
+        result = CliRunner().invoke(trilith_app, ["train", str(job), "--no-report", *flags])
+        assert result.exit_code == code, result.output
+    rows = exported_ids(job)
+    assert ("item", 99) in rows
+    assert {name for name, _ in rows} == owners
+
+
+@pytest.mark.parametrize("lists", [[PADDED, ACTS], [TAGS], WEIGHTED[2:]])
+def test_recommend_and_load_tests_accept_parallel_lists(tmp_path, lists) -> None:
+    shown = [record | {"item": 1 + at % 31} for at, record in enumerate(records())]
+    shown[1]["seen"] = [99]  # neither this ID nor the padding is in the catalog
+    features = [USER, ITEM | {"keep_names": True}, *lists]
+    train(job := shop_job(tmp_path, shown, features=features, model=FM, serve=SERVE))
+    plan = resolve_plan(load_job(job))
+    values = {"seen": [9, 1, 2, 3, 0], "acts": [1, 0, 0, 1, 0], "secs": [1, 2, -3, 4, 0]}
+    values |= {"tags": ["a", "b"], "scores": [0.4, 0.5]}
+    context = {name: values[name] for name in values.keys() & plan.examples.features.columns}
+    items = [str(item) for item in range(4 if "seen" in context else 1, 32)]
+    with serving(plan) as run, trilith.Client(run.addresses, timeout_s=60.0) as client:
+        until(lambda: len(client.recommend({}, 50).items) >= 31)
+        scores = client.predict(context, [{"item": item} for item in items]).probabilities
+        for k in (2, 50):
+            top, best = client.recommend(context, k), np.argsort(-scores)[:k]
+            assert [*top.items] == [items[at] for at in best]
+            np.testing.assert_allclose(top.probabilities, scores[best], atol=1e-6)
+        with PredictClient(run.addresses, timeout_s=60.0) as sender:
+            columns, rng = sender.get_model().features, np.random.default_rng(1)
+            for shared in (0.0, 0.5, 1.0):
+                request = next(SyntheticRequests(shared=shared).generate(columns, rng))
+                assert len(sender.send(request).probabilities) == 100
+
+
+def test_the_lists_of_a_tfrecord_train_like_those_of_json(tmp_path) -> None:
+    shown = records(100)
+    for record in shown:
+        record |= {name: [value or 0 for value in record[name]] for name in ("seen", "acts")}
+    # Without a longer list, the decoder returns scalars.
+    for part in (shown, [record for record in shown if len(record["seen"]) < 2]):
+        (tmp_path / "log").write_bytes(tfrecords(part))
+        keys = {"features": WEIGHTED, "store": None}
+        digest, _ = train(shop_job(tmp_path, part, **keys))
+        keys["source"] = {"format": "tfrecord", "path": "log"}
+        assert train(shop_job(tmp_path, part, **keys))[0] == digest
+
+
 @pytest.mark.parametrize(
     ("features", "message"),
     [
@@ -184,3 +263,15 @@ def test_admission_expiry_names_and_deletion_reach_shared_embeddings(tmp_path, p
 def test_invalid_settings_are_rejected(tmp_path, features, message) -> None:
     with pytest.raises(JobFileError, match=message):
         resolve_plan(load_job(shop_job(tmp_path, records(9), features=[USER, ITEM, *features])))
+
+
+@pytest.mark.parametrize(("column", "parallel"), [("tags", "scores"), ("seen", "acts")])
+def test_parallel_lists_are_drawn_together(tmp_path, column, parallel) -> None:
+    def plan(*columns):
+        keys = {"label": None, "negatives": {"draw": {"per_record": 1, "columns": [*columns]}}}
+        job = shop_job(tmp_path, records(9), features=[ITEM, SEEN, ACTS, TAGS], **keys)
+        return resolve_plan(load_job(job))
+
+    plan("item", column, parallel)
+    with pytest.raises(JobFileError, match="draw all of them or none"):
+        plan("item", column)

@@ -92,7 +92,7 @@ def test_an_aligned_list_is_equally_long_or_absent() -> None:
 
 def test_a_shared_list_counts_toward_the_limit_before_it_is_repeated() -> None:
     own, shared = pa.record_batch({"a": [1] * 50}), pa.record_batch({"w": [[1.0] * 50]})
-    with pytest.raises(FeatureError, match="the limit is 1,000"):
+    with pytest.raises(FeatureError, match=r"the limit is 1,000, .* raise serve\.max_ids"):
         WEIGHTED.extract(own, np.zeros(50, np.int64), shared, max_ids=1_000)
 
 

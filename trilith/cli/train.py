@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 def train(
     job_file: JobFile,
     max_examples: Annotated[
-        int | None, typer.Option(min=0, help="Stop after this many records. 0 only runs init_from.")
+        int | None, typer.Option(min=0, help="Stop after this many records. 0 only imports files.")
     ] = None,
     json_file: MetricsFile = None,
     report: Report = None,
@@ -103,6 +103,12 @@ def train(
     check_predictions_option(predictions, on_cluster=cluster is not None)
     with exit_on_error(str(job_file)):
         check_outputs(job_file, json_file, report, predictions)
+        if max_examples == 0:
+            from trilith.job import load_job
+
+            start = load_job(job_file).settings.init_from
+            if init_from or start is None or start.url:
+                raise typer.BadParameter("--max-examples 0 needs files to import in init_from")
         if cluster is not None:
             from trilith.cluster.fleet.ray.shipping import JobText
             from trilith.job.opening.runtime import ProcessCounts

@@ -75,15 +75,21 @@ class FileImport:
     """A warm start from files. Raises SpecError or SourceError if they do not fit the model."""
 
     def __init__(self, spec: ModelSpec, section: InitFromSection) -> None:
-        self._spec, self._state_dict = spec, section.state_dict
-        self._urls, self._linear = section.embeddings or {}, spec.make_model().leading_zeros
+        self._spec = spec
+        self._state_dict = section.state_dict
+        self._urls = section.embeddings or {}
+        self._linear = spec.make_model().leading_zeros  # the number of linear weights in a row
         self._tables = {table.name: table for table in spec.shards[0].tables}
         self._features = {feature.name: feature for feature in spec.examples.features.fid_features}
         if unknown := sorted(self._urls.keys() - self._features.keys()):
             raise SpecError(
                 f"init_from.embeddings has {unknown[0]}; use one of {[*self._features]}"
             )
-        self.url, self.reported = None, ("starting from the files of init_from",)
+        # Features that share a slot may name the same files, which are imported only once.
+        distinct = {(self._features[name].slot, url): name for name, url in self._urls.items()}
+        self._imported = list(distinct.values())
+        self.url = None  # there is no source store
+        self.reported = ("starting from the files of init_from",)
 
     def read(self, name: str) -> Iterator[tuple[object, float, Any, U64, F32]]:
         """Yield a feature's chunks: the file, the share read so far, original IDs, feature IDs and rows."""
@@ -99,10 +105,7 @@ class FileImport:
                     reader = pq.ParquetFile(data, buffer_size=1 << 20, pre_buffer=False)
                     found, done = {*reader.schema_arrow.names}, float(number)
                     is_export = {"fid", "name"} <= found or not isinstance(feature, ValueFeature)
-                    sizes = {"weight": min(self._linear, 1)} if "weight" in found else {}
-                    if width > self._linear or not sizes:
-                        sizes["embedding"] = width - self._linear
-                    sizes = {"weights": width} if is_export else sizes
+                    sizes = {"weights": width} if is_export else self._value_sizes(found, width)
                     columns = ["id", *sizes, *(("feature", "name", "slot") if is_export else ())]
                     if not found.issuperset(columns):
                         raise ValueError(f"it needs the columns {columns}, but has {sorted(found)}")
@@ -121,6 +124,13 @@ class FileImport:
             except READ_ERRORS as error:
                 raise SpecError(f"cannot import {name} from {file}: {error}") from error
 
+    def _value_sizes(self, columns: set[str], width: int) -> dict[str, int]:
+        """Return the columns to read from a file that is not an export, with their values per ID."""
+        sizes = {"weight": min(self._linear, 1)} if "weight" in columns else {}
+        if width > self._linear or not sizes:
+            sizes["embedding"] = width - self._linear
+        return sizes
+
     def write(self, location: Location, at: Cursor, notify: Callable[[str], None]) -> Manifest:
         """Write a base snapshot of each shard, and return their uncommitted manifest."""
         specs, repeated = self._spec.shards, list[int]()
@@ -128,7 +138,7 @@ class FileImport:
         values = _read_state_dict(self._state_dict, variables) if self._state_dict else {}
         with TemporaryFile(prefix="trilith-") as file:
             spilled = {name: SpilledRows(file, table.width) for name, table in self._tables.items()}
-            for name in self._urls:
+            for name in self._imported:
                 self._spill(name, spilled, ThrottledProgress(f"importing {name}", notify))
             for spec, buckets in zip(specs, bucket_ranges(len(specs)), strict=True):
                 with BaseWriter(location, spec.shard, at) as writer:
@@ -140,7 +150,7 @@ class FileImport:
                         writer.begin_table(name, table.width, table.state_width)
                         for end, fids, weights in spilled[name].sections(*buckets):
                             unique, firsts = np.unique(fids, return_index=True)
-                            # Collisions are so rare that a longer list would include duplicates.
+                            # Hash collisions are rare, so 100 repeats are enough to find a duplicate ID.
                             repeated += np.delete(fids, firsts)[:100].tolist()
                             writer.write_section(end, _new_rows(table, unique, weights[firsts]))
                             progress.record(end, BUCKETS)
@@ -170,7 +180,7 @@ class FileImport:
     def _check_repeated(self, repeated: U64, notify: Callable[[str], None]) -> None:
         """Read the files again, to tell duplicate IDs from different IDs with the same hash."""
         files: dict[tuple[int, str], object] = {}
-        for name in self._urls:
+        for name in self._imported:
             for file, _, ids, fids, _ in self.read(name):
                 for at in np.flatnonzero(np.isin(fids, repeated)).tolist():
                     text = canonical_text(str(ids[at] if ids[at].is_valid else fids[at] % 2**48))

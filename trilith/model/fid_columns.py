@@ -38,9 +38,10 @@ class FidColumn:
         return FidColumn(self.fids[index], offsets, weights)
 
     @staticmethod
-    def empty(size: int) -> FidColumn:
+    def empty(size: int, *, weighted: bool = False) -> FidColumn:
         """Return a column of `size` examples that have no feature IDs."""
-        return FidColumn(np.empty(0, np.uint64), np.zeros(size + 1, np.int64))
+        weights = np.empty(0, np.float32) if weighted else None
+        return FidColumn(np.empty(0, np.uint64), np.zeros(size + 1, np.int64), weights)
 
     def slice(self, rows: slice) -> FidColumn:
         """Return a view of a contiguous range of examples."""

@@ -180,9 +180,8 @@ class _StatisticsFile:
         fids = rows.fids[alive]
         found = decode_counters(rule, rows.weights[alive], described.features, now_s)
         slots = fids >> np.uint64(_SLOT_BITS)
-        titles = {
-            feature.slot: feature.name for feature in described.features or ()
-        } | _SHARED_SLOTS
+        owners = (feature for feature in described.features or () if not feature.borrows_rows)
+        titles = {feature.slot: feature.name for feature in owners} | _SHARED_SLOTS
         last = dict(zip(found.outcomes, found.last_s.T, strict=True))
         columns: dict[str, Any] = {
             "fid": pa.array(fids),
@@ -253,7 +252,7 @@ def _rows_to_batch(
     width = manifest.description.tables[table].width
     fids: U64 = rows.fids[alive]
     slots = fids >> np.uint64(_SLOT_BITS)
-    features = (f for f in manifest.description.features or () if f.kind != "sequence")
+    features = (f for f in manifest.description.features or () if not f.borrows_rows)
     titles = {feature.slot: feature.name for feature in features if table in (feature.table, PAIRS)}
     titles.update(_SHARED_SLOTS.items())
     known, codes = np.unique(slots, return_inverse=True)

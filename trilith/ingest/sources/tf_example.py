@@ -18,6 +18,7 @@ from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.values import unify_types
 from trilith.ps.stream import Span
 
+# The message for each fault code of the kernels.
 REASONS = (
     "",
     "a wrong checksum",
@@ -94,7 +95,7 @@ def _read_column(data: U8, cells: I64, sizes: I64, faults: U8) -> Any:
         with suppress(pa.ArrowInvalid):
             parts[-1] = parts[-1].cast(pa.string())
     values = parts[0] if parts else pa.nulls(0)
-    if len(parts) > 1:
+    if len(parts) > 1:  # the type differs between records, so restore the order of the records
         rows = np.indices(ends[:, 1:].shape)[1].repeat(np.diff(ends).ravel())
         values = take_rows(pa.concat_arrays(unify_types(parts)), np.argsort(rows, kind="stable"))
     lengths = np.diff(offsets := ends.sum(axis=0))

@@ -47,6 +47,7 @@ class TfRecordReader(ExampleParser):
 
 def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[tuple[int, U8, I64, U8]]:
     """Yield each chunk's first offset, bytes, message ranges and faults. An idle file gives empty chunks."""
+    # `data` starts at record number `at`, and bounds[: count + 1] delimits its complete records.
     data, bounds, faults = bytearray(), np.zeros(rows + 1, np.int64), np.empty(rows, np.uint8)
     at, count, failure = 0, 0, None
     with TextContent(file) as content:

@@ -112,7 +112,7 @@ def build_feature_spec(
         features[place] = feature
     missing = job.settings.missing
     with errors.located_at("features"):
-        return FeatureSpec(
+        spec = FeatureSpec(
             tuple(features[place] for place in slots.order),
             USUAL_MISSING if missing is None else MissingStrings(missing, ()),
             _computed_columns(job, errors),
@@ -127,6 +127,14 @@ def build_feature_spec(
             selection=selection_rules(job, errors),
             value=resolve_value(job),
         )
+    if draw := job.settings.negatives and job.settings.negatives.draw:
+        for feature in spec.fid_features:
+            # Computed columns are not drawn, but follow their inputs.
+            read = [name for name in feature.columns if name not in (job.settings.computed or {})]
+            if len({name in draw.columns for name in read}) > 1:
+                problem = f"{' and '.join(read)} are parallel lists; draw all of them or none"
+                errors.reject(("negatives", "draw", "columns"), problem)
+    return spec
 
 
 def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
@@ -264,7 +272,9 @@ def features_with_stored_names(job: LoadedJob, features: FeatureSpec) -> tuple[V
     wanted = {
         section.name for section in job.settings.features if getattr(section, "keep_names", False)
     }
-    wanted |= {feature.name for feature in features.fid_features if feature.target in wanted}
+    # A name puts an item into the catalog, so a sequence must not name the recommended items.
+    shared = wanted - {features.recommended}
+    wanted |= {feature.name for feature in features.fid_features if feature.target in shared}
     return tuple(
         feature
         for feature in features.features

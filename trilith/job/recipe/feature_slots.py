@@ -62,7 +62,7 @@ def assign_slots(sections: Sequence[FeatureSection], stored: Features | None) ->
             continue
         before = known.get(section.name)
         slot = section.slot
-        if slot is None and before is not None:
+        if slot is None and before is not None and not before.borrows_rows:
             slot = before.slot
         slots[place] = next(free) if slot is None else slot
     return FeatureSlots(tuple(order), tuple(slots))

@@ -137,8 +137,8 @@ REJECTED = {
         "compare or tune, backtest": "a recommender scores no given rows; run `trilith train`, which reports its metrics",
         "Model.predict": "a recommender scores no given rows; call recommend or similar instead",
     },
-    "bandit, retrieval, base": {
-        "features.*.kind: sequence, features.*.weights": "bandits, retrieval and base models support no sequences or "
+    "bandit, recommender, base": {
+        "features.*.kind: sequence, features.*.weights": "bandits, recommenders and base models support no sequences or "
         "weights; use a history, or multi_valued without weights",
     },
     "model.kind: recommender": {

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Annotated, Any, Self
 
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.base.section import Name, key, section
+from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.columns.arrow import as_lists, is_list
 from trilith.model.columns.list_parsing import NO_LIST, split_values
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 # As for numeric inputs, the squares of weights must fit into float32.
 _LARGEST_WEIGHT = 1e12
+_RawId = Annotated[int, bounded(ge=-(1 << 63), lt=1 << 64)] | str
 
 
 @section
@@ -192,7 +193,10 @@ class MultiValued(ValueFeature):
         return np.where(is_valid, weights, 0).astype(np.float32)
 
     def _align(self, rows: InputRows, name: str, values: Any, own: I64, like: I64, gap: Any) -> Any:
-        """Move a parallel list's values from the offsets `own` to `like`. A list of gaps fits any length."""
+        """Move the values of the parallel column `name` from the offsets `own` to the offsets `like`.
+
+        A row of another length is filled with the missing value `gap`, and is rejected if it had other values.
+        """
         fits = np.diff(own) == np.diff(like)
         is_kept, aligned = fits.repeat(np.diff(own)), np.full(like[-1], gap)
         problem = "must have as many values as the list that it describes"
@@ -218,7 +222,7 @@ class IdSequence(MultiValued):
     of: Name | None = key("Categorical feature whose embeddings it shares.", "video", default=None)
     last: int = key("Number of most recent entries to keep.", 1_000, ge=1, le=65_536, default=100)
     oldest_first: bool = key("Whether the lists end with their latest entry.", True, default=False)
-    padding: int | str | None = key("A value that is removed from the lists.", 0, default=None)
+    padding: _RawId | None = key("A value that is removed from the lists.", 0, default=None)
     aligned_with: Name | None = key(
         "Sequence whose entries this one describes. Both lists must be equally long, and that "
         "sequence's `last`, `oldest_first` and `padding` select the entries of both.",
@@ -237,7 +241,8 @@ class IdSequence(MultiValued):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return super(IdSequence, self).columns + (self.leader.columns if self.leader else ())  # noqa: UP008  # slots break super()
+        names = self.column, self.weights, self.leader.column if self.leader else None
+        return tuple(name for name in names if name is not None)
 
     @property
     def target(self) -> str | None:

@@ -117,8 +117,9 @@ class FeatureLayout:
     @cached_property
     def ids_per_example(self) -> int:
         """A rough estimate of the number of IDs in an example, which does not depend on any data."""
-        lists = [f.is_sequence and f.longest for f in self.fields if f.pooling]
-        return len(self.fields) + sum((length or _USUAL_LIST_LENGTH) - 1 for length in lists)
+        lists = [f.longest if f.is_sequence else None for f in self.fields if f.pooling]
+        singles = len(self.fields) - len(lists)
+        return singles + sum(length or _USUAL_LIST_LENGTH for length in lists)
 
     @property
     def values_per_example(self) -> int:

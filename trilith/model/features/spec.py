@@ -462,7 +462,8 @@ class _IdBudget:
             raise FeatureError(
                 feature,
                 f"this feature has {ids:,} IDs in {self._rows:,} rows, which brings the total to "
-                f"{self._spent:,}; the limit is {self._max_ids:,}, so send shorter lists or fewer rows",
+                f"{self._spent:,}; the limit is {self._max_ids:,}, so send shorter lists or fewer rows, "
+                "or raise serve.max_ids",
             )
 
 

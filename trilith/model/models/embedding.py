@@ -102,7 +102,8 @@ class Embedding:
             for field in (field for field in self._weighted if field.table == table):
                 at, column = lists[field.name].fids, inputs.batch.columns[field.name]
                 copies.append((at.astype(np.int64), field.id_factors(column)[:, None]))
-                at[:] = np.arange(end, end := end + len(at))
+                at[:] = np.arange(end, end + len(at))
+                end += len(at)
         return lists.arrays, copies
 
     def backward(
@@ -151,7 +152,8 @@ class Embedding:
             lead, out = self._lead, whole.reshape(-1)
             scatter_pooled(dlinear, dx, times, *lists, poolings, columns[fields], width, lead, out)
             for at, factors in copies:
-                scaled = (whole[end : (end := end + len(at))] * factors).reshape(-1)
+                scaled = (whole[end : end + len(at)] * factors).reshape(-1)
+                end += len(at)
                 # Without a linear weight, scatter() reads only the length of its first argument.
                 scatter(factors.ravel(), scaled, np.float32(1), _FIRST, at, width, 0, out)
 

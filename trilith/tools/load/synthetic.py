@@ -40,26 +40,32 @@ class SyntheticRequests:
         """Yield packed requests forever. `features` comes from GetModel."""
         # Candidates need at least one feature, or they could not be counted.
         shared = min(round(self.shared * len(features)), len(features) - 1)
+        # GetModel does not report which lists are parallel, so all get one length if any might be.
+        are_parallel = any("sequence" in f.kind or "weights" in f.kind for f in features)
+        shortest = _MOST_VALUES if are_parallel else 1
         while True:
             yield packed_request(
                 {
-                    feature.name: self._random_values(feature, 1, rng)[0]
+                    feature.name: self._random_values(feature, 1, shortest, rng)[0]
                     for feature in features[:shared]
                 },
                 {
-                    feature.name: self._random_values(feature, self.candidates, rng)
+                    feature.name: self._random_values(feature, self.candidates, shortest, rng)
                     for feature in features[shared:]
                 },
             )
 
-    def _random_values(self, feature: pb.Feature, n: int, rng: np.random.Generator) -> list[Any]:
+    def _random_values(
+        self, feature: pb.Feature, n: int, shortest: int, rng: np.random.Generator
+    ) -> list[Any]:
         if feature.size:
             return [*rng.normal(size=(n, feature.size)).round(3)]
         if "text" in feature.kind:
             return [f"title {number}" for number in rng.integers(_TEXTS, size=n)]
         if feature.multi_valued:
-            ends = np.cumsum(rng.integers(1, _MOST_VALUES + 1, n)).tolist()
-            drawn = self._random_ids(ends[-1], rng)
+            ends = np.cumsum(rng.integers(shortest, _MOST_VALUES + 1, n)).tolist()
+            is_weights = "weights" in feature.kind
+            drawn = rng.random(ends[-1]).tolist() if is_weights else self._random_ids(ends[-1], rng)
             return [drawn[begin:end] for begin, end in pairwise([0, *ends])]
         if "numeric" in feature.kind or "bucketised" in feature.kind:
             numbers: list[float] = rng.exponential(size=n).round(3).tolist()
