@@ -136,6 +136,7 @@ stateful feature: {features: {seen: {kind: history, of: item, by: user}}}
 "features.*.kind: vector|text": {features: {z: {kind: vector, size: 2}}}
 "features.*.kind: sequence": {features: {z: {kind: sequence}}}
 features.*.weights: {features: {z: {kind: multi_valued, weights: z}}}
+model.raw_logits: {model: {kind: torch, module: "ranker:Ranker", raw_logits: true}}
 retrieval: {serve: {recommend: {item: item}}}
 features.*.pooling: {features: {z: {kind: multi_valued, attribute_of: item, pooling: mean}}}
 features.*.transform|mean|scale|missing: {features: {z: {kind: numeric, attribute_of: item, transform: log1p}}}
