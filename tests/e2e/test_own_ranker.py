@@ -205,6 +205,17 @@ def test_context_is_encoded_once_only_if_all_candidates_share_it(tmp_path, varia
         assert separate[-1] == pytest.approx(run(candidates(**change)[-1:])[0][0], abs=1e-5)
 
 
+def test_long_histories_are_scored_in_chunks(tmp_path, monkeypatch):
+    predictor = encoder_predictor(tmp_path, "expand")
+    batch = predictor.build_batch(query(predictor, {}, records(12)))
+    inputs, _ = predictor.inputs(batch, LookupBuilder(predictor.spec.tables))
+    model = predictor.make_model()
+    whole = model.forward(inputs)
+    monkeypatch.setattr("trilith.model.models.torch_model._MOST_PAIRS", 5 * BEFORE["last"] ** 2)
+    np.testing.assert_allclose(model.forward(inputs), whole, atol=1e-5)
+    assert model.core._module.sizes[-4:] == [12, 5, 5, 2]
+
+
 def test_onnx_runtime_gets_a_shared_history_once(tmp_path, monkeypatch):
     predictor = encoder_predictor(tmp_path, "expand")
     queries = [query(predictor, {}, shown) for shown in (candidates(), candidates(user=2))]

@@ -17,7 +17,7 @@ from trilith.model.errors import ModelOptionsError
 from trilith.model.graph import concat_tensors
 from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
-from trilith.model.models.embedding import Embedding
+from trilith.model.models.embedding import Embedding, field_id_offsets
 from trilith.model.models.scratch import SavedForward, Scratch
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_checks import validate_spec
@@ -32,7 +32,7 @@ from trilith.model.models.torch_onnx import get_runtime, inputs_by_name, onnx_gr
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 
 # The work (examples * parameters) that justifies one more thread. With less, threads mostly wait.
 _WORK_OF_A_THREAD = 1 << 25
+# Self-attention takes memory for each pair of a sequence's entries, so inference runs in chunks with this many pairs.
+_MOST_PAIRS = 1 << 22
 # With a count this large, a running mean becomes exactly the pushed value.
 _REPLACES = np.float32(2.0**30)
 # The threads of OpenMP do not survive a fork.
@@ -156,7 +158,7 @@ class ModuleModel:
         )
         rows = self._embedding.backward(inputs, dlinear, dids)
         for field, padded in zip(self._spec.history_fields, dhistories, strict=True):
-            places = _padded_places(inputs, field, len(dlogits)).reshape(-1)
+            places = _padded_places(inputs, field, slice(0, len(dlogits))).reshape(-1)
             grads = _with_zero_row(rows[field.table])
             none, first = np.zeros(len(places), np.float32), np.zeros(1, np.int64)
             out = grads.shape[1], 1, grads.reshape(-1)
@@ -201,7 +203,8 @@ class ModuleModel:
         self._set_thread_count(self._options.threads or worth)
         # A single example has no variance.
         self._load_state(state, training=batch.size > 1 or not self._spec.has_own_statistics)
-        tensors = [*map(self._to_tensor, self._input_arrays(inputs, self._spec))]
+        [arrays] = self._input_chunks(inputs, self._spec, max(batch.size, 1))
+        tensors = [*map(self._to_tensor, arrays)]
         leaves = self._spec.enable_gradients(tensors)
         # The context slows every operation down, and a module without buffers does not need it.
         norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
@@ -230,32 +233,38 @@ class ModuleModel:
         return self._predict(inputs, state, self._spec)
 
     def _predict(self, inputs: Inputs, state: list[Any], spec: ModuleSpec) -> F32:
-        arrays, shares = self._input_arrays(inputs, spec), spec.sharing is not None
+        shares = spec.sharing is not None
         if self._runtimes.get(shares) is None and self._options.served_by == "onnx":
             self._runtimes[shares] = get_runtime(spec)
+        sizes = (size for name, size in spec.shapes.histories.items() if name not in spec.context)
+        chunks = self._input_chunks(inputs, spec, max(_MOST_PAIRS // max(sizes, default=1) ** 2, 2))
         if runtime := self._runtimes.get(shares):
-            return np.array(runtime(arrays + state))
+            return np.concatenate([runtime(arrays + state) for arrays in chunks])
         self._set_thread_count(1)
         self._load_state(state, training=False)
         with self._torch.no_grad():
-            logits = spec.logits(self._module, [*map(self._to_tensor, arrays)])
-        return np.array(_to_numpy(logits), order="C")
+            parts = [spec.logits(self._module, [*map(self._to_tensor, own)]) for own in chunks]
+        return np.ascontiguousarray(np.concatenate([*map(_to_numpy, parts)]))
 
-    def _input_arrays(self, inputs: Inputs, spec: ModuleSpec) -> list[Any]:
-        """Return the module's inputs as a flat list of arrays (see ModuleSpec), which the module may modify."""
+    def _input_chunks(self, inputs: Inputs, spec: ModuleSpec, size: int) -> Iterator[list[Any]]:
+        """Yield the inputs of `size` examples at a time as a flat list (see ModuleSpec), which the module may modify."""
         n = inputs.batch.size
         ids, linear = self._scratch.matrix("ids", n, self._embedding.width), np.zeros(n, np.float32)
         self._embedding.forward(inputs, linear, ids)
-        arrays: list[Any] = [ids, linear, inputs.batch.dense.copy()]
-        weights = []
-        for field in spec.history_fields:
-            column, count = inputs.batch.columns[field.name], 1 if field.name in spec.context else n
-            vectors = _with_zero_row(inputs.rows[field.table][:, 1:])
-            lengths = column.lengths[:count]
-            arrays += [vectors.take(_padded_places(inputs, field, count), axis=0), lengths]
-            if field.name in spec.weighted:
-                weights.append(_pad_lists(column.weights, lengths, field, 0))
-        return arrays + weights
+        vectors = {
+            f.table: _with_zero_row(inputs.rows[f.table][:, 1:]) for f in spec.history_fields
+        }
+        for begin in range(0, max(n, 1), size):
+            rows, weights = slice(begin, begin + size), []
+            arrays: list[Any] = [ids[rows], linear[rows], inputs.batch.dense[rows].copy()]
+            for field in spec.history_fields:
+                column = inputs.batch.columns[field.name]
+                own = slice(0, 1) if field.name in spec.context else rows
+                padded = vectors[field.table].take(_padded_places(inputs, field, own), axis=0)
+                arrays += [padded, column.lengths[own]]
+                if field.weighted:
+                    weights.append(_pad_lists(column.weights, inputs, field, own, 0))
+            yield arrays + weights
 
     def _state_arrays(self, dense: Mapping[str, F32]) -> list[Any]:
         """Return the values of all parameters, followed by all buffers."""
@@ -296,19 +305,19 @@ def _with_zero_row(rows: F32) -> F32:
     return np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
 
 
-def _padded_places(inputs: Inputs, history: FidField, count: int) -> I64:
-    """Return the rows of the first examples' entries, int64[count, longest]. Padding gets the row after the last."""
+def _padded_places(inputs: Inputs, history: FidField, rows: slice) -> I64:
+    """Return the table rows of some examples' entries, int64[k, longest]. Padding gets the row after the last."""
     places = inputs.lookups[history.table].inverse[history.name]
-    lengths = inputs.batch.columns[history.name].lengths[:count]
-    padded: I64 = _pad_lists(places, lengths, history, len(inputs.rows[history.table]))
+    padded: I64 = _pad_lists(places, inputs, history, rows, len(inputs.rows[history.table]))
     return padded
 
 
-def _pad_lists(values: Any, lengths: I64, history: FidField, padding: int) -> Any:
-    """Return the first lists of the concatenated `values` as the rows of a matrix."""
-    mask = np.arange(history.longest or 0) < lengths[:, None]
+def _pad_lists(values: Any, inputs: Inputs, history: FidField, rows: slice, padding: int) -> Any:
+    """Return a matrix with a row for each of some examples, given one value for each entry of a history."""
+    offsets = field_id_offsets(inputs, history.name)[rows.start : rows.stop + 1]
+    mask = np.arange(history.longest or 0) < np.diff(offsets)[:, None]
     padded = np.full(mask.shape, padding, values.dtype)
-    padded[mask] = values[: lengths.sum()]
+    padded[mask] = values[offsets[0] : offsets[-1]]
     return padded
 
 
