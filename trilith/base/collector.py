@@ -5,6 +5,9 @@ from __future__ import annotations
 import atexit
 import gc
 import sys
+import threading
+
+_skips_exit = threading.Event()
 
 
 def skip_needless_collections() -> None:
@@ -14,21 +17,32 @@ def skip_needless_collections() -> None:
     them in every generation, and several more times at exit.
     """
     modules = 0
+    is_frozen = False
 
     def promote_imported_objects(phase: str, _: object) -> None:
-        nonlocal modules
-        if phase != "start" or modules == len(sys.modules):
+        nonlocal modules, is_frozen
+        if is_frozen or phase != "start" or modules == len(sys.modules):
             return
         modules = len(sys.modules)
-        if not gc.get_freeze_count():  # a fork server's objects must stay frozen
+        # Frozen objects, as in a fork server, must stay frozen. Counting them again would be slow.
+        is_frozen = gc.get_freeze_count() > 0
+        if not is_frozen:
             # Move all objects to the oldest generation, where a full collection still finds any garbage.
             gc.freeze()
             gc.unfreeze()
 
     gc.callbacks.append(promote_imported_objects)
     atexit.register(gc.freeze)
+    _skips_exit.set()
+
+
+def exclude_imports_from_collections() -> None:
+    """Keep the objects created so far out of all collections, unless a user's module has been imported."""
+    if _skips_exit.is_set():
+        gc.freeze()
 
 
 def enable_gc_at_exit() -> None:
     """Restore the collections at exit. A user's module may rely on them, for example to flush its files."""
     atexit.unregister(gc.freeze)
+    _skips_exit.clear()

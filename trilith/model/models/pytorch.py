@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from trilith.base.section import key, section
-from trilith.model.columns.computed import import_function
 from trilith.model.models.options import ModelOptions, dim_option, kind_option
 
 if TYPE_CHECKING:
@@ -78,11 +77,12 @@ class PyTorchModel(ModelOptions):
 
     def has_raw_logits(self, folder: Path, *, stored: bool | None) -> bool:
         from trilith.model.models.torch_loss import loss_arguments, warn_once
+        from trilith.model.models.torch_module import import_class
 
         if stored or self.raw_logits is not None:
             return self.raw_logits is not False
         with suppress(Exception):  # building the model reports why the class cannot be imported
-            has_loss = loss_arguments(import_function(self.module, folder)) is not None
+            has_loss = loss_arguments(import_class(self.module, folder)) is not None
             if has_loss and stored is not None:
                 advice = "Set model.raw_logits: false to confirm this, or rename the method"
                 warn_once(f"{self.module} now trains the stored model with its loss(). {advice}")

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base.collector import exclude_imports_from_collections
 from trilith.model.columns.computed import conflicting_source_path, import_function
 from trilith.model.errors import FeatureError, ModelOptionsError
 from trilith.model.extras import import_extra
@@ -33,6 +34,13 @@ _chance = threading.RLock()
 def import_torch() -> Any:
     """Import and return torch. Raises MissingExtraError if it is not installed."""
     return import_extra("torch", "torch", "a model of kind torch")
+
+
+def import_class(path: str, folder: Path) -> Any:
+    """Import a module's class. Raises FeatureError or MissingExtraError."""
+    import_torch()
+    exclude_imports_from_collections()  # collecting PyTorch's objects would delay the exit by a second
+    return import_function(path, folder)
 
 
 @contextmanager
@@ -137,7 +145,7 @@ class ModuleSpec:
         # The fused Transformer of eval() mode returns NaN for an empty history, and other values at padded positions.
         torch.backends.mha.set_fastpath_enabled(False)
         with seeded_rng(self.seed), self.translate_errors("cannot be created"):
-            make = import_function(self.path, Path(self.folder))
+            make = import_class(self.path, Path(self.folder))
             if other := conflicting_source_path(self.path, Path(self.folder)):
                 raise self.make_error(
                     f"conflicts with the already imported file {other}; rename one of the files"
