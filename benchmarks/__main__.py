@@ -52,6 +52,7 @@ NAMES = (
     "feed_loop",
     "feed_costs",
     "catalog",
+    "deletion",
 )
 DEADLINE_S = 900.0
 # To end servers, and remove files.

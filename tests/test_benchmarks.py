@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import psutil
 import pytest
 
+from benchmarks import deletion
 from benchmarks.__main__ import NAMES, run
 from benchmarks.peers import __main__ as peers
 from benchmarks.peers.ranker import HISTORY, ranker_job
@@ -46,6 +47,13 @@ def test_hung_benchmark_is_killed_with_its_servers(tmp_path: Path) -> None:
             return True
 
     until(has_ended, "the end of its child")
+
+
+@pytest.mark.system
+def test_deletion_benchmark_runs_without_a_failed_request(tmp_path: Path) -> None:
+    figures = deletion.measure(tmp_path, items=500, users=50, least_s=0.0)
+    assert figures["failed_requests"] == 0
+    assert min(figures["requests"], figures["withdrawals"], figures["max_weights_age_s"]) > 0
 
 
 def test_steady_state_time_excludes_the_warm_up() -> None:
