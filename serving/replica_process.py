@@ -17,6 +17,7 @@ from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.versioned import poll_in_background
 from trilith.ps.store.withdrawals import refresh_withdrawals
+from trilith.serving.background_task import BackgroundTask
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
 from trilith.serving.multiprocess.sole_process import SoleProcessServer
@@ -158,11 +159,14 @@ class ReplicaProcess:
         self._models: ModelSet | SoleProcessServer | None = None
         self._desired_models: ServedModels | None = None
         self._deletions = self._stored_deletions = NO_DELETIONS
+        self._applied_deletions_version = 0
+        self._deletion_task = BackgroundTask("deletions")
+        self._routing_task = BackgroundTask("routing table")
         self._is_listening = self._is_withdrawn = False
         self._open_lock = threading.Lock()
         # The reason why the server failed to start, if it did.
         self._fault: str | None = None
-        self.is_behind = False
+        self.is_behind = self._polls_store = False
         self._is_coordinator_up = True
         self._changed = threading.Condition()
         self._due = False
@@ -284,9 +288,12 @@ class ReplicaProcess:
         fault = self._fault or self.replication.fault
         exchange, server = self._exchange, self.server
         withdrawals_version = self.withdrawals.current.version
+        deletions_version = self._applied_deletions_version
         status = replica_status(self.address, self.replica, self.replication.follower, fault)
         # After the status, because this waits until a child process serves that model version.
         models = None if self._models is None else self._models.report()
+        if models is not None and self._desired_models is not None:
+            deletions_version = min(deletions_version, models.deletions_version)
         if isinstance(server, SoleProcessServer):
             status = replace(
                 status,
@@ -304,7 +311,7 @@ class ReplicaProcess:
             shards=self.replica.shard_count,
             status=status,
             part=None if exchange is None else exchange.part,
-            deletions_version=self._deletions.version,
+            deletions_version=deletions_version,
             rows_address="" if exchange is None else exchange.address,
             http_url=self.http_url,
             withdrawals_version=withdrawals_version,
@@ -350,12 +357,15 @@ class ReplicaProcess:
         self.replica.when_ready(self.request_heartbeat)
         self._thread.start()
         if self._checkpoints is not None:
-            poll_in_background(partial(self._read_removals, self._checkpoints), self._ended)
+            for read in (self._poll_withdrawals, self._poll_deletions):
+                poll_in_background(partial(read, self._checkpoints), self._ended)
 
-    def _read_removals(self, store: Location) -> None:
-        """Read the withdrawals and deletions while no coordinator sends them. Raises StoreError."""
-        if self.is_behind or not self._is_coordinator_up:
+    def _poll_withdrawals(self, store: Location) -> None:
+        if self._polls_store:
             refresh_withdrawals(store, self.withdrawals)
+
+    def _poll_deletions(self, store: Location) -> None:
+        if self._polls_store:
             self._stored_deletions = read_deletions(store, self._deletions)
 
     def _listen_when_ready(self) -> None:
@@ -373,11 +383,12 @@ class ReplicaProcess:
     def _heartbeat_loop(self) -> None:
         while not self._stopping:
             desired = None if self.is_behind else self._send_heartbeat()
-            if desired is None:
-                self._apply_deletions(self._stored_deletions)
-            elif desired.stop:
-                break
-            else:
+            # A process that waits for the store's lease responds too, but has no shards.
+            self._polls_store = desired is None or not desired.routing_table.shard_count
+            self._apply_deletions(self._stored_deletions)
+            if desired is not None:
+                if desired.stop:
+                    break
                 self._apply_desired_state(desired)
             with self._changed:
                 self._changed.wait_for(lambda: self._stopping or self._due, self._beat_s)
@@ -393,25 +404,30 @@ class ReplicaProcess:
         if models is not None and wanted is not None and (desired.models or wanted.held != held):
             self._desired_models = replace(wanted, held=held, deletions=self._deletions)
             models.set_desired_models(self._desired_models)
-        # After a restart, do not serve the job's own model while the promoted live model is loading.
-        if self.replica.ready or not self.is_loading_external_model:
-            self.replication.set_routing_table(
-                desired.routing_table,
-                publishing=desired.publishing,
-                checkpoint=desired.checkpoint,
+        # After a restart, load no weights until the first deletions apply and a promoted live model has loaded.
+        awaits_deletions = self._deletions.version and not self._applied_deletions_version
+        if self.replica.ready or not (awaits_deletions or self.is_loading_external_model):
+            follow = partial(self.replication.set_routing_table, desired.routing_table)
+            self._routing_task.submit(
+                partial(follow, publishing=desired.publishing, checkpoint=desired.checkpoint)
             )
         if self._exchange is not None:
             self._exchange.set_peers(desired.rows_at, publishing=desired.publishing)
 
     def _apply_deletions(self, deletions: Deletions | None) -> None:
-        if deletions is None or deletions.version <= self._deletions.version:
-            return
-        self.replica.forget(self._predictor.spec, deletions)
-        if self._models is not None and self._desired_models is not None:
-            self._desired_models = replace(self._desired_models, deletions=deletions)
-            self._models.set_desired_models(self._desired_models)
-        self._deletions = deletions
-        self.request_heartbeat()  # the coordinator waits for this confirmation
+        if deletions is not None and deletions.version > self._deletions.version:
+            self._deletions = deletions
+            if self._models is not None and self._desired_models is not None:
+                self._desired_models = replace(self._desired_models, deletions=deletions)
+                self._models.set_desired_models(self._desired_models)
+        if self._deletions.version > self._applied_deletions_version:
+            self._deletion_task.submit(partial(self._forget, self._deletions))
+
+    def _forget(self, deletions: Deletions) -> None:
+        if deletions.version > self._applied_deletions_version:
+            self.replica.forget(self._predictor.spec, deletions)
+            self._applied_deletions_version = deletions.version
+            self.request_heartbeat()  # the coordinator waits for this confirmation
 
     def _send_heartbeat(self) -> DesiredReplicaState | None:
         """Send a heartbeat, and return the coordinator's instructions, or None if the call fails."""

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
 _RECORD = VersionedRecord(DELETIONS, FileKind.DELETIONS)
+# Object stores bill each listing, so this is added to the second between two polls.
+_REMOTE_PAUSE_S = 9.0
 
 
 def read_deletions(location: Location, known: Deletions = NO_DELETIONS) -> Deletions:
@@ -57,6 +59,8 @@ def follow_deletions(
         nonlocal known
         if (newest := read_deletions(store(), known)) is not known:
             on_change(known := newest)
+        if not store().is_local:
+            stop.wait(_REMOTE_PAUSE_S)
 
     poll_in_background(read, stop)
     try:

@@ -84,8 +84,7 @@ class LeaderReplication:
     def set_routing_table(
         self, routing_table: RoutingTable, *, publishing: bool, checkpoint: Cursor | None = None
     ) -> None:
-        """Replicate from the shard leaders in this routing table, unless a newer one is known. Does not
-        block.
+        """Replicate from the shard leaders in this routing table, unless a newer one is known.
 
         If `publishing` is False, stop applying model updates, and serve `checkpoint` if one is given.
         """

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import PsError
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.store.opening import open_location
+from trilith.serving.background_task import BackgroundTask
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.replica.store_replication import StoreReplication
@@ -58,6 +59,9 @@ class ModelSet:
         self._on_change = on_change
         self._lock = threading.RLock()
         self._desired_models = ServedModels(0, own.name)
+        self._requested_live = own.name
+        self._task = BackgroundTask("served models")
+        self._is_stopped = False
         self._split = TrafficSplit(own.name)
         self._followed: dict[str, _FollowedModelState] = {}
         self._awaited_until_s: float | None = None
@@ -66,6 +70,8 @@ class ModelSet:
     def is_loading_external_model(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
         with self._lock:
+            if self._requested_live != self._desired_models.live:
+                return True
             live = self._followed.get(self._desired_models.live)
             if live is None or live.answers or self._awaited_until_s is None:
                 return False
@@ -74,44 +80,40 @@ class ModelSet:
 
     def set_desired_models(self, wanted: ServedModels) -> None:
         """Set the desired models without blocking. Each loads in the background and serves once ready."""
+        self._requested_live = wanted.live
+        self._task.submit(partial(self._change_models, wanted))
+
+    def _change_models(self, wanted: ServedModels) -> None:
+        """Apply the desired models. The slow steps run outside the lock, which heartbeats need."""
+        before, followed = self._followed, {}
+        for model in wanted.followed:
+            state = before.get(model.name)
+            if state is None or state.wanted.added != model.added:
+                state = self._follow_model(model, wanted)
+                self._followed = {**self._followed, model.name: state}  # in case the next one fails
+            elif not model.shares_replica and wanted.deletions != self._desired_models.deletions:
+                state.predictor.replica.forget(model.features, wanted.deletions)
+            self._apply_pinned_checkpoint(state, wanted)
+            followed[model.name] = state
         with self._lock:
-            if wanted.deletions.version > self._desired_models.deletions.version:
-                self._desired_models = replace(self._desired_models, deletions=wanted.deletions)
-                for model in self._followed.values():
-                    if not model.wanted.shares_replica:
-                        model.predictor.replica.forget(model.wanted.features, wanted.deletions)
-            if (wanted.version, wanted.held) == (
-                self._desired_models.version,
-                self._desired_models.held,
-            ):
-                return
             if self._awaited_until_s is None:
                 self._awaited_until_s = self._clock.monotonic_s() + _LIVE_FIRST_S
             self._desired_models = wanted
-            added = {model.name: model.added for model in wanted.followed}
-            gone = [
-                self._followed.pop(name)
-                for name, model in list(self._followed.items())
-                if added.get(name) != model.wanted.added
-            ]
-            for model in self._followed.values():
-                self._apply_pinned_checkpoint(model)
-            new = [model for model in wanted.followed if model.name not in self._followed]
-            self._followed.update((model.name, self._follow_model(model)) for model in new)
+            self._followed = followed
             self._switch_to_ready_models()
         # Removed models get no new requests, but requests in flight can still read their rows.
-        for model in gone:
-            if model.replication is not None:
-                threading.Thread(target=model.replication.stop, daemon=True).start()
+        for name, state in before.items():
+            if followed.get(name) is not state and state.replication is not None:
+                threading.Thread(target=state.replication.stop, daemon=True).start()
+        if self._is_stopped:
+            self.stop()
         self._on_change()
 
     def report(self) -> ModelsReport:
         with self._lock:
-            wanted, live, followed = (
-                self._desired_models,
-                self._split.live,
-                [*self._followed.values()],
-            )
+            wanted = self._desired_models
+            live = self._split.live
+            followed = self._followed.values()
         answers = self._server.metrics.predictions_by_model()
         statuses = [model_status(self._own, answers.get(self._own.name, 0))]
         for model in followed:
@@ -122,21 +124,20 @@ class ModelSet:
             statuses.append(
                 replace(status, ready=status.ready and bool(model.answers), fault=fault)
             )
-        return ModelsReport(wanted.version, live, tuple(statuses))
+        return ModelsReport(wanted.version, live, tuple(statuses), wanted.deletions.version)
 
     def stop(self) -> None:
         """Stop reading updates from other jobs' checkpoint stores. Their models remain readable."""
-        with self._lock:
-            followed = [*self._followed.values()]
-        for model in followed:
+        self._is_stopped = True
+        for model in self._followed.values():
             if model.replication is not None:
                 model.replication.stop()
 
-    def _follow_model(self, model: FollowedModel) -> _FollowedModelState:
+    def _follow_model(self, model: FollowedModel, wanted: ServedModels) -> _FollowedModelState:
         if model.shares_replica:
             return self._share_own_replica(model)
         replica = build_replica(model.specs, self._clock, make_model=model.make_model)
-        replica.forget(model.features, self._desired_models.deletions)
+        replica.forget(model.features, wanted.deletions)
         predictor = Predictor(
             model.features, model.make_model, replica, self._clock, name=model.name
         )
@@ -150,7 +151,7 @@ class ModelSet:
         stored = StoredBlocks(location, model=model.specs[0].model, clock=self._clock)
         followed.replication = StoreReplication(replica, stored)
         replica.when_ready(partial(self._warm_up_and_serve, followed))
-        self._apply_pinned_checkpoint(followed)
+        self._apply_pinned_checkpoint(followed, wanted)
         followed.replication.start()
         return followed
 
@@ -165,8 +166,8 @@ class ModelSet:
         threading.Thread(target=self._warm_up_and_serve, args=(followed,), daemon=True).start()
         return followed
 
-    def _apply_pinned_checkpoint(self, model: _FollowedModelState) -> None:
-        held = self._desired_models.held
+    def _apply_pinned_checkpoint(self, model: _FollowedModelState, wanted: ServedModels) -> None:
+        held = wanted.held
         if model.replication is not None:
             checkpoint = None if held is None else held.get(model.wanted.name)
             model.replication.set_publishing(publishing=held is None, checkpoint=checkpoint)

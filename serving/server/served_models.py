@@ -80,3 +80,4 @@ class ModelsReport:
     version: int = 0
     live: str = ""
     models: tuple[ModelStatus, ...] = ()
+    deletions_version: int = 0

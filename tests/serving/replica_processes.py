@@ -51,6 +51,7 @@ def make_process(
     node_ip: str | None = None,
     impressions: ImpressionSink | None = None,
     specs: Callable[[int], list[ShardSpec]] = make_specs,
+    checkpoints=None,
 ) -> ReplicaProcess:
     return ReplicaProcess(
         number,
@@ -69,6 +70,7 @@ def make_process(
         beat_s=0.02,
         notice_s=0.2,
         impressions=impressions,
+        checkpoints=checkpoints,
     )
 
 

@@ -175,6 +175,7 @@ def test_no_block_is_applied_while_publishing_is_paused(leaders: Leaders) -> Non
         wait_for(process, leaders)
         before = process.replica.version()
         coordinator.desired = DesiredReplicaState(leaders.routing_table, publishing=False)
+        until(lambda: process.replica.is_held)
         beats = len(coordinator.heartbeats)
         until(lambda: len(coordinator.heartbeats) > beats + 2)
         leaders.learn(3)

@@ -41,8 +41,7 @@ from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import ServingRecord, read_serving_record
 from trilith.ps.store.snapshots import is_publishing_paused
-from trilith.ps.store.withdrawals import read_withdrawals
-from trilith.ps.withdrawals import Withdrawals
+from trilith.ps.store.withdrawals import refresh_withdrawals
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import DesiredReplicaState
 from trilith.serving.replica.store_replication import StoreReplication
@@ -101,7 +100,6 @@ class WaitingProcess:
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
         self._record = ServingRecord()
-        self._withdrawals = Withdrawals()
         self._held_at: Cursor | None = None
         self._models = ServedModels(0, plan.name)
         self._deletions = NO_DELETIONS
@@ -193,7 +191,6 @@ class WaitingProcess:
                 on_serving()
             return
         try:
-            self._read_withdrawals()
             self._read_models()
             if not self._apply_hold_if_any():
                 for follower in self._followers:
@@ -232,9 +229,9 @@ class WaitingProcess:
         if self._record.held is not None and self._record.held.checkpoint is None:
             self._notify_if_changed("weights", "nothing is served until publishing resumes")
             return False
+        self._deletions = read_deletions(self._location)  # the replicas poll for later ones
         for number in range(plan.serve.replicas):
             self._add_replica(number)
-        self._read_withdrawals()
         try:
             if not self._apply_hold_if_any():
                 self._load_into_replicas(newest)
@@ -250,6 +247,7 @@ class WaitingProcess:
         while any(map(self._is_awaiting_live_model, self.replicas)) and not stop.wait(_LEASE_S / 4):
             pass
         for replica in self.replicas:
+            refresh_withdrawals(self._location, replica.withdrawals)
             replica.listen()
         return True
 
@@ -295,16 +293,10 @@ class WaitingProcess:
         self._stack.callback(relay.close)
         return partial(relay.append_records, settings.stream)
 
-    def _read_withdrawals(self) -> None:
-        self._withdrawals = read_withdrawals(self._location, self._withdrawals)
-        for replica in self.replicas:
-            replica.withdrawals.update(self._withdrawals)
-
     def _read_models(self) -> None:
         """Load the list of served models from the store. If any model is unreadable, keep the previous list."""
         plan = self._plan
         try:
-            self._deletions = read_deletions(self._location, self._deletions)
             record = self._record = read_serving_record(self._location)
             is_known = record.version == self._models.version
             if is_known or plan.follow_model is None or plan.serve.is_multiprocess:
