@@ -33,6 +33,7 @@ def serving(job: Path, *options: str) -> Iterator[tuple[int, str]]:
     finally:
         process.terminate()
         process.wait(60)
+        process.stderr.close()
 
 
 def admin_address(store: Path) -> str:
