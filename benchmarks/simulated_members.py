@@ -270,7 +270,8 @@ class Crowd:
                 begin = reached[instance]
                 if begin not in pushes:
                     spans = tuple(Span(name, begin, offset) for name in sorted(partitions))
-                    pushes[begin] = Push(spans, event_ts_us(offset))
+                    examples = (offset - begin) * self._plan.cluster.workers
+                    pushes[begin] = Push(spans, event_ts_us(offset), examples=examples)
                 with suppress(PsError):  # It does not lead yet.
                     server.push(pushes[begin])
                     reached[instance] = offset

@@ -178,10 +178,11 @@ class RoutingClient(ShardHandle):
         rows = self._split_rows(push.rows)
         dense, state = self._split_dense(push.dense), self._split_state(push.state)
         of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
+        origins = [_origin_for_shard(push.origin, at) for at in range(len(self.shards))]
         # dataclasses.replace() is several times slower, and this runs thousands of times per second.
         return [
-            Push(*of_batch, rows[at], dense[at], _origin_for_shard(push.origin, at), state[at])
-            for at in range(len(self.shards))
+            Push(*of_batch, rows[at], dense[at], origin, state[at], push.examples)
+            for at, origin in enumerate(origins)
         ]
 
     @contextmanager

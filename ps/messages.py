@@ -131,6 +131,7 @@ class Push:
     ingest_us: The wall time at which the oldest example was read, if known. Staleness is measured from it.
     rows: Gradients by embedding table. state: Updates by state table.
     turn: Set if workers take turns. Without spans, such a push only waits for its turn, or ends it.
+    examples: The number of examples that the batch adds to the job's count.
     """
 
     spans: Spans
@@ -141,6 +142,7 @@ class Push:
     dense: Mapping[str, F32] = field(default_factory=dict)
     origin: Origin | None = None
     state: Mapping[str, StateUpdate] = field(default_factory=dict)
+    examples: int = 0
     turn: Turn | None = None
 
 
@@ -199,6 +201,12 @@ class ExamplePush:
     observed: Callable[..., Mapping[str, F32]] | None = None
     origin: Origin | None = None
     slates: I64 | None = None
+    examples: int = 0
+
+    def to_push(self, rows: Mapping[str, RowGradients], dense: Mapping[str, F32]) -> Push:
+        """Return a push of these updates for the same batch."""
+        head = self.spans, self.event_ts_us, self.ingest_us, self.generation
+        return Push(*head, rows, dense, self.origin, self.state, self.examples)
 
 
 @dataclass(slots=True)

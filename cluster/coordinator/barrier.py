@@ -95,11 +95,12 @@ def _unpaused_workers(job: CoordinatorContext, number: int) -> list[int]:
 def _are_offsets_aligned(
     job: CoordinatorContext, what: str, by_s: float, requested: WaitReporter
 ) -> bool:
-    """Return whether all shards are at the same stream offsets. Raises JobBusyError if a shard has no leader."""
+    """Record the shards' count, and return whether their offsets agree. Raises JobBusyError if a shard has no leader."""
     while not job.leaders.wait_for_leaders(_POLL_S):
         if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{what}: a shard has no leader; check the job's status")
         requested.report_waiting("every shard to have a leader")
+    polled_s = job.clock.monotonic_s()
     answers = job.fanout.call_all(
         "report its position",
         job.leaders.by_shard(),
@@ -108,5 +109,7 @@ def _are_offsets_aligned(
     )
     if answers.errors:
         return False
+    examples = max((status.examples for status in answers.results.values()), default=0)
+    job.members.record_applied(examples, polled_s, is_paused=True)
     positions = [status.positions for status in answers.results.values()]
     return all(position == positions[0] for position in positions)

@@ -181,8 +181,8 @@ class Checkpoints:
             known = None if newest is None else read_worker_state(newest)
             if known is None or state is None:
                 return
-            # If workers take turns, a late report adds examples but may not move the offsets.
-            if known.positions != state.positions or known.examples < state.examples:
+            # A late report or a correction changes the count, but may not move the offsets.
+            if known.positions != state.positions or known.examples != state.examples:
                 self.commit_chains()
 
     def _seal_and_save(self, *, whole: bool, requested: WaitReporter) -> _SavedBlocks:

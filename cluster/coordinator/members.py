@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from operator import is_not
 from typing import TYPE_CHECKING
@@ -38,10 +38,17 @@ class _MergeInputs:
     carried: The totals from the checkpoint and from partition assignments that have ended.
     since: The oldest assignment number that counts. Older ones were rolled back or are already in `carried`.
     last: Each worker's latest heartbeat.
+    polled_s: When the latest poll of the shards began. Their count and the workers' must reach `expected` by `due_s`.
+    corrected: The true count of examples, while that of the workers is wrong.
     """
 
     carried: WorkerState | None = None
     since: int = 0
+    prior_examples: int = 0
+    polled_s: float = -inf
+    expected: int = 0
+    due_s: float = -inf
+    corrected: int | None = None
     counted: Positions = field(default_factory=dict)
     last: dict[int, WorkerHeartbeat] = field(default_factory=dict)
     merged: _MergedStateCache | None = None
@@ -55,6 +62,8 @@ class _MergeInputs:
 HEARD_WITHIN_S = 10.0
 # Heartbeats and queries come more often, so a longer gap means that this process was paused.
 _POLL_S = 2.0
+# Workers report a batch within a second, so a count that lags for this long is wrong.
+_REPORT_S = 3.0
 
 
 class Members:
@@ -62,6 +71,7 @@ class Members:
 
     def __init__(self, clock: Clock, workers: float = inf, replicas: float = inf) -> None:
         self._worker_count, self._replica_count = workers, replicas
+        self._clock = clock
         self._changed = threading.Condition()
         # Time in which this process was paused does not count as silence of others.
         self._stopwatch = Stopwatch(clock, _POLL_S)
@@ -76,8 +86,24 @@ class Members:
 
     def reset(self, carried: WorkerState | None, since: int) -> None:
         """Reset the workers' combined metrics to `carried`, and ignore assignments older than `since`."""
+        prior = 0 if carried is None else carried.prior_examples or 0
         with self._changed:
-            self._counting = _MergeInputs(carried, since)
+            self._counting = _MergeInputs(carried, since, prior, self._clock.monotonic_s())
+
+    def record_applied(self, examples: int, polled_s: float, *, is_paused: bool = False) -> None:
+        """Check the workers' count against a poll of the shards (docs/design/control-plane.md#count-of-examples)."""
+        with self._changed:
+            counting = self._counting
+            if polled_s < counting.polled_s:
+                return
+            counting.polled_s = polled_s
+            applied = counting.prior_examples + examples
+            reported = sum(state.examples for state in counting.states())
+            must_match = is_paused or counting.corrected is not None
+            if polled_s >= counting.due_s:
+                must_match |= min(reported, applied) < counting.expected
+                counting.expected, counting.due_s = max(reported, applied), polled_s + _REPORT_S
+            counting.corrected = applied if must_match and reported != applied else None
 
     def resize(self, workers: int, replicas: int) -> None:
         """Forget and ignore the processes beyond these numbers. The metrics of removed workers are kept."""
@@ -147,6 +173,10 @@ class Members:
                 and not any(map(is_not, states, known.states))
             )
             state = known.state if known is not None and is_known else merge_states(states)
+            if (examples := counting.corrected) is None:
+                examples = sum(own.examples for own in states)
+            if state is not None and not (is_known and state.examples == examples):
+                state = replace(state, examples=examples, prior_examples=counting.prior_examples)
             counting.merged = _MergedStateCache(states, state, now_s)
         return state
 

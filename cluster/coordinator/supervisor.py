@@ -141,7 +141,7 @@ class Supervisor:
 
     def poll_shards(self) -> None:
         """Poll every shard process for its status."""
-        job = self._job
+        job, polled_s = self._job, self._job.clock.monotonic_s()
         live = live_processes(
             instance for shard in range(job.shard_count) for instance in job.fleet.instances(shard)
         )
@@ -163,18 +163,20 @@ class Supervisor:
         # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in replies.errors if name in self.seen}
         self.seen = {**late, **fit}
-        self._reread_lost_records(fit)
+        self._record_progress(fit, polled_s)
 
-    def _reread_lost_records(self, said: Mapping[str, ShardServerStatus]) -> None:
-        """Have workers read a deleted partition again if a replaced leader has lost some of its records."""
-        reached = [
-            status.positions
+    def _record_progress(self, said: Mapping[str, ShardServerStatus], polled_s: float) -> None:
+        """Record the leaders' count of examples, and have workers reread a deleted partition that one has lost."""
+        leaders = [
+            status
             for led in self._job.leaders.by_shard().values()
             if (status := said.get(led.instance.name)) is not None
             # During a rollback or resharding, some leaders already have another generation.
             and (status.cursor and status.cursor.generation) == led.leader.generation
         ]
-        if len(reached) == self._job.shard_count:
+        if len(leaders) == self._job.shard_count:
+            self._job.members.record_applied(max(status.examples for status in leaders), polled_s)
+            reached = [status.positions for status in leaders]
             self._job.ownership.record_offset_mismatch(misaligned_partitions(reached))
 
     def _check_leader_health(self) -> None:

@@ -111,6 +111,7 @@ class Block:
     counters: Mapping[str, TableCounter] = field(default_factory=dict)
     pushes_applied: int = 0
     pushes_repeated: int = 0
+    examples: int = 0
 
     @property
     def cursor(self) -> Cursor:

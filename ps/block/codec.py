@@ -38,8 +38,8 @@ VERSION = 2
 PIECE_BYTES = 16 << 20
 
 _PRELUDE = struct.Struct("<4sHHIQ")
-# The flag of a block with a partial optimizer state. Releases that cannot read it reject every flag.
-_PARTIAL = 1
+# The flags of a block with a partial optimizer state, and with a count of examples. Releases reject unknown flags.
+_PARTIAL, _COUNTED = 1, 2
 _CHECKSUM_BYTES = 16
 _ALIGNMENT = 8
 _U64 = np.dtype("<u8")
@@ -84,7 +84,8 @@ def iter_encoded_chunks(block: Block) -> Iterator[bytes | memoryview]:
 
 
 def _block_flags(block: Block) -> int:
-    return _PARTIAL if any(delta.indexes is not None for delta in block.dense.values()) else 0
+    is_partial = any(delta.indexes is not None for delta in block.dense.values())
+    return (_PARTIAL if is_partial else 0) | (_COUNTED if block.examples else 0)
 
 
 def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
@@ -102,7 +103,7 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
     dense, flags = [], _block_flags(block)
     for name, variable in sorted(block.dense.items()):
         entry = [name, list(variable.weights.shape), variable.state.size]
-        dense.append([*entry, variable.indexes is not None] if flags else entry)
+        dense.append([*entry, variable.indexes is not None] if flags & _PARTIAL else entry)
         arrays += [
             _to_little_endian(variable.weights, _F32),
             _to_little_endian(variable.state, _F32),
@@ -147,6 +148,7 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             counters,
             block.pushes_applied,
             block.pushes_repeated,
+            *([block.examples] if flags & _COUNTED else []),
         ]
     )
     return header, arrays
@@ -175,7 +177,7 @@ def _decode_verified_block(
     header, body_at, flags = _verify_envelope(read, size)
     body = _BodyReader(read, body_at, size - _CHECKSUM_BYTES - body_at, skipped)
     try:
-        return _read_block(_unpack_header(header), body, flags)
+        return _read_block(_unpack_header(header, flags), body, flags)
     except CorruptFileError as error:
         raise _header_error(error.fault) from error
 
@@ -241,10 +243,10 @@ def _verify_envelope(read: Read, size: int) -> tuple[bytes | memoryview, int, in
     magic, version, flags, header_bytes, body_bytes = _PRELUDE.unpack(read(0, _PRELUDE.size))
     if magic != MAGIC:
         raise CorruptBlockError(f"block begins with {magic!r}, expected {MAGIC!r}")
-    if version != VERSION or flags not in (0, _PARTIAL):
+    if version != VERSION or flags & ~(_PARTIAL | _COUNTED):
         raise ForeignBlockError(
             f"block has format version {version} (flags {flags}), but this release reads version "
-            f"{VERSION} (flags 0 or {_PARTIAL}); use the release that wrote it"
+            f"{VERSION} (flags 0 to {_PARTIAL | _COUNTED}); use the release that wrote it"
         )
     body_at = padded_size(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
@@ -258,12 +260,12 @@ def _verify_envelope(read: Read, size: int) -> tuple[bytes | memoryview, int, in
     return read(_PRELUDE.size, header_bytes), body_at, flags
 
 
-def _unpack_header(header: bytes | memoryview) -> FieldReader:
+def _unpack_header(header: bytes | memoryview, flags: int) -> FieldReader:
     try:
         fields = msgpack.unpackb(header, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise _header_error(f"the header is not msgpack ({error})") from error
-    return FieldReader("block", fields, "header", 17)
+    return FieldReader("block", fields, "header", 18 if flags & _COUNTED else 17)
 
 
 def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
@@ -282,7 +284,7 @@ def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
         },
         dense={
             name: _read_dense(entry, body, flags)
-            for name, entry in header.read_named_entries("dense", 4 if flags else 3)
+            for name, entry in header.read_named_entries("dense", 4 if flags & _PARTIAL else 3)
         },
         filters={
             name: _read_filter(entry, body)
@@ -296,6 +298,7 @@ def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
         },
         pushes_applied=header.read_int(),
         pushes_repeated=header.read_int(),
+        examples=header.read_int() if flags & _COUNTED else 0,
     )
     body.finish()
     return block
@@ -334,7 +337,7 @@ def _read_dense(entry: FieldReader, body: _BodyReader, flags: int) -> DenseDelta
         body.read_array(_F32, n := entry.read_int(most=_MAX_ROWS)),
     )
     return DenseDelta(
-        weights, state, body.read_array(_U32, n) if flags and entry.read_bool() else None
+        weights, state, body.read_array(_U32, n) if flags & _PARTIAL and entry.read_bool() else None
     )
 
 

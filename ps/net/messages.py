@@ -129,7 +129,7 @@ def encode_push_request(push: Push) -> Packed:
         push.generation,
     ]
     numbers += (origin.versions[0], origin.fields, origin.weight) if origin else (0, 0, 0.0)
-    numbers += push.turn or (0, 0, 0)
+    numbers += push.examples, *(push.turn or (0, 0, 0))
     for span in push.spans:
         numbers += span.begin, span.end
     groups = fids, grads, counts, projections, push.dense, state_fids, state
@@ -142,10 +142,14 @@ def decode_push_request(message: ArrayMessage) -> Push:
     """Decode a push. The shard checks the shapes of its arrays."""
     _expect_kind(message, MessageKind.PUSH)
     event_ts_us, has_ingest, ingest_us, generation, version, fields, weight = message.numbers[:7]
-    after, token, wait_ms, *ends = message.numbers[7:]
+    examples, after, token, wait_ms, *ends = message.numbers[7:]
     fids, grads, counts, projections, dense, state_fids, state = message.groups
-    if generation < 0 or version < 0 or not (0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1):
-        raise CorruptMessageError("a push has an invalid fencing token or origin")
+    if min(generation, version, examples) < 0 or not (
+        0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1
+    ):
+        raise CorruptMessageError(
+            "a push has an invalid fencing token, origin or count of examples"
+        )
     if not (
         fids.keys() == grads.keys() == counts.keys() >= projections.keys()
         and state_fids.keys() == state.keys()
@@ -161,9 +165,9 @@ def decode_push_request(message: ArrayMessage) -> Push:
     for table, ids in state_fids.items():
         updates[table] = StateUpdate(ids, state[table])
     origin = Origin((version,), weight, fields) if fields else None
-    ingest_us = ingest_us if has_ingest else None
+    head = spans, event_ts_us, ingest_us if has_ingest else None, generation
     turn = Turn(after, token, min(wait_ms, _LONGEST_TURN_WAIT_MS)) if wait_ms > 0 else None
-    return Push(spans, event_ts_us, ingest_us, generation, rows, dense, origin, updates, turn)
+    return Push(*head, rows, dense, origin, updates, examples, turn)
 
 
 def encode_push_response(receipt: PushReceipt) -> Packed:

@@ -93,7 +93,7 @@ _PROJECTIONS, _ROWS = ("projections of table", _F32, 1), ("rows of table", _F32,
 _FORMS: dict[int, _MessageFormat] = {
     MessageKind.PULL: _MessageFormat("q", "", (_FIDS,)),
     MessageKind.PUSH: _MessageFormat(
-        "6qd3q", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
+        "6qd4q", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
     ),
     MessageKind.PULLED: _MessageFormat("q", "", (_ROWS, _DENSE)),
     MessageKind.RECEIPT: _MessageFormat("4q"),

@@ -16,7 +16,6 @@ import numpy as np
 from trilith.ps.admission import AdmitAll
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.kernels.example_rows import RUN, row_scratch_length
-from trilith.ps.messages import Push
 from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.shard.example_push import train_on_examples
 from trilith.ps.shard.handle import LendingShard
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U8
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import ExamplePush, RowGradients
+    from trilith.ps.messages import ExamplePush, Push, RowGradients
     from trilith.ps.shard.shard import Shard
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.table.examples import KalmanState, Lent
@@ -53,9 +52,8 @@ def train_jointly(client: RoutingClient, examples: ExamplePush) -> F32 | None:
 
     Returns None, and changes nothing, if a shard already has the batch or may have no room for it.
     """
-    head = examples.spans, examples.event_ts_us, examples.ingest_us, examples.generation
     vectors = {} if examples.vectors is None else {examples.table: examples.vectors}
-    parts = client.split(Push(*head, vectors, examples.statistics, None, examples.state))
+    parts = client.split(examples.to_push(vectors, examples.statistics))
     statistics = {key: grad for part in parts for key, grad in part.dense.items()}
     size = examples.fids.size
     with ExitStack() as locks:

@@ -116,9 +116,8 @@ class WorkingCopy:
         for name, share in kept.items():
             update = np.array([trained[name] - share * pulled[name], share])
             updates.setdefault(name + WITH_STATE, update)  # a restart takes precedence
-        head = examples.spans, examples.event_ts_us, examples.ingest_us, examples.generation
         changes = {examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions)}
-        return predictions, Push(*head, changes, updates, examples.origin, examples.state)
+        return predictions, examples.to_push(changes, updates)
 
     def train_examples(
         self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int

@@ -57,6 +57,7 @@ class RecentShardStatus:
     positions: Positions
     status: ShardStatus
     rolled_back_at: int
+    examples: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,13 +146,13 @@ class ConcurrentShard:
         return self.spec.shard
 
     def poll(self) -> RecentShardStatus:
-        """Return the current status, or the previous one if the shard is busy."""
+        """Return the current status, or the previous one if the shard is busy. `examples` is always current."""
         if self._lock.first.acquire(_POLL_S):
             try:
                 self._poll = _read_status(self._shard, self._aligner)
             finally:
                 self._lock.first.release()
-        return self._poll
+        return replace(self._poll, examples=self._shard.trained.examples)
 
     def unsaved_bytes(self) -> int:
         """Estimate the memory for the changes that no save has taken, beyond the log. This needs no lock."""

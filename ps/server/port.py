@@ -54,6 +54,7 @@ class ShardServerStatus:
     rolled_back_at: int = 0
     idle_s: Mapping[Work, float] = field(default_factory=dict, compare=False)
     unsaved_bytes: int = field(default=0, compare=False)
+    examples: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -111,6 +111,7 @@ class ShardServer(ShardAccess):
             rolled_back_at=0 if poll is None else poll.rolled_back_at,
             idle_s={work: now_s - at_s for work, at_s in self._last_work_s.copy().items()},
             unsaved_bytes=0 if held is None else held.unsaved_bytes(),
+            examples=0 if poll is None else poll.examples,
         )
 
     def restore(

@@ -87,6 +87,7 @@ class TrainedProgress(NamedTuple):
 
     records: int
     event_ts_us: int
+    examples: int = 0
 
 
 @dataclass(slots=True)

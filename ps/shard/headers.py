@@ -43,6 +43,7 @@ def new_header(
         counters={name: table.counter() for name, table in sorted(tables.items())},
         pushes_applied=progress.pushes_applied,
         pushes_repeated=progress.pushes_repeated,
+        examples=progress.examples,
     )
 
 

@@ -39,6 +39,7 @@ class Progress:
     owners: dict[str, int] = field(default_factory=dict)
     pushes_applied: int = 0
     pushes_repeated: int = 0
+    examples: int = 0
 
     @property
     def cursor(self) -> Cursor:
@@ -122,6 +123,7 @@ class Progress:
         self.owners = dict(block.owners)
         self.pushes_applied = block.pushes_applied
         self.pushes_repeated = block.pushes_repeated
+        self.examples = block.examples
 
     def promote(self, generation: int, epoch: int, follows: Cursor) -> None:
         """Record the shard's promotion to leader, with its new fencing token and model version."""

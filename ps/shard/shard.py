@@ -85,8 +85,9 @@ class Shard:
 
     @property
     def trained(self) -> TrainedProgress:
-        """The number of records trained on and the latest event time. Safe to read during a push."""
-        return TrainedProgress(self._progress.records, self._progress.event_ts_us)
+        """The records and examples trained on, and the latest event time. Safe to read during a push."""
+        progress = self._progress
+        return TrainedProgress(progress.records, progress.event_ts_us, progress.examples)
 
     @property
     def dense(self) -> DenseStore:
@@ -267,6 +268,7 @@ class Shard:
             self._pushes_since_pull(push.origin) - self.gradient_delay
         )
         self._progress.advance(push.spans, push.generation, push.event_ts_us, push.ingest_us)
+        self._progress.examples += push.examples
         budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
         for table in self._tables.values():
             table.expire(now_s=now_s, budget_rows=budget_rows)

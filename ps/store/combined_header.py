@@ -36,7 +36,7 @@ def combine_shard_headers(
 
     headers, positions: The snapshot headers of all old shards, and their common stream offsets.
     owns_dense: Returns whether a dense variable belongs to the new shard.
-    filters_of: The old shards from which the new shard takes rows. Their admission filters are merged.
+    filters_of: The old shards from which the new shard takes its rows, admission filters and count of examples.
     """
     newest = max(headers, key=lambda header: (header.event_ts_us, header.cursor))
     dense: dict[str, DenseDelta] = {}
@@ -65,6 +65,7 @@ def combine_shard_headers(
         },
         owners=owners,
         counters=_sum_counters([header.counters for header in headers]) if shard == 0 else {},
+        examples=max((header.examples for header in filters_of), default=0),
         pushes_applied=max(header.pushes_applied for header in headers),
         pushes_repeated=sum(header.pushes_repeated for header in headers) if shard == 0 else 0,
     )

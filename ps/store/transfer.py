@@ -226,6 +226,7 @@ class TransferFilter(ResetFilter):
             counters={},
             owners={},
             positions={},
+            examples=0,
             pushes_applied=0,
             pushes_repeated=0,
         )

@@ -12,7 +12,7 @@ import pytest
 from tests.simulation.clients import CoordinatorClient, ShardClient
 from tests.simulation.removals import Removals
 from tests.simulation.served import ServedChecker
-from tests.simulation.stream import counts_in, expected_counts, specs_for
+from tests.simulation.stream import counts_in, expected_counts, record_count, specs_for
 from trilith.base.errors import (
     FencedError,
     JobBusyError,
@@ -39,6 +39,7 @@ from trilith.ps.store.retired import load_retired_offsets
 from trilith.serving import replica_process
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.serving.replica.replica import Replica
+from trilith.worker.accounting.state import read_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -61,6 +62,7 @@ CONVERGES = "replicas converge"
 CHECKS_FIRST = "an operation checks and pins what it uses before it acts"
 BARRIER = "a barrier stops all shards at one position"
 DURABLE = "a completed operation lasts"
+COUNTED = "the reported count of examples is true"
 PROGRESS = "progress"
 
 # The errors that a fault can cause in an operation whose checkpoint is usable.
@@ -148,6 +150,19 @@ class Checker:
             stream.is_fully_read(positions, always_listed) for positions in reached
         ):
             self._scheduler.fail(FINISHED, f"the shards are at {reached} of {stream.lengths}")
+
+    def true_example_counts(self, positions: Positions, skips: Skips) -> range:
+        """Return the number of examples before these positions. A deletion makes several numbers possible."""
+        expected = expected_counts(self.expanded(positions), skips)
+        return range(record_count(self.removals.certain(expected)), record_count(expected) + 1)
+
+    def check_final_count(self, reported: int, manifest: Manifest) -> None:
+        """Check the count of examples that a stopped job reports, and the one in its last checkpoint."""
+        true = self.true_example_counts(manifest.positions, manifest.skips)
+        state = read_worker_state(manifest)
+        stored = 0 if state is None else state.examples
+        if reported not in true or stored not in true:
+            self._scheduler.fail(COUNTED, f"{reported} reported and {stored} stored, not {true}")
 
     def replicas_serve_all(self, skips: Skips) -> bool:
         """Return whether every replica serves the counts of the whole stream."""

@@ -13,6 +13,7 @@ import pytest
 from trilith.cluster.coordinator import barrier
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.leadership import LeaderElector
+from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.operations import resharding, rollback
 from trilith.cluster.coordinator.withdrawals import WithdrawalList
 from trilith.ps.server import saving
@@ -75,6 +76,12 @@ BUGS = {
         resharding._commit_new_shards,
         "coordinator.checkpoints.commit_chains()",
         "store.require_checkpoint()",
+    ),
+    "count": Bug(
+        "the job reports only the examples that the workers' heartbeats have delivered",
+        Members.record_applied,
+        "must_match and reported != applied",
+        "False",
     ),
     "withdrawal": Bug(
         "a new coordinator starts without the stored withdrawals",

@@ -10,18 +10,21 @@ from typing import TYPE_CHECKING
 from tests.simulation.cluster import simulated_cluster
 from tests.simulation.faults import Faults
 from tests.simulation.files import FILES, Files
-from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, PROGRESS, checked
+from tests.simulation.invariants import BARRIER, CONVERGES, COUNTED, FINISHED, PROGRESS, checked
 from tests.simulation.operations import Operator
 from tests.simulation.scheduler import InvariantError
 from tests.simulation.served import HELD
 from tests.simulation.settings import Setup
 from trilith.base.errors import PsError
+from trilith.cluster.coordinator.status import job_status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tests.simulation.cluster import Cluster
     from tests.simulation.invariants import Checker
+    from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.cluster.coordinator.reports import JobStatus
 
 # Faults and operations begin within this time, which is about how long the stream lasts.
 _BUSY_S = 5.0
@@ -107,6 +110,10 @@ def _setup(draw: random.Random) -> Setup:
     if setup.compact_after_blocks == 300 and setup.batch_size == 5:  # these runs merge blocks
         return replace(setup, compact_after_blocks=6, compact_least_bytes=1, compact_share=1_000)
     return setup
+
+
+def _status(coordinator: Coordinator) -> JobStatus:
+    return job_status(coordinator, started_us=0, doing=None, paused=())
 
 
 class _Run:
@@ -199,6 +206,16 @@ class _Run:
             cluster.in_coordinator("resume", lambda: cluster.target.resume("publishing")).result()
         if not self._scheduler.until(has_converged, _CONVERGENCE_S, 0.2):
             self._scheduler.fail(CONVERGES, "a replica does not serve the whole stream")
+        if not self._scheduler.until(self._is_count_true, _CONVERGENCE_S, 1.0):
+            self._scheduler.fail(COUNTED, "the status keeps a wrong count")
+
+    def _is_count_true(self) -> bool:
+        if (coordinator := self._cluster.coordinator) is None:
+            return False
+        status = _status(coordinator)
+        return bool(status.shards) and status.examples in self._checker.true_example_counts(
+            status.shards[0].positions, status.skips
+        )
 
     def _stop(self, faults: int, *, to_end: bool = False) -> bool:
         cluster, coordinator = self._cluster, self._cluster.coordinator
@@ -219,6 +236,8 @@ class _Run:
             self._scheduler.fail(BARRIER, "the shards of the last checkpoint differ")
         if to_end and not coordinator.is_finished:
             self._scheduler.fail(FINISHED, "the job ends early without an error")
+        if manifest is not None and (is_calm or coordinator.is_finished):
+            self._checker.check_final_count(_status(coordinator).examples, manifest)
         return coordinator.is_finished
 
     def _is_calm(self) -> bool:

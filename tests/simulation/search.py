@@ -6,7 +6,15 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.simulation.invariants import BARRIER, FENCED, FINISHED, ONCE, ONE_LEADER, RESTORES
+from tests.simulation.invariants import (
+    BARRIER,
+    COUNTED,
+    FENCED,
+    FINISHED,
+    ONCE,
+    ONE_LEADER,
+    RESTORES,
+)
 from tests.simulation.planted import BUGS, planted_bug
 from tests.simulation.removals import DELETED, WITHDRAWN
 from tests.simulation.run import run
@@ -30,6 +38,7 @@ INVARIANTS = {
     "fencing": FENCED,
     "barrier": BARRIER,
     "resharding": None,  # it breaks several
+    "count": COUNTED,
     "withdrawal": WITHDRAWN,
     "deletion": DELETED,
     "held-deletion": DELETED,

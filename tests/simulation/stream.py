@@ -18,7 +18,7 @@ from trilith.job.schema.train_section import TrainSection
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, describe_features
-from trilith.model.fids import make_fid
+from trilith.model.fids import IDENTITY_BITS, make_fid
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
 from trilith.ps.optimizers import Sgd
@@ -204,6 +204,11 @@ def expected_counts(
             if not any(first <= offset < last for first, last in ranges):
                 counts.update(_fids(partition, offset))
     return counts_for_shard(counts, shard, shards)
+
+
+def record_count(counts: Mapping[int, float]) -> int:
+    """Return the number of records whose own IDs are among some counts."""
+    return sum(fid >> IDENTITY_BITS == _RECORD for fid in counts)
 
 
 def fids_of_group(group: int, lengths: Mapping[str, int]) -> list[int]:

@@ -84,6 +84,7 @@ def test_non_finite_batch_is_dropped_entirely(what: str, number: int) -> None:
     assert "finite" in second.dropped
     for shard, before in zip(shards, rows, strict=True):
         assert shard.positions() == {"p": 80}
+        assert shard.trained.examples == 40
         after = shard.table(TABLE).export()
         for name in ("fids", "weights", "state", "last_seen_s"):
             assert getattr(after, name).tobytes() == getattr(before, name).tobytes()
@@ -119,6 +120,7 @@ def test_examples_that_corrupt_gradients_are_removed_from_the_batch(
     assert np.isfinite(learned.probabilities).all()
     assert learned.spoilers is not None
     assert sorted(learned.spoilers.tolist()) == sorted(spoilers)
+    assert shard.trained.examples == 80 - len(spoilers)
     assert shard.positions() == {"p": 80}
     after = shard.table(TABLE).export().weights
     assert np.isfinite(after).all()

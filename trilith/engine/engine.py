@@ -188,8 +188,9 @@ class Engine:
             self.clear_removal_log()
 
     def export(self, shard: Shard, now_us: int) -> Block:
-        """Return the whole state of one of the shards."""
-        return replace(shard.export(now_us), positions=self.tables.checkpoint_positions(shard))
+        """Return the whole state of one of the shards. Only the ledger's state has the count of examples."""
+        positions = self.tables.checkpoint_positions(shard)
+        return replace(shard.export(now_us), positions=positions, examples=0)
 
     def clear_removal_log(self) -> None:
         """Clear the log of removed rows, which would grow because no model updates are published."""

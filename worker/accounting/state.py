@@ -68,6 +68,7 @@ class WorkerState:
 
     `positions` holds the offset reached in each partition. `examples` counts examples trained on, without
     replays. `metrics` is the result of ProgressiveMetrics.to_dict. For the other fields, see worker.accounting.ledger.Ledger.
+    `prior_examples` are those that the shards' own count lacks. A state saved without it has only such examples.
     """
 
     metrics: Mapping[str, Any]
@@ -77,6 +78,7 @@ class WorkerState:
     counters: TrainingCounters = field(default_factory=TrainingCounters)
     event_ts_us: int = 0
     passes: PassProgress | None = None
+    prior_examples: int | None = field(default=None, compare=False)
 
     def without_partitions(self, partitions: Positions) -> Self:
         """Return the state without the offsets of these partitions."""
@@ -100,6 +102,7 @@ class WorkerState:
                 "event_ts_us": self.event_ts_us,
                 **{_SAVED_AS[name]: n for name, n in self.counters.counts().items() if n},
                 **({"passes": self.passes[:-1]} if self.passes else {}),
+                **({} if self.prior_examples is None else {"prior": self.prior_examples}),
             }
         )
         if len(plain) > _MOST_BYTES:
@@ -125,6 +128,7 @@ class WorkerState:
                     **{name: int(found.get(saved, 0)) for name, saved in _SAVED_AS.items()}
                 ),
                 passes=PassProgress(*found["passes"]) if "passes" in found else None,
+                prior_examples=int(found.get("prior", found.get("examples", 0))),
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:
             raise WorkerStateError(f"invalid worker state: {error!r}") from error

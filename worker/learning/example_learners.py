@@ -131,7 +131,8 @@ class ExampleLearner(SynchronousLearner):
             return result if push is None else self._send_push(ready, push, result)
         except NonFiniteGradientError as error:
             reason = f"{error.where} are not finite or too large"
-            push = empty_step(batch).without_gradients(reason).to_push(self._generation, state)
+            step = empty_step(batch).without_gradients(reason)
+            push = step.to_push(self._generation, ready.prepared, state)
             return self._send_push(ready, push, BatchResult(None, reason))
 
     def _send_push(self, ready: Ready, push: Push, result: BatchResult) -> BatchResult:
@@ -230,7 +231,8 @@ class ExampleLearner(SynchronousLearner):
                 vectors = add_gradient_projections(vectors, pulled.rows[self._table])
         flat = ready.flat or self._flattener.flatten(batch)
         staged = {"inputs": inputs, "logits": logits, "statistics": updates, "vectors": vectors}
-        return self.build_push(batch, flat, slates=ready.prepared.slates, origin=origin, **staged)
+        slates, count = ready.prepared.slates, batch.size - ready.prepared.replayed
+        return self.build_push(batch, flat, slates=slates, origin=origin, examples=count, **staged)
 
     def build_push(self, batch: Batch, flat: Flat, **others: Any) -> ExamplePush:
         """Return a batch as a push of examples. `others` are further fields, which must include `inputs`."""

@@ -247,7 +247,7 @@ class BatchLearner(SynchronousLearner):
             step = self._compensation.apply_to(step, ready.prepared, pulled)
         # Even if the call fails, it may have reached some shards.
         self._in_doubt = BatchOutcome.from_result(ready.prepared, step.to_result(applied=True))
-        return self._client.push(step.to_push(self._generation, ready.state))
+        return self._client.push(step.to_push(self._generation, ready.prepared, ready.state))
 
 
 def batches_with_lookups(

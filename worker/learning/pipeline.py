@@ -193,7 +193,8 @@ class PipelinedLearner(CloseOnExit):
         self._wait_for_acknowledgments(first + 1)
         # Record it before the call, because even a failed call may have reached some shards.
         self._in_flight.append((flight, step))
-        push = self._client.begin_push(step.to_push(self._generation, flight.ready.state))
+        ready = flight.ready
+        push = self._client.begin_push(step.to_push(self._generation, ready.prepared, ready.state))
         with self._changed:
             self._uncollected.append(push)
             self._changed.notify_all()

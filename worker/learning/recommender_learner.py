@@ -31,7 +31,7 @@ from trilith.ps.state.names import untruncated_name_mask
 from trilith.worker.learning.batch_reads import BatchReads
 from trilith.worker.learning.feed import click_model_step, feed_updates
 from trilith.worker.learning.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
-from trilith.worker.learning.step import BatchState, empty_step, id_string_updates
+from trilith.worker.learning.step import BatchState, empty_step, id_string_updates, require_labels
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
@@ -357,12 +357,16 @@ class RecommenderLearner(SynchronousLearner):
         step, updates, sample = self._planned.popleft()
         state = BatchState({**ready.state.updates, **updates}, ready.state.event_ts_us)
         result = replace(step.to_result(applied=True), retrieval=sample, gradients=None)
+        is_catalog_update = require_labels(ready.prepared.batch) == 0
         if (impressions := ready.prepared.batch.impressions) is not None:
             result = replace(result, labels=impressions[:, CLICK])
+            is_catalog_update &= np.isnan(impressions[:, CLICK])
+        push = step.to_push(self._generation, ready.prepared, state)
+        push.examples -= int(is_catalog_update[: push.examples].sum())
         # Even if the call fails, it may have reached some shards.
         self._in_doubt = BatchOutcome.from_result(ready.prepared, result)
         with self._stages.measure("push"):
-            receipt = self._client.push(step.to_push(self._generation, state))
+            receipt = self._client.push(push)
         return result if receipt.applied else step.to_result(applied=False)
 
 

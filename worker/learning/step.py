@@ -116,12 +116,17 @@ class TrainingStep:
         """Return a copy without gradients, which only advances the shards' stream offsets past the batch."""
         return replace(self, rows={}, dense={}, names={}, dropped=reason, spoilers=None)
 
-    def to_push(self, generation: int, state: BatchState = NO_STATE) -> Push:
+    def to_push(self, generation: int, prepared: PreparedBatch, state: BatchState) -> Push:
         """Build the message that sends this step's updates to the shards. `generation` is the fencing token."""
         if self.dropped is not None and not state.survives_drop:
             state = NO_STATE
         head = self.spans, max(self.event_ts_us, state.event_ts_us), self.ingest_us, generation
-        return Push(*head, self.rows, self.dense, self.origin, {**self.names, **state.updates})
+        examples = prepared.batch.size - prepared.replayed if self.dropped is None else 0
+        if self.spoilers is not None:  # all examples of their records are quarantined
+            places = prepared.records.places
+            examples -= int(np.isin(places, places[self.spoilers[self.spoilers < examples]]).sum())
+        updates = {**self.names, **state.updates}
+        return Push(*head, self.rows, self.dense, self.origin, updates, examples)
 
     def check(self) -> None:
         """Raise NonFiniteGradientError if a shard would reject these gradients."""

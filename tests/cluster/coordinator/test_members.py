@@ -100,6 +100,35 @@ def test_the_examples_of_each_assignment_are_counted_once(heartbeats, examples):
     assert members.progress() == (examples, 0)
 
 
+@pytest.mark.parametrize(
+    ("reported", "applied", "shown"),
+    [
+        pytest.param([0, 10, 20, 30, 40], [10, 20, 30, 40, 50], [0, 10, 20, 30, 40], id="delayed"),
+        pytest.param([5, 5, 5, 5, 6], [9, 9, 9, 9, 10], [5, 5, 5, 9, 10], id="lost"),
+        pytest.param([9, 9, 9, 9, 10], [5, 5, 5, 5, 6], [9, 9, 9, 5, 6], id="repeated"),
+        pytest.param([5, 5, 5, 5, 9, 9], [9, 9, 9, 9, 9, 12], [5, 5, 5, 9, 9, 9], id="caught up"),
+    ],
+)
+def test_the_count_of_the_shards_replaces_a_count_that_stays_wrong(reported, applied, shown):
+    members, counts = Members(ManualClock()), []
+    for second, (by_worker, by_shards) in enumerate(zip(reported, applied, strict=True)):
+        members.record(worker(0, examples=by_worker))
+        members.record_applied(by_shards, second)
+        counts.append(members.merged_state().examples)
+    assert counts == shown
+
+
+def test_examples_that_no_shard_has_counted_are_added_once_in_every_run():
+    clock, saved = ManualClock(), WorkerState(METRICS, examples=100).encode()
+    for applied in (0, 7, 20):
+        members = Members(clock)
+        members.reset(WorkerState.decode(saved), since=5)
+        members.record_applied(applied, clock.monotonic_s() + 1, is_paused=True)
+        members.record_applied(3, clock.monotonic_s())  # an earlier poll that ends late
+        saved = members.merged_state().encode()
+        assert WorkerState.decode(saved).examples == 100 + applied
+
+
 def test_counted_offsets_never_decrease(scheduler):
     members = Members(scheduler)
     members.record(worker(0, counted={"p": 7, "q": 0}, event_ts_us=3))

@@ -19,7 +19,7 @@ def start(make_world):
 
 def counted_at_the_end(world):
     world.finish_and_check()
-    return world.coordinator.job.members.merged_state().examples
+    return sum(state.examples for state in world.coordinator.job.members.states())
 
 
 def test_job_survives_killed_workers(start):
@@ -31,6 +31,7 @@ def test_job_survives_killed_workers(start):
     world.train_past(200)
     assert world.coordinator.job.ownership.taking_turns() == [1, 2]
     world.finish_and_check()
+    assert world.coordinator.job.members.merged_state().examples == RECORDS
 
 
 def test_metrics_are_exact_after_scaling(start):

@@ -77,6 +77,7 @@ def pushes(draw: st.DrawFn) -> Push:
         draw(st.none() | times),
         draw(numbers),
         rows=rows,
+        examples=draw(numbers),
         dense=dense_of(draw),
         state={
             f"@{table}": StateUpdate(update.fids[::-1], floats(draw, len(update.fids), draw(sizes)))
@@ -334,7 +335,7 @@ def test_sizes_inconsistent_with_the_payload_are_rejected(arrays, dimensions) ->
 
 @pytest.mark.parametrize(
     ("at", "value"),
-    [(3, -1), (4, -1), (5, -1), (5, 1 << 17), (6, 1.5), (6, np.nan), (10, -1), (10, 6)],
+    [(3, -1), (4, -1), (5, -1), (5, 1 << 17), (6, 1.5), (6, np.nan), (7, -1), (11, -1), (11, 6)],
 )
 def test_a_push_with_an_invalid_token_origin_or_span_is_rejected(at: int, value: float) -> None:
     message = round_trip(PUSH)
