@@ -2,20 +2,26 @@
 
 import fcntl
 import os
+import signal
+import subprocess
+import sys
 import tempfile
 from dataclasses import replace
 
 import fsspec
+import psutil
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from tests.conditions import until
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources import columnar
 from trilith.ingest.sources.files import DataFile
 from trilith.ingest.stream import shared_decoding
 from trilith.ingest.stream.skimming import Skim
 
+pytestmark = pytest.mark.system  # a shell cleans up after each process
 ROWS = range(100)
 TABLE = pa.table(
     {
@@ -67,13 +73,39 @@ def test_second_worker_decodes_nothing_and_the_last_deletes_the_files(
         assert len(list(root.iterdir())) == left
 
 
-def test_old_row_groups_and_those_of_killed_workers_are_deleted(tmp_path, root, monkeypatch):
+def test_old_row_groups_and_abandoned_ones_are_deleted(tmp_path, root, monkeypatch):
     monkeypatch.setattr(shared_decoding, "_KEPT_ROWS", 40)
     root.mkdir(0o700)
     (root / "abandoned").mkdir()
     read(write(tmp_path), skim := Skim(()))
     assert len(list(root.iterdir())) == 2
     skim.decoding.close()
+
+
+WORKER = """
+import pyarrow as pa
+from trilith.ingest.stream.shared_decoding import SharedDecoding
+decoding = SharedDecoding()
+print(len(decoding.read("key", 1, [lambda: iter([pa.record_batch({"id": [7]})])])), flush=True)
+input()
+"""
+
+
+def test_killed_worker_leaves_no_rows_and_the_others_keep_reading(tmp_path, root):
+    expected = read(file := write(tmp_path), survivor := Skim(()))
+    with subprocess.Popen(
+        [sys.executable, "-c", WORKER],
+        env=os.environ | {"TMPDIR": str(tmp_path)},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+    ) as worker:
+        assert (worker.stdout.readline(), len(list(root.iterdir()))) == (b"1\n", 4)
+        assert psutil.Process(worker.pid).children() == []  # Ray would kill them
+        os.killpg(worker.pid, signal.SIGKILL)
+    until(lambda: not list(root.iterdir()), "the rows are deleted")
+    assert read(file, survivor) == expected
+    survivor.decoding.close()
 
 
 def test_invalid_text_and_damaged_pages_have_their_usual_effect(tmp_path):
@@ -86,7 +118,6 @@ def test_invalid_text_and_damaged_pages_have_their_usual_effect(tmp_path):
     assert ([record.offset for record in found[2]], "damaged" in found[-1]) == ([5], True)
 
 
-@pytest.mark.system
 def test_worker_decodes_by_itself_if_another_one_hangs(tmp_path, root, monkeypatch):
     monkeypatch.setattr(shared_decoding, "_POLLS", 1)
     expected = read(file := write(tmp_path), hanging := Skim(()))

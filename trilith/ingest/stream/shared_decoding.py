@@ -10,11 +10,13 @@ import fcntl
 import logging
 import os
 import shutil
+import subprocess
 import tempfile
 import threading
 import weakref
 from collections import deque
 from contextlib import suppress
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -55,6 +57,16 @@ def _release(folder: Path, handle: int) -> None:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         shutil.rmtree(folder)
     os.close(handle)
+
+
+@cache
+def _empty_after_exit(root: Path, _pid: int) -> None:
+    """Have a shell empty `root` when this process ends, even by SIGKILL. Other workers then decode again."""
+    # The shell runs in the background, because Ray kills an actor's children together with it.
+    command = ["/bin/sh", "-c", "exec 3<&0 >/dev/null 2>&1; (read line <&3; rm -rf ./*) &"]
+    reading_end, _open_until_exit = os.pipe()
+    with suppress(OSError), os.fdopen(reading_end) as pipe:
+        subprocess.call(command, stdin=pipe, cwd=root, start_new_session=True)  # noqa: S603
 
 
 class SharedDecoding:
@@ -98,7 +110,8 @@ class SharedDecoding:
         root.mkdir(0o700, exist_ok=True)
         if (status := root.lstat()).st_uid != os.getuid() or status.st_mode & 0o077:
             raise PermissionError(f"other users have access to {root}")
-        for left_over in () if self._leases else root.iterdir():  # killed workers release nothing
+        _empty_after_exit(root, os.getpid())
+        for left_over in () if self._leases else root.iterdir():  # the machine may have crashed
             with suppress(FileNotFoundError):
                 _release(left_over, os.open(left_over, os.O_RDONLY))
         kept = self._leases
