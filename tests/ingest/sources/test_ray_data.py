@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -124,6 +125,25 @@ def test_unreadable_files_are_reported_by_name(folder: Path, tmp_path: Path) -> 
         list(files(folder, RayDataParquetReader()).read("c.parquet", 2))
     with pytest.raises(SourceError, match="has no column nothing"):
         list(files(folder, RayDataParquetReader(select=["nothing"])).read("c.parquet", 0))
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("_connected")
+def test_one_machine_runs_no_more_tasks_than_it_has_cores(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    decode = ray_data._decode_groups
+
+    def decode_alone(wanted: pa.Table, **named: Any) -> Iterator[pa.Table]:
+        (tmp_path / "busy").mkdir()  # fails if another task is running
+        threading.Event().wait(0.3)
+        (tmp_path / "busy").rmdir()
+        yield from decode(wanted, **named)
+
+    monkeypatch.setattr(ray_data, "_TASK_BYTES", 1)
+    monkeypatch.setattr(ray_data, "available_cpus", lambda: 1)
+    monkeypatch.setattr(ray_data, "_decode_groups", decode_alone)
+    assert chunks(files(folder, RayDataParquetReader()), "a.parquet", 0)[-1][1] == 1_000
 
 
 def test_error_outside_a_cluster_suggests_a_fix(

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from trilith.base.machine import available_cpus
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.columnar import (
     ColumnarReader,
@@ -111,12 +112,13 @@ def _read_row_groups(
     context.execution_options.preserve_order = True
     context.enable_progress_bars = False
     shares = _split_into_tasks(groups)
+    # Ray Data starts a process for each declared CPU, and `--cluster local` declares far more than it has.
+    pool = ray.data.TaskPoolStrategy(available_cpus() if len(ray.nodes()) == 1 else None)
+    decode = partial(_decode_groups, file=file, select=select)
     with ray.data.DataContext.current(context):
         decoded = ray.data.from_items(
             [{"groups": share} for share in shares], override_num_blocks=len(shares)
-        ).map_batches(
-            partial(_decode_groups, file=file, select=select), batch_size=1, batch_format="pyarrow"
-        )
+        ).map_batches(decode, batch_size=1, batch_format="pyarrow", compute=pool)
         batches = iter(decoded.iter_batches(batch_size=None, batch_format="pyarrow"))
     yield from batches
 
