@@ -76,7 +76,7 @@ CLUSTER_JOB_TEXT = (
     JOB_TEXT.replace("train:\n", "train:\n  active_workers: all\n").replace(
         '"127.0.0.1:0"', '"127.0.0.1:${EVENTS_PORT}"'
     )
-    + "\ncluster: {shards: 2, standbys: 0, workers: 2}\n"
+    + "\ncluster: {shards: 2, standbys: 0, workers: 2, start_timeout: 5m}\n"
 )
 _FILE_NAME = "the demo's job file"
 

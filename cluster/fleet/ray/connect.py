@@ -50,6 +50,7 @@ def connect_to_cluster(
     import ray
     from ray.exceptions import GetTimeoutError, RpcError
 
+    internals.omit_uv_upload()
     on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
         ray.init(

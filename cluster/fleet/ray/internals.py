@@ -9,6 +9,7 @@ import inspect
 import json
 import logging
 import os
+import re
 from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
@@ -232,14 +233,35 @@ def omit_dashboard_process() -> None:
     node.start_api_server = lambda *_, **__: None
 
 
+def preset_agent_ports(runtime_env_port: int) -> None:
+    """Give the raylet its agents' ports. Otherwise it exits unless they report them within a fixed 15 s."""
+    services: Any = import_module("ray._private.services")
+    start = services.start_ray_process
+
+    def start_with_ports(command: list[str], *args: object, **named: object) -> object:
+        option = re.compile(r"(?<=--runtime.env.agent.port=)\d+")
+        command = [option.sub(str(runtime_env_port), word) for word in command]
+        if command[0].endswith("raylet") and "--metrics-agent-port=0" in command:
+            # The dashboard's agent is not needed, but the raylet requires a process in its place.
+            unused = ("metrics-agent-port", "metrics_export_port", "dashboard_agent_listen_port")
+            command += [f"--{name}=-1" for name in unused]
+            command.append("--dashboard_agent_command=sleep 2000000000")
+        return start(command, *args, **named)
+
+    services.start_ray_process = start_with_ports
+
+
+def omit_uv_upload() -> None:
+    """Keep Ray from uploading the current folder under `uv run`, unless the user has asked for that."""
+    if (name := "RAY_ENABLE_UV_RUN_RUNTIME_ENV") not in os.environ:
+        setattr(import_module("ray._private.ray_constants"), name, False)
+
+
 def local_cluster_address() -> str | None:
     """Return the address of the cluster on this machine, or None if there is none or it is unknown."""
     without = "the address of a cluster on this machine must be given explicitly"
     read = _private_attr("ray._private.utils", "read_ray_address", without)
-    if read is None:
-        return None
-    found: str | None = read(os.environ.get("RAY_TMPDIR"))
-    return found
+    return None if read is None else read()
 
 
 def resolved_host(host: str) -> str:

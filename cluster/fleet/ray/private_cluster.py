@@ -6,15 +6,17 @@ gracefully. The host cleans up when its standard input closes, and so also after
 
 from __future__ import annotations
 
-import logging
 import os
+import re
 import secrets
 import select
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
 import time
+import traceback
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -28,7 +30,7 @@ from trilith.cluster.fleet.ray import internals
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_START_S, _STOP_S = 180.0, 30.0
+_START_S, _STOP_S = 180, 30
 # Ray's CPUs are only reservations. This many let any job that fits one machine start, scale and reshard.
 _NUM_CPUS = 256
 # A socket's path has at most 103 bytes, and Ray adds about 80 to that of the temporary directory.
@@ -37,6 +39,7 @@ _SETTINGS = {
     "RAY_AUTH_MODE": "token",
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # listen on loopback only
     "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
     # By default, Ray starts an idle process for each CPU.
     "RAY_enable_worker_prestart": "0",
     "RAY_prestart_worker_first_driver": "0",
@@ -45,6 +48,8 @@ _SETTINGS = {
     "RAY_event_stats": "0",
 }
 _OF_OTHER_CLUSTERS = ("RAY_ADDRESS", "RAY_REDIS_ADDRESS", "RAY_AUTH_TOKEN_PATH", "RAY_USE_TLS")
+# A fatal line of Ray's C++ log, or the last line of a Python traceback.
+_FATAL = re.compile(r" C \d+ \d+\] (.+)|^([\w.]*(?:Error|Exception): .+)", re.MULTILINE)
 
 
 @contextmanager
@@ -59,7 +64,7 @@ def private_cluster() -> Iterator[str]:
         os.environ.pop(name, None)
     os.environ.update(_SETTINGS, RAY_AUTH_TOKEN=secrets.token_hex(32), RAY_TMPDIR=folder)
     with (
-        Path(folder, "host.log").open("w+") as log,
+        Path(folder, "host.log").open("w") as log,
         subprocess.Popen(  # noqa: S603
             [sys.executable, "-P", "-m", __name__, folder],
             stdin=subprocess.PIPE,
@@ -69,29 +74,38 @@ def private_cluster() -> Iterator[str]:
             start_new_session=True,
         ) as host,
     ):
+        address = None
         try:
             assert host.stdout is not None  # noqa: S101
             ready, _, _ = select.select([host.stdout], [], [], _START_S)
             address = host.stdout.readline().strip() if ready else ""
             if not address:
-                log.seek(0)
-                cause = log.read().strip().rpartition("\n")[2] if ready else "it timed out"
+                cause = _logged_cause(Path(folder)) if ready else f"it took more than {_START_S} s"
                 raise RunError(
-                    f"Ray did not start ({cause}); check the RAY_* environment variables, or run "
-                    "without --cluster"
+                    f"Ray did not start ({cause}); see its logs in {folder}, or run without --cluster"
                 )
             yield address
         finally:
-            _clean_up(host.pid, folder)
+            _clean_up(host.pid, folder, keep_logs=address == "")
 
 
-def _clean_up(session: int, folder: str) -> None:
-    """Kill the other processes of the host's session, and delete the cluster's folder."""
+def _logged_cause(folder: Path) -> str:
+    """Return why Ray failed. The host's log is read last, because it reports any crash as a timeout."""
+    for name in ("gcs_server.err", "runtime_env_agent.err", "raylet.err", "host.log"):
+        text = "".join(log.read_text(errors="replace") for log in folder.rglob(name))
+        if errors := _FATAL.findall(text):
+            return "".join(errors[-1]).strip()
+    return "it left no message, so it was killed or a RAY_* variable is malformed"
+
+
+def _clean_up(session: int, folder: str, *, keep_logs: bool) -> None:
+    """Kill the other processes of the host's session, and delete the cluster's folder unless `keep_logs`."""
     clock = SystemClock()
     deadline_s = clock.monotonic_s() + _STOP_S
     while _kill_members(session) and clock.monotonic_s() < deadline_s:
         time.sleep(0.05)
-    shutil.rmtree(folder, ignore_errors=True)
+    if not keep_logs:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _kill_members(session: int) -> int:
@@ -106,26 +120,41 @@ def _kill_members(session: int) -> int:
     return killed
 
 
+def _start_ray() -> str:
+    """Start Ray, and return its address once the agent that sets the actors' environments is listening."""
+    import ray
+
+    with socket.socket() as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        agent = reserved.getsockname()
+        if sys.platform != "linux":  # only Linux lets the agent bind a reserved port
+            reserved.close()
+        internals.preset_agent_ports(agent[1])
+        internals.omit_dashboard_process()
+        context = ray.init(
+            "local", num_cpus=_NUM_CPUS, include_dashboard=False, log_to_driver=False
+        )
+        while ray.nodes()[0]["Alive"]:
+            with suppress(OSError), socket.create_connection(agent):
+                return str(context.address_info["gcs_address"])
+            time.sleep(0.1)
+    raise RuntimeError("the raylet or its agent has exited")
+
+
 def _host_cluster(folder: str) -> None:
     """Run Ray, and print its address."""
     # Ray and its processes must not write to the pipe that carries the address.
-    pipe = os.dup(1)
+    pipe, address = os.dup(1), None
     os.dup2(2, 1)
     try:
-        import ray
-
-        internals.omit_dashboard_process()
-        context = ray.init(
-            "local",
-            num_cpus=_NUM_CPUS,
-            include_dashboard=False,
-            log_to_driver=False,
-            logging_level=logging.ERROR,
-        )
-        os.write(pipe, f"{context.address_info['gcs_address']}\n".encode())
+        address = _start_ray()
+        os.write(pipe, f"{address}\n".encode())
         sys.stdin.read()
+    except Exception:  # noqa: BLE001  # the command reads it from the log
+        traceback.print_exc()
     finally:
-        _clean_up(os.getpid(), folder)
+        _clean_up(os.getpid(), folder, keep_logs=address is None)
     os._exit(0)  # Ray's exit handler would wait for the killed head
 
 

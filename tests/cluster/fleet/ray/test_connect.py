@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING
 
 import grpc
 import psutil
@@ -13,6 +14,9 @@ import pytest
 from tests.ports import refusing_address
 from trilith.cluster.errors import ClusterUnreachableError
 from trilith.cluster.fleet.ray.connect import connect_to_cluster
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 pytestmark = pytest.mark.system
 
@@ -70,6 +74,39 @@ def test_auto_address_fails_without_a_local_cluster(
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     assert "no cluster runs on this machine, and RAY_ADDRESS is not set" in connect_error("auto")
+
+
+def test_auto_address_finds_the_cluster_under_ray_tmpdir(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    from ray._private.utils import write_ray_address
+
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
+    (tmp_path / "ray").mkdir()
+    write_ray_address(refusing_address())
+    assert refusing_address() in connect_error("auto")
+
+
+@pytest.mark.parametrize("is_wanted", [False, True])
+def test_uv_run_uploads_the_current_folder_only_on_request(
+    monkeypatch: pytest.MonkeyPatch, is_wanted: bool
+) -> None:
+    from ray._private import ray_constants, worker
+    from ray._private.runtime_env import uv_runtime_env_hook
+
+    def report_environment(*_: object, **__: object) -> None:
+        raise ValueError(worker._maybe_modify_runtime_env({}, _skip_env_hook=True))
+
+    name = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+    monkeypatch.setenv(name, "1")
+    if not is_wanted:
+        monkeypatch.delenv(name)
+    monkeypatch.setattr(ray_constants, name, True)
+    monkeypatch.setattr(uv_runtime_env_hook, "_get_uv_run_cmdline", lambda: ["uv", "run", "a.py"])
+    monkeypatch.setattr("trilith.cluster.fleet.ray.connect._probe_address", lambda *_: None)
+    monkeypatch.setattr("ray.init", report_environment)
+    assert ("working_dir" in connect_error(refusing_address())) == is_wanted
 
 
 def test_auto_address_uses_the_ray_address_variable(monkeypatch: pytest.MonkeyPatch) -> None:

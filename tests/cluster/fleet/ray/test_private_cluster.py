@@ -3,7 +3,9 @@
 import ipaddress
 import json
 import os
+import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -115,6 +117,42 @@ def test_the_cluster_ends_if_its_command_is_killed(tmp_path, job):
         command.wait_for("checking the code")
         assert len(command.ray_processes()) > 2
     until(lambda: not command.leftovers(), lambda: str(command.leftovers()))
+
+
+def before_each_agent(folder, statement):
+    """Return the environment in which Ray's agents first run a statement."""
+    (folder / "sitecustomize.py").write_text(
+        "import os, sys, time\n"
+        "if any(word.endswith(('agent.py', 'agent/main.py')) for word in sys.orig_argv):\n"
+        f"    {statement}\n"
+    )
+    return {"PYTHONPATH": os.pathsep.join([str(folder), *sys.path])}
+
+
+@pytest.mark.ray
+def test_the_cluster_starts_if_its_agents_exceed_the_raylets_15_seconds(tmp_path, job):
+    with running(
+        tmp_path, "train", job, **before_each_agent(tmp_path, "time.sleep(16)")
+    ) as command:
+        command.wait_for("checking the code")
+    until(lambda: not command.leftovers(), lambda: str(command.leftovers()))
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("cause", ["OSError: broken agent", "malformed"])
+def test_a_failed_start_reports_its_cause_and_keeps_the_logs(tmp_path, job, cause):
+    environment = before_each_agent(
+        tmp_path, f"time.sleep(3); print({cause!r}, file=sys.stderr); os._exit(1)"
+    )
+    if cause == "malformed":
+        environment = {"RAY_health_check_period_ms": cause}
+    with running(tmp_path, "train", job, **environment) as command:
+        assert command.process.wait(DEADLINE_S) != 0
+    message = " ".join(command.log.read_text().split())
+    [folder] = re.findall(r"see its logs in (\S+),", message)
+    assert Path(folder, "host.log").exists()
+    shutil.rmtree(folder)
+    assert cause in message
 
 
 @pytest.mark.ray
