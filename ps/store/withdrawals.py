@@ -10,7 +10,7 @@ import numpy as np
 from trilith.ps.store.envelope import FileKind
 from trilith.ps.store.names import WITHDRAWALS
 from trilith.ps.store.versioned import VersionedRecord
-from trilith.ps.withdrawals import Withdrawals
+from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
 
 if TYPE_CHECKING:
     from trilith.ps.store.location import Location
@@ -25,10 +25,15 @@ def read_withdrawals(location: Location, known: Withdrawals | None = None) -> Wi
     if (newer := _RECORD.read_newer(location, known.version)) is None:
         return known
     version, fields = newer
-    keys, times_us = fields.read_bytes(), fields.read_bytes()
-    if len(keys) != len(times_us) or len(keys) % 8:
-        raise fields.corruption_error("does not have one time for each item")
-    return Withdrawals(np.frombuffer(keys, "<i8"), np.frombuffer(times_us, "<i8"), version)
+    changes = []
+    # The ended withdrawals come last, because earlier releases neither write nor read them.
+    for is_withdrawn in (True, False) if fields.length > 2 else (True,):
+        keys, times = fields.read_bytes(), fields.read_bytes()
+        if len(keys) != len(times) or len(keys) % 8:
+            raise fields.corruption_error("does not have one time for each item")
+        times_us = np.frombuffer(times, "<i8")
+        changes.append(WithdrawalChange(np.frombuffer(keys, "<i8"), is_withdrawn, times_us))
+    return replace(Withdrawals().apply(changes), version=version)
 
 
 def refresh_withdrawals(location: Location, served: ServedWithdrawals) -> None:
@@ -38,6 +43,7 @@ def refresh_withdrawals(location: Location, served: ServedWithdrawals) -> None:
 
 def write_withdrawals(location: Location, withdrawals: Withdrawals, term: int) -> Withdrawals:
     """Store the withdrawals, and return them as stored. `term` is the writer's fencing token. Raises StoreError."""
-    arrays = withdrawals.keys, withdrawals.times_us
+    masks = withdrawals.is_withdrawn, ~withdrawals.is_withdrawn
+    arrays = (array[mask] for mask in masks for array in (withdrawals.keys, withdrawals.times_us))
     fields: list[object] = [array.astype("<i8").tobytes() for array in arrays]
     return replace(withdrawals, version=_RECORD.write(location, fields, withdrawals.version, term))

@@ -229,9 +229,8 @@ class EmbeddingRetriever(Retriever):
             if search.filters and len(fids):
                 # Recheck the filters, since the catalog may lag behind the replica.
                 every = np.ones(len(fids), np.bool_)
-                listed.allowed = filter_mask(search.filters, listed.attributes(), every).nonzero()[
-                    0
-                ]
+                passing = filter_mask(search.filters, listed.attributes(), every, fids)
+                listed.allowed = passing.nonzero()[0]
             listed.rank(self._factoriser.shares, search, exposure, is_ranked=is_ranked)
             yield listed
             failed = np.setdiff1d(fids[:searched], fids[listed.allowed])

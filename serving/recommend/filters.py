@@ -21,9 +21,9 @@ from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.recommend.factors import filterable_features, rounding_error_key
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.base.arrays import F64, Bool
+    from trilith.base.arrays import F64, U64, Bool
     from trilith.model.features import Feature, FeatureSpec
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.config import RecommendSettings
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 # Each filter scans all items.
 _MOST_FILTERS = 32
+# The attribute that marks the catalog items which the list of withdrawals has as restocked.
+RESTOCKED = "\0restocked"
 _WORDS = re.compile(r"\w+(?:[ .:/-]\w+)*")
 
 
@@ -40,7 +42,7 @@ class AttributeFilter(NamedTuple):
 
     `any_of` and `none_of` hold sorted values (NaN: unknown). `at_least` and `at_most` hold one bound each.
     Integers too large for float64 are stored as complex numbers, with the rounding error as imaginary part.
-    `is_positive` requires a number above 0, or none.
+    `is_positive` requires a number above 0, or none. `overrule` corrects the mask of the given items.
     """
 
     feature: str
@@ -49,13 +51,26 @@ class AttributeFilter(NamedTuple):
     at_least: Values
     at_most: Values
     is_positive: bool = False
+    overrule: Callable[[U64, Bool], Bool] | None = None
 
 
 def filter_mask(
-    filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], among: Bool
+    filters: Sequence[AttributeFilter],
+    attributes: Mapping[str, F64],
+    among: Bool,
+    fids: U64 | None = None,
 ) -> Bool:
-    """Return a mask of the items in `among` that pass all filters. An unknown number fails any bound."""
+    """Return a mask of the items in `among` that pass all filters. An unknown number fails any bound.
+
+    Without `fids`, all restocked items count as available, which suits a search whose results are checked again.
+    """
     for condition in filters:
+        if (overrule := condition.overrule) is not None:
+            mask = filter_mask([condition._replace(overrule=None)], attributes, among)
+            if fids is not None:
+                mask = overrule(fids, mask)
+            among = among & np.logical_or(mask, attributes.get(RESTOCKED, mask))
+            continue
         values: Values = attributes[condition.feature]
         if condition.any_of.dtype.kind == "c":
             values = values + 1j * attributes[rounding_error_key(condition.feature)]

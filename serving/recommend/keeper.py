@@ -10,7 +10,7 @@ import logging
 import math
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -25,7 +25,7 @@ from trilith.ps.state.names import (
 from trilith.serving.recommend.approximate import IvfIndex
 from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names
-from trilith.serving.recommend.filters import filter_mask
+from trilith.serving.recommend.filters import RESTOCKED, filter_mask
 from trilith.serving.replica.row_store import RowChanges
 
 if TYPE_CHECKING:
@@ -95,8 +95,8 @@ class CatalogKeeper:
         self._rechecked = np.empty(0, np.uint64)
         self._has_warned = False
         self._withdrawals = predictor.withdrawals
-        # A mask of the catalog's items that are not withdrawn, after the versions for which it holds.
-        self._searchable: tuple[object, Bool] = None, self.catalog.items.is_there
+        # Masks of the items that are not withdrawn and that are restocked, after the versions for which they hold.
+        self._searchable: tuple[object, Any, Any] = None, None, None
 
     def scan_changes(self, sweep_share: float | None = None) -> None:
         """Scan the replica for new and changed items, and queue them.
@@ -146,12 +146,14 @@ class CatalogKeeper:
         """Return the catalog without the withdrawn items, and with `only`, without all but these identities."""
         withdrawals, version = self._withdrawals.current, self.catalog.membership_version
         items = self.catalog.items
-        if len(withdrawals.items):
-            (cached, mask), versions = self._searchable, (withdrawals, version, len(items.fids))
-            if cached != versions:
+        if len(withdrawals.keys):
+            cached, mask, restocked = self._searchable
+            if cached != (versions := (withdrawals, version, len(items.fids))):
                 mask = items.is_there & ~self._mask_of(withdrawals.items, len(items.fids))
-                self._searchable = versions, mask
-            items = items._replace(is_there=mask)
+                restocked = self._mask_of(withdrawals.restocked_items(), len(items.fids))
+                self._searchable = versions, mask, restocked
+            attributes = {**items.attributes, RESTOCKED: restocked}
+            items = items._replace(is_there=mask, attributes=attributes)
         if only is None:
             return items
         return items._replace(is_there=items.is_there & self._mask_of(only, len(items.fids)))

@@ -68,6 +68,7 @@ class Recommender:
         """Create a recommender. `most` limits k, the lists of a request, and the candidates of a shortlist."""
         self._spec = spec = predictor.spec
         self._max_items, self._random_share = most, random_share
+        self._withdrawals = predictor.withdrawals
         self.items = ServedItems(predictor, settings)
         [self._item] = (
             feature for feature in spec.fid_features if feature.name == spec.recommended
@@ -148,8 +149,8 @@ class Recommender:
 
     def _remove_ineligible(self, shortlist: Shortlist, search: Search) -> None:
         """Disallow the candidates that are withdrawn, or that a filter on the item leaves out."""
-        if self.items.has_withdrawals:
-            is_withdrawn = self.items.withdrawn_mask(shortlist.fids[shortlist.allowed])
+        if len((withdrawals := self._withdrawals.current).items):
+            is_withdrawn = withdrawals.contains(fids_to_values(shortlist.fids[shortlist.allowed]))
             shortlist.allowed = shortlist.allowed[~is_withdrawn]
         if search.only is not None:
             is_wanted = np.isin(fids_to_values(shortlist.fids[shortlist.allowed]), search.only)

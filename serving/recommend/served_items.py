@@ -13,6 +13,7 @@ from trilith.model.features.attributes import attribute_times_us
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import MISSING_IDENTITY, slot_prefix
 from trilith.ps.state.names import decode_names
+from trilith.ps.withdrawals import Cause
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.recommend.factors import (
     NO_VALUE,
@@ -29,12 +30,27 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.base.arrays import F64, U64, Bool
+    from trilith.model.features import Feature
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.recommend.catalog import CatalogItems
 
 # A page of IDs fits into gRPC's default message size, even with four bytes for each character.
 _PAGE_ITEMS, _PAGE_CHARACTERS = 50_000, 900_000
+
+
+def available_mask(predictor: Predictor, feature: Feature, fids: U64, in_model: Bool) -> Bool:
+    """Return which items are available by the latest value of `feature`, in the model or in the withdrawals.
+
+    in_model: Which items are available by the model's value. At equal times, both values must agree.
+    """
+    keys = Cause.UNAVAILABLE.keys(fids_to_values(fids))
+    is_unavailable, listed_us = predictor.withdrawals.current.look_up(keys)
+    mask = in_model.copy()
+    if len(rows := np.flatnonzero((listed_us >= 0) & (is_unavailable == in_model))):
+        lead_us = attribute_times_us(feature, fids[rows], predictor.pull) - listed_us[rows]
+        mask[rows] = np.where(in_model[rows], lead_us > 0, lead_us < 0)
+    return mask
 
 
 class ServedItems:
@@ -46,25 +62,13 @@ class ServedItems:
     def __init__(self, predictor: Predictor, settings: RecommendSettings) -> None:
         """Raises SpecError if the model lacks the attribute `settings.available`."""
         self._predictor, self._spec = predictor, predictor.spec
-        self.availability_filters = availability_filters(settings, self._spec)
-        self._available = filterable_features(self._spec).get(settings.available or "")
+        features = filterable_features(self._spec)
+        self.availability_filters = [
+            stock._replace(overrule=partial(available_mask, predictor, features[stock.feature]))
+            for stock in availability_filters(settings, self._spec)
+        ]
         [self._item] = (f for f in self._spec.fid_features if f.name == self._spec.recommended)
         self.original_values: Callable[[FidFeature, U64], list[str]] = self._stored_names
-
-    @property
-    def has_withdrawals(self) -> bool:
-        return bool(len(self._predictor.withdrawals.current.keys))
-
-    def withdrawn_mask(self, fids: U64) -> Bool:
-        """Return a mask of the items that are withdrawn, or are unavailable by an update that the model lacks."""
-        withdrawals, items = self._predictor.withdrawals.current, fids_to_values(fids)
-        mask = withdrawals.contains(items)
-        if self._available is not None:
-            since_us = withdrawals.unavailable_since_us(items)
-            if len(rows := np.flatnonzero(since_us >= 0)):
-                stored_us = attribute_times_us(self._available, fids[rows], self._predictor.pull)
-                mask[rows] |= stored_us <= since_us[rows]
-        return mask
 
     def describe(self, names: Sequence[str]) -> list[pb.Item]:
         """Return the state and the attributes of one or more items. Raises NotReadyError."""
@@ -75,7 +79,7 @@ class ServedItems:
         batch = build_item_batch(predictor, fids, np.full(spec.dense_width, np.nan, np.float32))
         stored = extract_item_attributes(predictor, batch)
         is_withdrawn = predictor.withdrawals.current.contains(fids_to_values(fids))
-        is_available = filter_mask(self.availability_filters, stored, ~self.withdrawn_mask(fids))
+        is_available = filter_mask(self.availability_filters, stored, ~is_withdrawn, fids)
         states = np.select(
             [is_withdrawn, ~is_available, recommendable_mask(fids, predictor.weights)],
             ["withdrawn", "unavailable", "available"],

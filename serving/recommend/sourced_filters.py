@@ -93,9 +93,8 @@ class FilteredItems:
         if not (filters and len(fids)):
             return mask
         names = [condition.feature for condition in filters]
-        return filter_mask(
-            filters, self.attributes(names, fids, listed.values, listed.places), mask
-        )
+        attributes = self.attributes(names, fids, listed.values, listed.places)
+        return filter_mask(filters, attributes, mask, fids)
 
     def scan(self, count: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of up to `count` of the catalog's most popular items that pass the filters."""

@@ -24,6 +24,7 @@ class FollowedModel:
     name: The job's name. store: Its URL. features, make_model, specs: As recorded in the store.
     added: The ServedModels version that added it, which distinguishes a re-added model.
     shares_replica: Whether it is the serving job's own model with another value, which needs no store.
+    search: Its keys of serve.recommend that replace those of the serving job.
     """
 
     name: str
@@ -33,6 +34,7 @@ class FollowedModel:
     specs: tuple[ShardSpec, ...]
     added: int = 0
     shares_replica: bool = False
+    search: Mapping[str, object] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

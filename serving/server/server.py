@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.listening import PortUnavailableError
-from trilith.serving.config import ServingConfig
+from trilith.serving.config import RecommendSettings, ServingConfig
 from trilith.serving.errors import PartAwayError, PartBusyError, ServerStartError
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impressions import ImpressionLog
@@ -134,12 +135,12 @@ class PredictServer(ModelServer):
         self._own_handlers.start(wait=True)
         self._is_warmed_up = True
 
-    def prepare(self, predictor: Predictor) -> ModelHandlers:
-        """Warm up another model, and return its handlers for serve().
+    def prepare(self, predictor: Predictor, **search: Any) -> ModelHandlers:
+        """Warm up another model, and return its handlers for serve(). `search` replaces keys of serve.recommend.
 
         Its replica must be ready, unless it is the server's own. Raises the same errors as Predictor.predict().
         """
-        answers = self._build_handlers(predictor, self._own_handlers.turns)
+        answers = self._build_handlers(predictor, self._own_handlers.turns, **search)
         if predictor.replica is self._predictor.replica and not predictor.replica.ready:
             predictor.replica.when_ready(answers.start)  # the server's own warm-up covers it
             return answers
@@ -191,7 +192,10 @@ class PredictServer(ModelServer):
             services.append(config.beside_http(config))
         return HttpServer(services, SystemClock(), config.tls)
 
-    def _build_handlers(self, predictor: Predictor, turns: Turns | None = None) -> ModelHandlers:
+    def _build_handlers(
+        self, predictor: Predictor, turns: Turns | None = None, **search: Any
+    ) -> ModelHandlers:
+        recommend = self.config.recommend or RecommendSettings(predictor.spec.recommended or "")
         return ModelHandlers(
             predictor,
             self.metrics,
@@ -201,7 +205,7 @@ class PredictServer(ModelServer):
             self.config.parallel_predictions,
             impressions=self._impressions,
             turns=turns,
-            recommend=self.config.recommend,
+            recommend=replace(recommend, **search),
             random_share=self.config.random_share,
         )
 

@@ -8,6 +8,7 @@ import pytest
 import trilith
 from trilith.base.errors import SpecError
 from trilith.cluster.admin.offline import OfflineStore
+from trilith.ps.withdrawals import Cause, WithdrawalChange
 
 pytestmark = pytest.mark.system
 
@@ -58,6 +59,24 @@ def test_a_withdrawn_item_returns_only_when_it_is_restored(model):
     assert len(model.similar("i1", 50).items) == 11
     model.restore_items(["i1", "later"])
     assert offered(model) == ITEMS | {"later"}
+
+
+@pytest.mark.parametrize(("lead_us", "unavailable"), [(-1, {"1"}), (0, {"1", "2"}), (1, {"2"})])
+def test_the_later_of_the_stored_list_and_the_model_decides_availability(
+    tmp_path, lead_us, unavailable
+):
+    model, time_s = trained("fm"), 1_700_000_100
+    for item, stock in (1, "no"), (2, "yes"):
+        model.learn_one({"item": item, "stock": stock, "at": time_s})
+    model.save(tmp_path)
+    keys, time_us = Cause.UNAVAILABLE.keys(np.array([1, 2])), time_s * 10**6 + lead_us
+    opposite = WithdrawalChange(keys, np.array([False, True]), time_us)
+    OfflineStore.open(str(tmp_path / "store")).change_withdrawals(opposite)
+    model = trilith.load(tmp_path)
+    assert offered(model) == (ITEMS | {"1", "2"}) - unavailable
+    model.update_items([{"item": 1, "stock": "no"}, {"item": 2, "stock": "yes"}])
+    model.save(tmp_path)
+    assert offered(trilith.load(tmp_path)) == ITEMS | {"2"}
 
 
 def test_updates_change_keep_and_clear_attributes(model):

@@ -13,13 +13,17 @@ from tests.conditions import until
 from tests.e2e.serving import serving
 from tests.e2e.test_served_feed import Site
 from trilith.base.clock import SystemClock
-from trilith.base.errors import JobBusyError
+from trilith.base.errors import JobBusyError, SpecError
 from trilith.cli.app import app
 from trilith.cluster.admin.offline.changes import export
+from trilith.ingest.errors import SinkError
+from trilith.ingest.events_service.catalog import JobCatalog
+from trilith.ingest.log.reader import LogReader
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.recommend import served_items
 
 pytestmark = pytest.mark.system
@@ -69,6 +73,9 @@ class Shop(Site):
             return self.command("get", item)["items"][0]["attributes"]
 
         until(lambda: served() == attributes, lambda: f"{item} has {served()}")
+
+    def count_actions(self):
+        return LogReader(self.job.parent / "events/actions").durable_end().end
 
     def command(self, name, *words, code=0):
         target = ["--target", self.run.addresses[0]] if name in ("get", "sync") else []
@@ -156,8 +163,97 @@ def test_the_client_and_the_commands_change_and_read_items(tmp_path, monkeypatch
             raise JobBusyError("it is restarting")
 
         monkeypatch.setattr(shop.run.coordinator.withdrawals, "change", fail)
-        assert "once they are trained on" in shop.post(ACTIONS, {"item": 8, "stock": 0})["warning"]
+        assert "availability is delayed" in shop.post(ACTIONS, {"item": 8, "stock": 0})["warning"]
         shop.expect(ITEMS - {"i0"} | {"7"})
+
+
+def test_a_retry_never_undoes_a_later_call(tmp_path, monkeypatch):
+    def lose_response(method, *later_call):
+        """Make the next call fail after its last step, and after another call."""
+        real = getattr(JobCatalog, method)
+
+        def fail(catalog, request, *arguments):
+            response = real(catalog, request, *arguments)
+            if not response.items:
+                return response
+            monkeypatch.setattr(JobCatalog, method, real)
+            Shop(shop.run, shop.job).post(*later_call)
+            raise SinkError("the response was lost")
+
+        monkeypatch.setattr(JobCatalog, method, fail)
+
+    with (
+        shop_in(tmp_path) as shop,
+        trilith.Client(shop.run.addresses, shop.run.events_address, timeout_s=60) as client,
+    ):
+        lose_response("update", ACTIONS, {"item": "i0", "stock": 0})
+        shop.post("/v1/items", {"item": "i0", "stock": 5})
+        lose_response("update", "/v1/items", {"item": "i1", "stock": 0})
+        client.update_items({"item": "i1", "stock": 5})
+        lose_response("withdraw", "/v1/items/restore", {"items": ["i2"]})
+        shop.command("withdraw", "i2")
+        lose_response("restore", "/v1/items/withdraw", {"items": ["i3"]})
+        shop.post("/v1/items/restore", {"items": ["i3"]})
+        repeated = f"/v1/items?event_ts_us={SystemClock().now_us()}", {"item": "i4", "stock": 5}
+        shop.post(*repeated)
+        shop.post("/v1/items", {"item": "i4", "stock": 0})
+        for time in "soon", 1_700_000_000, 10**17:
+            rejected = shop.web.send_unchecked(f"/v1/items?event_ts_us={time}", {"item": "x"})
+            assert rejected.body["error"]["code"] == "INVALID_ARGUMENT"
+    with shop_in(tmp_path) as shop:
+        shop.post(*repeated)
+        assert shop.count_actions() == len(ITEMS) + 6
+        shop.expect_attributes("i4", brand="acme", stock=0)
+        shop.expect(ITEMS - {"i0", "i1", "i3", "i4"})
+
+
+@pytest.mark.parametrize("route", ["/v1/items", ACTIONS])
+def test_updates_change_availability_both_ways_during_a_pause(tmp_path, monkeypatch, route):
+    def fail(_):
+        raise JobBusyError("the disk is full")
+
+    with shop_in(tmp_path) as shop:
+        shop.post(route, [{"item": item, "stock": 0} for item in ("i0", "i1")])
+        shop.expect_attributes("i1", brand="acme", stock=0)
+        shop.run.target.pause("publishing")
+        shop.post("/v1/items/withdraw", {"items": ["i2", "i3", "i4"], "until_updated": True})
+        # An event and an invalid update put no item back.
+        shop.post(ACTIONS, [{"item": "i4", "user": "anna"}, {"item": "i4", "stock": "soon"}])
+        shop.post(route, [{"item": "i0", "stock": 1}, {"item": "i5", "stock": 0}])
+        shop.post(route, {"item": "i2"})
+        shop.expect(ITEMS - {"i1", "i3", "i4", "i5"})
+        assert shop.command("get", "i0")["items"][0]["state"] == "available"
+        with monkeypatch.context() as patch:
+            patch.setattr(shop.run.coordinator.job.store, "save_withdrawals", fail)
+            stored = shop.count_actions()
+            response = shop.post(route, [{"item": item, "stock": 1} for item in ("i1", "i3")])
+            assert "the disk is full" in response["warning"]
+            assert shop.count_actions() == stored + 2
+        shop.expect(ITEMS - {"i4", "i5"})
+
+
+def test_a_challenger_has_its_own_search_but_not_its_own_availability(tmp_path):
+    copy = str(tmp_path / "copy")
+
+    def add(**keys):
+        serve = JOB["serve"] | {"recommend": {"item": "item", **keys}}
+        text = yaml.safe_dump(JOB | {"job": "next", "serve": serve})
+        source = ModelSource("", text, "next.yaml", str(tmp_path), copy)
+        shop.run.target.add_model(source, 0.0, new_columns=False)
+
+    with shop_in(tmp_path, processes=1) as shop:
+        for keys in {"available": "brand"}, {"available": "stock", "unavailable": "auto"}:
+            with pytest.raises(SpecError, match="must agree on availability"):
+                add(**keys)
+        shop.run.target.create_snapshot("now")
+        saved = open_checkpoint(shop.run.coordinator.plan, str(tmp_path / "store"), "now", print)
+        export(saved.location, saved.manifest, open_location(copy), on_progress=print)
+        add(exact_up_to=77)
+        models = shop.run.fleet.replica_processes[0]._models
+        until(lambda: sum(model.ready for model in models.report().models) == 2, "both are ready")
+        recommender = models._followed["next"].answers.recommender
+        assert recommender.keeper._exact_up_to == 77
+        assert [stock.feature for stock in recommender.items.availability_filters] == ["stock"]
 
 
 def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, monkeypatch):

@@ -63,6 +63,7 @@ serve.impressions: {item: item}
 serve.random_share: 0.1
 serve.recommend: {item: item}
 serve.recommend.selection: {}
+serve.tokens: [{file: shop.token}]
 serve.uncertainty: true
 slates: {column: user}
 source.follow: true

@@ -79,6 +79,16 @@ class Faults:
         self._active += 1
         self._scheduler.spawn("fault", run, self._scheduler.main.process)
 
+    def fail_store(self) -> None:
+        """Begin a fault of the store now."""
+
+        def run() -> None:
+            self._random.choice([self._full_disk, self._store_errors, self._slow_store])(None)
+            self._active -= 1
+
+        self._active += 1
+        self._scheduler.spawn("fault", run, self._scheduler.main.process)
+
     def _choose(self) -> Callable[[Process | None], None]:
         of_store = [self._store_outage, self._store_errors, self._slow_store]
         of_store += [self._full_disk, self._unreadable_shard]

@@ -16,6 +16,8 @@ from trilith.cluster.coordinator.leadership import LeaderElector
 from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.operations import resharding, rollback
 from trilith.cluster.coordinator.withdrawals import WithdrawalList
+from trilith.ingest.events_service.catalog import JobCatalog
+from trilith.ingest.events_service.relay import EventsRelay
 from trilith.ps.server import saving
 from trilith.ps.shard.progress import Progress
 from trilith.ps.shard.shard import Shard
@@ -88,6 +90,18 @@ BUGS = {
         WithdrawalList.load,
         "self._job.store.read_withdrawals()",
         "Withdrawals()",
+    ),
+    "item-retry": Bug(
+        "each attempt of an item call gets a new time",
+        EventsRelay.call,
+        "not request.event_ts_us",
+        "False",
+    ),
+    "item-order": Bug(
+        "a change that the store has failed to save later overwrites newer ones",
+        JobCatalog.retry_unsaved,
+        "self._unsaved[0]",
+        "[change._replace(times_us=None) for change in self._unsaved[0]]",
     ),
     "deletion": Bug(
         "a leader publishes the deleted rows that a rollback has restored",

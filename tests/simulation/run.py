@@ -11,6 +11,7 @@ from tests.simulation.cluster import simulated_cluster
 from tests.simulation.faults import Faults
 from tests.simulation.files import FILES, Files
 from tests.simulation.invariants import BARRIER, CONVERGES, COUNTED, FINISHED, PROGRESS, checked
+from tests.simulation.item_calls import ItemCalls
 from tests.simulation.operations import Operator
 from tests.simulation.scheduler import InvariantError
 from tests.simulation.served import HELD
@@ -55,7 +56,7 @@ def run(seed: int) -> Outcome:
         with simulated_cluster(setup, seed) as cluster, checked(cluster) as checker:
             scheduler = cluster.scheduler
             scheduler.log(str(setup))
-            _Run(cluster, checker, counts).finish()
+            _Run(cluster, checker, counts).finish(has_item_calls=seed % 8 == 7)
     except InvariantError as error:
         violation = error
     counts.update(
@@ -125,9 +126,10 @@ class _Run:
         self._random = cluster.scheduler.random
         self._faults = Faults(cluster, counts)
         self._operator = Operator(cluster, checker, self._faults, counts)
+        self._items = ItemCalls(cluster, self._faults, counts)
         self._files = Files(cluster, checker, self._operator, counts)
 
-    def finish(self) -> None:
+    def finish(self, *, has_item_calls: bool) -> None:
         scheduler, draw = self._scheduler, self._random
         scheduler.preempt_every = draw.choice([0, 10, 40, 200])
         scheduler.preempt()
@@ -146,6 +148,8 @@ class _Run:
             self._operator.schedule_history()
         if self._cluster.setup.has_files:
             self._files.schedule(draw.choice([1, 2, 3]))
+        if has_item_calls:
+            self._items.schedule()
         ending = draw.choice([self._train, self._train, self._serve, self._serve, self._interrupt])
         while not ending():
             self._counts["restart of the job"] += 1
@@ -241,7 +245,8 @@ class _Run:
         return coordinator.is_finished
 
     def _is_calm(self) -> bool:
-        return self._faults.is_calm and self._operator.is_idle and self._files.is_idle
+        actors = self._operator, self._files, self._items
+        return self._faults.is_calm and all(actor.is_idle for actor in actors)
 
     def _is_finished(self) -> bool:
         coordinator = self._cluster.coordinator

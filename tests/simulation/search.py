@@ -15,6 +15,7 @@ from tests.simulation.invariants import (
     ONE_LEADER,
     RESTORES,
 )
+from tests.simulation.item_calls import CALLED_ONCE
 from tests.simulation.planted import BUGS, planted_bug
 from tests.simulation.removals import DELETED, WITHDRAWN
 from tests.simulation.run import run
@@ -40,6 +41,8 @@ INVARIANTS = {
     "resharding": None,  # it breaks several
     "count": COUNTED,
     "withdrawal": WITHDRAWN,
+    "item-retry": CALLED_ONCE,
+    "item-order": CALLED_ONCE,
     "deletion": DELETED,
     "held-deletion": DELETED,
     "retired-offsets": ONCE,

@@ -26,7 +26,7 @@ def test_no_seed_violates_an_invariant(group):
         counts += outcome.counts
     # The runs must really have met faults and completed operations.
     expected = {"kill", "hang", "messages lost", "store operations failed", "rollback", "reshard"}
-    expected |= {"scale", "pause", "alarm", "promote", "compact files", "full disk"}
+    expected |= {"scale", "pause", "alarm", "promote", "compact files", "full disk", "item call"}
     assert expected | {"withdraw", "forget", "served versions checked"} <= counts.keys()
 
 

@@ -143,9 +143,12 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     """Add the engine's withdrawals to those of the store, and end only those that the engine has restored."""
     current, stored = engine.withdrawals.current, store.read_withdrawals()
     earlier = engine.stored_withdrawals
+    is_own = earlier.look_up(current.keys)[1] != current.times_us
+    is_gone = current.look_up(earlier.keys)[1] < 0
     changes = [
-        WithdrawalChange(earlier.keys, is_withdrawn=False, times_us=earlier.times_us),
-        WithdrawalChange(current.keys, is_withdrawn=True, times_us=current.times_us),
+        WithdrawalChange(earlier.keys[is_gone], False, earlier.times_us[is_gone]),
+        WithdrawalChange(current.keys, current.is_withdrawn, current.times_us),
+        WithdrawalChange(current.keys[is_own], current.is_withdrawn[is_own], only_reverses=True),
     ]
     if (merged := stored.apply(changes)) is not stored:
         store.save_withdrawals(merged)

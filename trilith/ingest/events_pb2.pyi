@@ -300,14 +300,20 @@ class UpdateItemsRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     JSON_LINES_FIELD_NUMBER: builtins.int
+    EVENT_TS_US_FIELD_NUMBER: builtins.int
     json_lines: builtins.bytes
     """One JSON object per line, with the item's column and any attributes. null clears an attribute."""
+    event_ts_us: builtins.int
+    """The call's time in microseconds since the Unix epoch, within the last day. 0 means now. Requests with the same
+    time and contents take effect once. An empty request returns the service's time.
+    """
     def __init__(
         self,
         *,
         json_lines: builtins.bytes = ...,
+        event_ts_us: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["json_lines", b"json_lines"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["event_ts_us", b"event_ts_us", "json_lines", b"json_lines"]) -> None: ...
 
 Global___UpdateItemsRequest: typing_extensions.TypeAlias = UpdateItemsRequest
 
@@ -317,8 +323,11 @@ class WithdrawItemsRequest(google.protobuf.message.Message):
 
     ITEMS_FIELD_NUMBER: builtins.int
     UNTIL_UPDATED_FIELD_NUMBER: builtins.int
+    EVENT_TS_US_FIELD_NUMBER: builtins.int
     until_updated: builtins.bool
-    """Whether UpdateItems also restores these items. This suits items that are missing from an export."""
+    """Whether a catalog update also restores these items. This suits items that are missing from an export."""
+    event_ts_us: builtins.int
+    """See UpdateItemsRequest."""
     @property
     def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
@@ -326,8 +335,9 @@ class WithdrawItemsRequest(google.protobuf.message.Message):
         *,
         items: collections.abc.Iterable[builtins.str] | None = ...,
         until_updated: builtins.bool = ...,
+        event_ts_us: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["items", b"items", "until_updated", b"until_updated"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["event_ts_us", b"event_ts_us", "items", b"items", "until_updated", b"until_updated"]) -> None: ...
 
 Global___WithdrawItemsRequest: typing_extensions.TypeAlias = WithdrawItemsRequest
 
@@ -336,14 +346,18 @@ class RestoreItemsRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     ITEMS_FIELD_NUMBER: builtins.int
+    EVENT_TS_US_FIELD_NUMBER: builtins.int
+    event_ts_us: builtins.int
+    """See UpdateItemsRequest."""
     @property
     def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
         *,
         items: collections.abc.Iterable[builtins.str] | None = ...,
+        event_ts_us: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["items", b"items"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["event_ts_us", b"event_ts_us", "items", b"items"]) -> None: ...
 
 Global___RestoreItemsRequest: typing_extensions.TypeAlias = RestoreItemsRequest
 
@@ -353,17 +367,21 @@ class ItemsResponse(google.protobuf.message.Message):
 
     ITEMS_FIELD_NUMBER: builtins.int
     WARNING_FIELD_NUMBER: builtins.int
+    EVENT_TS_US_FIELD_NUMBER: builtins.int
     items: builtins.int
     """The number of items in the request."""
     warning: builtins.str
     """Why a value may not have the intended effect. Usually empty."""
+    event_ts_us: builtins.int
+    """The service's time, if the request was an empty UpdateItemsRequest."""
     def __init__(
         self,
         *,
         items: builtins.int = ...,
         warning: builtins.str = ...,
+        event_ts_us: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["items", b"items", "warning", b"warning"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["event_ts_us", b"event_ts_us", "items", b"items", "warning", b"warning"]) -> None: ...
 
 Global___ItemsResponse: typing_extensions.TypeAlias = ItemsResponse
 

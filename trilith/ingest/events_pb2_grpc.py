@@ -101,7 +101,7 @@ class EventsServicer(object):
         """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
         training has reached them. If one record is invalid, none is stored.
 
-        The item calls use the same status codes as Append, and are safe to retry.
+        The item calls use the same status codes as Append. Set `event_ts_us`, so that a retry cannot undo a later call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -188,7 +188,7 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
     """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
     training has reached them. If one record is invalid, none is stored.
 
-    The item calls use the same status codes as Append, and are safe to retry.
+    The item calls use the same status codes as Append. Set `event_ts_us`, so that a retry cannot undo a later call.
     """
 
     WithdrawItems: _EventsWithdrawItemsType
@@ -288,7 +288,7 @@ class EventsServicer(metaclass=abc.ABCMeta):
         """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
         training has reached them. If one record is invalid, none is stored.
 
-        The item calls use the same status codes as Append, and are safe to retry.
+        The item calls use the same status codes as Append. Set `event_ts_us`, so that a retry cannot undo a later call.
         """
 
     @abc.abstractmethod

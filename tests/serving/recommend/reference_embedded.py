@@ -164,7 +164,7 @@ class ReferenceRetriever(EmbeddingRetriever):
             # Recheck the filters, since the catalog may lag behind the replica.
             attributes = listed.attributes() if search.filters and names else {}
             eligible = filter_mask(
-                search.filters if names else (), attributes, np.ones(len(names), np.bool_)
+                search.filters if names else (), attributes, np.ones(len(names), np.bool_), fids
             )
             listed.rank(self._factoriser.shares, search, eligible, exposure, is_ranked=is_ranked)
             for scores in (

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from trilith.api.errors import warn
 from trilith.ingest.events_service.item_records import ItemRecords
-from trilith.ps.withdrawals import Cause, WithdrawalChange
+from trilith.ps.withdrawals import WithdrawalChange
 from trilith.serving.recommend.messages import values_to_strings
 
 if TYPE_CHECKING:
@@ -35,12 +33,11 @@ class InlineItems:
             warn(note)
         for first in range(0, len(records), _BATCH_RECORDS):
             self._runner.apply_updates(updates.records.slice(first, _BATCH_RECORDS).to_pylist())
-        ended = Cause.UNLISTED.keys(updates.items)
-        if (availability := self._engine.spec.examples.availability) is not None:
+        if len(self._engine.withdrawals.current.keys):
             # The model now has the latest value, even if its clock is behind that of the job that stored it.
-            is_stated = [availability.feature.columns[0] in record for record in records]
-            ended = np.append(ended, Cause.UNAVAILABLE.keys(updates.items[is_stated]))
-        self._change(WithdrawalChange(ended, is_withdrawn=False, times_us=np.iinfo(np.int64).max))
+            stamped = self._reader.with_time(updates.records, 0)
+            for change in self._reader.withdrawal_changes(stamped, 0):
+                self._change(change._replace(times_us=None, only_reverses=True))
 
     def withdraw(self, items: FeatureValue) -> None:
         identities = self._reader.identities(values_to_strings("items", items))

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections import deque
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
+from xxhash import xxh3_64_hexdigest
+
 from trilith.base.errors import PsError
 from trilith.ingest import events_pb2 as pb
-from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import RecordsError, SinkError
-from trilith.ingest.events_service.item_records import ItemRecords
+from trilith.ingest.events_service.item_records import MAX_SKEW_US, ItemRecords
 from trilith.ingest.events_service.payload import read_json_lines
+from trilith.ingest.log.writer import SINGLE_USE
 from trilith.ps.withdrawals import Cause, WithdrawalChange
 
 if TYPE_CHECKING:
@@ -21,6 +24,10 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.stream_rules import StreamRules
     from trilith.ingest.log.streams import LogStreams
     from trilith.model.assembly.assemble import ExampleSpec
+
+_DAY_US = 86_400_000_000
+# The number of requests whose changes can wait for the coordinator.
+_MAX_UNSAVED = 10_000
 
 
 class EventsCoordination(Protocol):
@@ -45,6 +52,7 @@ class JobCatalog:
         self._update_rule = rules.updates
         self._stream = next(iter(rules.consumed_streams), None)
         self.coordinator = coordinator
+        self._unsaved: deque[Sequence[WithdrawalChange]] = deque()
 
     @cached_property
     def _items(self) -> ItemRecords:
@@ -54,8 +62,9 @@ class JobCatalog:
         self, request: pb.UpdateItemsRequest, streams: LogStreams, now_us: int
     ) -> pb.ItemsResponse:
         """Append catalog updates, and restore those of their items that were withdrawn until an update."""
+        time_us = _call_time_us(request.event_ts_us, now_us)
         if not (records := read_json_lines(request.json_lines)):
-            return pb.ItemsResponse()
+            return pb.ItemsResponse(event_ts_us=time_us)
         updates = self._items.to_updates(records)
         if self._stream is None:
             raise RecordsError(
@@ -66,48 +75,61 @@ class JobCatalog:
                 "the job cannot tell these updates from examples; it needs a feature that does not describe "
                 "the item, no explode, and with negatives.draw, an attribute value in each update"
             )
-        stamped = self._items.with_time(updates.records, now_us)
-        streams.stream(self._stream).append(stamped)
-        relisted = WithdrawalChange(Cause.UNLISTED.keys(updates.items), is_withdrawn=False)
-        self._change([relisted, *self._items.availability_changes(stamped)], wait=False)
-        return pb.ItemsResponse(items=len(records), warning="; ".join(updates.notes))
+        stamped = self._items.with_time(updates.records, time_us)
+        changes = self._items.withdrawal_changes(stamped, time_us)
+        producer = SINGLE_USE + xxh3_64_hexdigest(request.json_lines, time_us)
+        streams.stream(self._stream).append(stamped, producer, 1)
+        warning = self._apply_ahead_of_training(changes, *updates.notes)
+        return pb.ItemsResponse(items=len(records), warning=warning)
 
-    def withdraw(self, request: pb.WithdrawItemsRequest) -> pb.ItemsResponse:
+    def withdraw(self, request: pb.WithdrawItemsRequest, now_us: int) -> pb.ItemsResponse:
+        time_us = _call_time_us(request.event_ts_us, now_us)
+        cause = Cause.UNLISTED if request.until_updated else Cause.REQUESTED
+        keys = cause.keys(self._items.identities(request.items))
+        self._change([WithdrawalChange(keys, is_withdrawn=True, times_us=time_us)], wait=True)
+        response = pb.ItemsResponse(items=len(keys))
+        if request.until_updated and self._stream is None:
+            response.warning = "the job's updates bypass this service; restore these items yourself"
+        return response
+
+    def restore(self, request: pb.RestoreItemsRequest, now_us: int) -> pb.ItemsResponse:
+        time_us = _call_time_us(request.event_ts_us, now_us)
         items = self._items.identities(request.items)
-        self._change(
-            [WithdrawalChange.withdraw(items, until_updated=request.until_updated)], wait=True
-        )
+        self._change([WithdrawalChange.restore(items, time_us)], wait=True)
         return pb.ItemsResponse(items=len(items))
 
-    def restore(self, request: pb.RestoreItemsRequest) -> pb.ItemsResponse:
-        self._change([WithdrawalChange.restore(self._items.identities(request.items))], wait=True)
-        return pb.ItemsResponse(items=len(request.items))
-
-    def observe_append(self, stream: str, records: pa.RecordBatch) -> str:
-        """Apply the `available` attribute of appended catalog updates ahead of training. Return any warning.
-
-        This never raises, because an append does not depend on the coordinator.
-        """
-        if (
-            self._examples.features.recommended is None
-            or self._update_rule is None
-            or stream != self._stream
-        ):
+    def observe_append(self, stream: str, records: pa.RecordBatch, now_us: int) -> str:
+        """Treat appended catalog updates as update() does, and return any warning. Never raises."""
+        rule = self._update_rule
+        if self._examples.features.recommended is None or rule is None or stream != self._stream:
             return ""
-        warning = self._items.invalid_value_warning(records, self._update_rule)
-        if not self._items.states_availability(records):
-            return warning
-        updates = filter_rows(records, self._update_rule.matches(records))
+        return self._apply_ahead_of_training(*self._items.read_appended(records, rule, now_us))
+
+    def retry_unsaved(self) -> None:
+        """Save the changes of stored updates that could not be saved earlier. Call it from one thread."""
+        while self._unsaved:
+            self._change(self._unsaved[0], wait=False)
+            self._unsaved.popleft()
+
+    def _apply_ahead_of_training(self, changes: Sequence[WithdrawalChange], *warnings: str) -> str:
+        """Save the changes of stored updates, and return all warnings. The call can no longer fail."""
         try:
-            if updates.num_rows and (changes := self._items.availability_changes(updates)):
+            if changes:
                 self._change(changes, wait=False)
         except SinkError as error:
-            delayed = f"the records are stored, but change availability only once they are trained on: {error}"
-            return "; ".join(filter(None, [warning, delayed]))
-        return warning
+            if len(self._unsaved) < _MAX_UNSAVED:
+                self._unsaved.append(changes)
+            warnings += (f"the records are stored, but their availability is delayed: {error}",)
+        return "; ".join(filter(None, warnings))
 
     def _change(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
         try:
             self.coordinator.change_withdrawals(changes, wait=wait)
         except PsError as error:
             raise SinkError(f"cannot save the list of withdrawn items: {error}") from error
+
+
+def _call_time_us(given_us: int, now_us: int) -> int:
+    if given_us and not now_us - _DAY_US <= given_us <= now_us + MAX_SKEW_US:
+        raise RecordsError(f"event_ts_us must be within the last day; it is now {now_us}")
+    return given_us or now_us

@@ -106,21 +106,24 @@ class EventsClient(CloseOnExit):
     def update_items(self, records: Iterable[Record]) -> None:
         """Add or change items, and wait until that is durable. See Client.update_items."""
         for lines in _split_by_size(msgspec.json.encode(to_plain_record(item)) for item in records):
-            response = self.call("UpdateItems", pb.UpdateItemsRequest(json_lines=b"\n".join(lines)))
-            if response.warning:
-                logger.warning("%s", response.warning)
+            self._change_items("UpdateItems", pb.UpdateItemsRequest(json_lines=b"\n".join(lines)))
 
     def withdraw_items(self, items: Iterable[str], *, until_updated: bool = False) -> None:
         """Withdraw the items with these IDs. With `until_updated`, update_items() also restores them."""
         for part in _split_by_size(items):
-            self.call(
-                "WithdrawItems", pb.WithdrawItemsRequest(items=part, until_updated=until_updated)
-            )
+            request = pb.WithdrawItemsRequest(items=part, until_updated=until_updated)
+            self._change_items("WithdrawItems", request)
 
     def restore_items(self, items: Iterable[str]) -> None:
         """End the withdrawal of the items with these IDs."""
         for part in _split_by_size(items):
-            self.call("RestoreItems", pb.RestoreItemsRequest(items=part))
+            self._change_items("RestoreItems", pb.RestoreItemsRequest(items=part))
+
+    def _change_items(self, method: str, request: Any) -> None:
+        """Make an item call whose retries all have one time, which comes from the service's clock."""
+        request.event_ts_us = self.call("UpdateItems", pb.UpdateItemsRequest()).event_ts_us
+        if warning := self.call(method, request).warning:
+            logger.warning("%s", warning)
 
     def call(self, method: str, request: object) -> Any:
         """Call a method that is safe to retry, for up to settings.timeout_s. Raises RecordsError or SinkError."""
@@ -138,8 +141,8 @@ class EventsClient(CloseOnExit):
                 wait_s = max(retry_delay_s(failed), _RETRY_S)
                 is_final = failed.code() in (*FINAL, grpc.StatusCode.INTERNAL)
                 if is_final or self._clock.monotonic_s() + 2 * wait_s >= end_s:
-                    why = failure_reason(failed)
-                    raise SinkError(f"{method} at {self._address.target} failed: {why}") from error
+                    why = f"did not confirm the call: {failure_reason(failed)}"
+                    raise SinkError(f"the service at {self._address.target} {why}") from error
             threading.Event().wait(wait_s)
 
     def answers(self, within_s: float) -> bool:

@@ -45,6 +45,7 @@ _ONCE = {
     "sequence": "The request's number, starting at 1 and increasing for each producer and stream. A request "
     "whose number is not above the last one has no effect.",
 }
+_CALL_TIME = {"event_ts_us": "The call's time. Retries with the same time take effect only once."}
 
 
 class Feedback(Struct, forbid_unknown_fields=True):
@@ -202,7 +203,10 @@ def build_events_http_service(
         return Appended(response.records, response.is_repeated, response.warning)
 
     def change_items(method: str, call: HttpCall) -> ItemsChanged:
-        response = forward(call, method, partial(_build_items_request, method, call.body))
+        if not (time := call.parameters.get("event_ts_us", "0")).isdecimal() or len(time) > 18:
+            raise HttpError("INVALID_ARGUMENT", "event_ts_us must be a Unix time in microseconds")
+        build_request = partial(_build_items_request, method, call.body, event_ts_us=int(time))
+        response = forward(call, method, build_request)
         return ItemsChanged(response.items, response.warning)
 
     def forget(call: HttpCall) -> Forgotten:
@@ -249,9 +253,9 @@ def build_events_http_service(
         ),
         *(
             Endpoint(
-                "POST", path, method, summary, partial(change_items, method), ItemsChanged, body
+                "POST", path, rpc, text, partial(change_items, rpc), ItemsChanged, body, _CALL_TIME
             )
-            for method, (path, body, summary) in _ITEM_ROUTES.items()
+            for rpc, (path, body, text) in _ITEM_ROUTES.items()
         ),
         Endpoint("POST", "/v1/forget", "Forget", "Delete users.", forget, Forgotten, Forget),
     )
@@ -292,13 +296,16 @@ def _build_append_request(call: HttpCall, stream: str, lines: bytes) -> pb.Appen
     return request
 
 
-def _build_items_request(method: str, body: bytes) -> object:
+def _build_items_request(method: str, body: bytes, **more: Any) -> object:
     if method == "UpdateItems":
-        return pb.UpdateItemsRequest(json_lines=_records_to_jsonl(body))
+        return pb.UpdateItemsRequest(json_lines=_records_to_jsonl(body), **more)
     if method == "RestoreItems":
-        return pb.RestoreItemsRequest(items=map(str, decode_json_body(_RESTORE, body).items))
+        return pb.RestoreItemsRequest(
+            items=map(str, decode_json_body(_RESTORE, body).items), **more
+        )
     parsed = decode_json_body(_WITHDRAW, body)
-    return pb.WithdrawItemsRequest(items=map(str, parsed.items), until_updated=parsed.until_updated)
+    items = map(str, parsed.items)
+    return pb.WithdrawItemsRequest(items=items, until_updated=parsed.until_updated, **more)
 
 
 def _feedback_to_jsonl(body: bytes, now_us: int) -> bytes:

@@ -35,6 +35,9 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.assembly.catalog_updates import UpdateRule
 
+# How far the clock of a caller may be ahead of the events service's clock.
+MAX_SKEW_US = 5_000_000
+
 
 class ItemUpdates(NamedTuple):
     """Valid catalog updates, the identities of their items, and warnings about their values."""
@@ -60,6 +63,7 @@ class ItemRecords:
         features = (self._item, *(f for f in spec.features if f.attribute_of == spec.recommended))
         spec = spec.restricted_to(features)
         self.column, *self.attributes = spec.columns
+        self._catalog_rule = examples.unskipped_rule
         self._all_columns = examples.features.columns
         self._computed_inputs = {
             column.name: {*column.of} - {self.column}
@@ -154,58 +158,57 @@ class ItemRecords:
             records = records.append_column(name, pa.repeat(value, records.num_rows))
         return records
 
-    def invalid_value_warning(self, records: pa.RecordBatch, rule: UpdateRule) -> str:
-        """Return a warning about the appended catalog updates that training will quarantine, if any."""
+    def read_appended(
+        self, records: pa.RecordBatch, rule: UpdateRule, now_us: int
+    ) -> tuple[list[WithdrawalChange], str]:
+        """Return the changes that appended updates make, and a warning about those that training will quarantine."""
         fields = {part for name in self.attributes for part in (name, name.partition(".")[0])}
-        if fields.isdisjoint(records.schema.names) or not (mask := rule.matches(records)).any():
-            return ""
+        mask = rule.matches(records)
+        if self._catalog_rule and fields.isdisjoint(records.schema.names) and mask.any():
+            mask &= self._catalog_rule.matches(records)  # outside events then change nothing
+        if not mask.any():
+            return [], ""
         try:
             columns = self._select_columns(filter_rows(records, mask))
             bad = self._examples.assemble_updates(columns, np.zeros(mask.sum(), np.int64)).bad_rows
+            mask[np.flatnonzero(mask)[[bad_row.row for bad_row in bad]]] = False
+            changes = self.withdrawal_changes(filter_rows(records, mask), now_us)
         except TrilithError as error:
-            return f"the job cannot apply these catalog updates: {error}"
+            return [], f"the job cannot apply these catalog updates: {error}"
         if not bad:
-            return ""
-        return (
+            return changes, ""
+        return changes, (
             f"the job will quarantine {len(bad):,} record(s): {bad[0].reason} "
             f"(found {bad[0].value}); send them again with valid values"
         )
 
-    def states_availability(self, records: pa.RecordBatch) -> bool:
-        """Return whether appended records may hold the attribute that serve.recommend.available names."""
-        if (availability := self._examples.availability) is None:
-            return False
-        column = availability.feature.columns[0]
-        is_computed = column not in self.attributes
-        return is_computed or not {column, column.partition(".")[0]}.isdisjoint(
-            records.schema.names
-        )
+    def withdrawal_changes(self, updates: pa.RecordBatch, now_us: int) -> list[WithdrawalChange]:
+        """Return the withdrawals that valid updates end by their arrival, and begin or end by `available`.
 
-    def availability_changes(self, updates: pa.RecordBatch) -> list[WithdrawalChange]:
-        """Return the withdrawals that catalog updates begin and end by their `available` attribute.
-
-        A job without event times has none, because servers could not tell whether the model has a later value.
+        The latter need event times, because servers must be able to tell whether the model has a later value.
         """
-        availability, time = self._examples.availability, self._examples.event_time
-        if availability is None or not isinstance(time, EventTimeSpec):
+        if not updates.num_rows or self._catalog_rule is None:
             return []
-        columns = with_timestamps(self._select_columns(updates, TIME, time.column), time)
+        availability, time = self._examples.availability, self._examples.event_time
+        if isinstance(time, EventTimeSpec):
+            columns = with_timestamps(self._select_columns(updates, TIME, time.column), time)
+        else:
+            columns = self._select_columns(updates)
         rows = self._input_rows(self._examples.features.with_computed_columns(columns)[0])
-        try:
+        items = fids_to_values(self._item.extract(rows, {}).fids)
+        relisted = Cause.UNLISTED.keys(items[self._catalog_rule.matches(updates)])
+        changes = [WithdrawalChange(relisted, False, now_us, only_reverses=True)]
+        if availability is not None and isinstance(time, EventTimeSpec):
             times_us = EventTimeSpec(time.column).extract(rows)
-            items = fids_to_values(self._item.extract(rows, {}).fids)
             is_stated, is_unavailable = availability.read(rows)
-        except FeatureError:
-            return []  # training reports these records
-        if (cleared := read_cleared(rows, [availability.feature])) is not None:
-            is_stated |= cleared[availability.feature.name].astype(np.bool_)
-        is_stated[[*rows.rejections]] = False
-        arrays = (
-            Cause.UNAVAILABLE.keys(items)[is_stated],
-            is_unavailable[is_stated],
-            times_us[is_stated],
-        )
-        return [WithdrawalChange(*arrays)] if is_stated.any() else []
+            if (cleared := read_cleared(rows, [availability.feature])) is not None:
+                is_stated |= cleared[availability.feature.name].astype(np.bool_)
+            is_stated[[*rows.rejections]] = False
+            # Training may reject a time in the future, which would keep the item available for good.
+            is_stated &= is_unavailable | (times_us <= now_us + MAX_SKEW_US)
+            keys = Cause.UNAVAILABLE.keys(items[is_stated])
+            changes.append(WithdrawalChange(keys, is_unavailable[is_stated], times_us[is_stated]))
+        return [change for change in changes if len(change.keys)]
 
     def _select_columns(self, records: pa.RecordBatch, *more: str) -> pa.RecordBatch:
         """Return the columns of all features as a source reads them, with nulls for those that are absent."""

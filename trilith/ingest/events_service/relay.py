@@ -45,6 +45,8 @@ _TRY_S = 5.0
 # How long impressions wait for a service, which covers the lease of a lost machine.
 _IMPRESSIONS_S = 90.0
 _MOST_BYTES = 4 << 20
+# All attempts of these requests get one time from the service's clock, so that they take effect once.
+_ITEM_CALLS = (pb.UpdateItemsRequest, pb.WithdrawItemsRequest, pb.RestoreItemsRequest)
 # Status codes of a service that is down or shutting down.
 _AWAY = frozenset(
     {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED}
@@ -150,6 +152,9 @@ class EventsRelay:
     def call(self, method: str, request: object, timeout_s: float, token: str | None) -> Any:
         """Call a method that is safe to retry, and return its response. Raises like append()."""
         until_s = self._clock.monotonic_s() + timeout_s
+        if isinstance(request, _ITEM_CALLS) and request.ByteSize() and not request.event_ts_us:
+            empty = pb.UpdateItemsRequest()
+            request.event_ts_us = self.call("UpdateItems", empty, timeout_s, None).event_ts_us
         way, why = self._connection or self._find_connection(), ""
         while (left_s := until_s - self._clock.monotonic_s()) > 0 and not self._closed.is_set():
             metadata = way.address.metadata if token is None else bearer_metadata(token)
@@ -179,8 +184,8 @@ class EventsRelay:
             way = self._find_connection()
         raise RelayError(
             "UNAVAILABLE",
-            f"the events service at {way.address.target} did not accept the records within "
-            f"{timeout_s:.3g} s: {why or 'the server is stopping'}",
+            f"the events service at {way.address.target} did not confirm the request within "
+            f"{timeout_s:.3g} s, but may have applied it: {why or 'the server is stopping'}",
         )
 
     def _find_connection(self) -> _Connection:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -39,6 +40,7 @@ _GRACE_S = 5.0
 _RETENTION_S = 60.0
 # How often readers in other processes are told that this writer is alive.
 _SIGN_EVERY_S = 0.25
+_RETRY_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +88,7 @@ class EventsServer(StartStopContext):
         clock, limits = clock or SystemClock(), limits or EventsLimits()
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
+        self._catalog = catalog
         self.streams = LogStreams(folder, clock, log)
         self._service = EventsService(
             self.streams,
@@ -128,6 +131,7 @@ class EventsServer(StartStopContext):
             raise EventsStartError(f"the events service's address {error}") from error
         for name, run in (
             ("retention", self._run_retention_loop),
+            ("withdrawals", self._run_retry_loop),
             ("signs of life", self._run_heartbeat_loop),
         ):
             self._threads.append(threading.Thread(target=run, name=name, daemon=True))
@@ -155,6 +159,11 @@ class EventsServer(StartStopContext):
                 is_failing = True
             else:
                 is_failing = False
+
+    def _run_retry_loop(self) -> None:
+        while self._catalog is not None and not self._stopping.wait(_RETRY_S):
+            with suppress(SinkError):  # the callers have been warned
+                self._catalog.retry_unsaved()
 
     def _run_retention_loop(self) -> None:
         while not self._stopping.wait(_RETENTION_S):

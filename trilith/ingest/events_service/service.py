@@ -118,13 +118,13 @@ class EventsService(pb_grpc.EventsServicer):
         self, request: pb.WithdrawItemsRequest, context: grpc.ServicerContext
     ) -> pb.ItemsResponse:
         with self._request_scope(context), self._reserve(request.ByteSize()):
-            return self._require_catalog().withdraw(request)
+            return self._require_catalog().withdraw(request, self._clock.now_us())
 
     def RestoreItems(  # noqa: N802
         self, request: pb.RestoreItemsRequest, context: grpc.ServicerContext
     ) -> pb.ItemsResponse:
         with self._request_scope(context), self._reserve(request.ByteSize()):
-            return self._require_catalog().restore(request)
+            return self._require_catalog().restore(request, self._clock.now_us())
 
     def Forget(self, request: pb.ForgetRequest, context: grpc.ServicerContext) -> pb.ForgetResponse:  # noqa: N802
         with self._request_scope(context), self._reserve(request.ByteSize()):
@@ -206,7 +206,8 @@ class EventsService(pb_grpc.EventsServicer):
         return self._catalog
 
     def _append(self, request: pb.AppendRequest, *, is_limited: bool) -> pb.AppendResponse:
-        records, rules = read_records(request, self._clock.now_us()), self._rules
+        now_us = self._clock.now_us()
+        records, rules = read_records(request, now_us), self._rules
         is_screened = request.on_unusable != pb.AppendRequest.APPEND
         if is_limited:
             if not (
@@ -225,7 +226,8 @@ class EventsService(pb_grpc.EventsServicer):
         log = self._streams.stream(request.stream)
         response.is_repeated = not log.append(records, request.producer, request.sequence)
         if self._catalog is not None and records.num_rows and not response.is_repeated:
-            warning = self._catalog.observe_append(request.stream, to_storage_format(records))
+            records = to_storage_format(records)
+            warning = self._catalog.observe_append(request.stream, records, now_us)
             response.warning = "; ".join(filter(None, [response.warning, warning]))
         return response
 

@@ -53,6 +53,8 @@ _MOST_NAME = 200
 _AGAIN_S = 5.0
 # Every segment starts with the producer list, so thousands of short-lived clients must not accumulate.
 _MOST_PRODUCERS = 20_000
+# The prefix of producers that stand for one request. They never displace other producers from the list.
+SINGLE_USE = "@once/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,6 +277,7 @@ class LogWriter(CloseOnExit):
         self._publish()
         oldest_us = now_us - int(self._settings.producers_s * 1e6)
         latest = sorted(self._producers.items(), key=lambda entry: entry[1].seen_us)
+        latest.sort(key=lambda entry: not entry[0].startswith(SINGLE_USE))
         self._producers = {
             name: producer
             for name, producer in latest[-_MOST_PRODUCERS:]

@@ -428,6 +428,9 @@ LIMITED = {
         "train.passes > 1": "the online model trains in one pass, and retraining does not stop early",
         "train.replay": "only the online model replays examples",
     },
+    "events and no events.tokens": {
+        "serve.tokens": "local callers need no token to send events, change items or delete users; set events.tokens",
+    },
     "host with Predict": {
         "recommender": "this challenger cannot answer Predict, so the job's own model gets its share",
     },
