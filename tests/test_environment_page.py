@@ -13,10 +13,10 @@ _LITERAL_READ = re.compile(
 )
 # A name in a constant or a loop. Keys and assignment targets only set a variable.
 _NAME = re.compile(r'"([A-Z]{2,}_\w+)"(?!:|\] = )')
-# These names are computed, or only job files and numba read them.
+# These names are computed, or only job files, numba and Ray read them.
 _INDIRECT = {
     *(f"TRILITH_{service}_TOKEN" for service in ("PREDICT", "EVENTS", "ADMIN")),
-    *("TRILITH_DATA", "TRILITH_SECRETS", "NUMBA_CACHE_DIR"),
+    *("TRILITH_DATA", "TRILITH_SECRETS", "NUMBA_CACHE_DIR", "RAY_TMPDIR"),
 }
 _NOT_VARIABLES = {"DEBUG_AUTOSCALING_STATUS"}
 
