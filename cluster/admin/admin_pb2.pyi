@@ -1680,6 +1680,7 @@ class ServedModel(google.protobuf.message.Message):
     SCORE_FIELD_NUMBER: builtins.int
     TRAINER_FIELD_NUMBER: builtins.int
     VALUE_FIELD_NUMBER: builtins.int
+    PENDING_REQUESTS_FIELD_NUMBER: builtins.int
     name: builtins.str
     label: builtins.str
     """"live", or "candidate" for a challenger."""
@@ -1695,6 +1696,8 @@ class ServedModel(google.protobuf.message.Message):
     answers: builtins.int
     """The model's predictions since the servers began to serve several models."""
     fault: builtins.str
+    pending_requests: builtins.int
+    """The requests that `value` omits, because their label windows are still open."""
     @property
     def score(self) -> Global___ModelScore:
         """Absent if the model has no metrics window in common with the live model."""
@@ -1703,7 +1706,7 @@ class ServedModel(google.protobuf.message.Message):
     def trainer(self) -> Global___Trainer: ...
     @property
     def value(self) -> Global___ModelValue:
-        """Absent unless the model has shared the traffic of a closed loop with the live model."""
+        """Absent unless the model has shared the traffic of a closed loop with the live model, and label windows have ended."""
 
     def __init__(
         self,
@@ -1720,15 +1723,18 @@ class ServedModel(google.protobuf.message.Message):
         score: Global___ModelScore | None = ...,
         trainer: Global___Trainer | None = ...,
         value: Global___ModelValue | None = ...,
+        pending_requests: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "age_s", b"age_s", "behind_s", b"behind_s", "fault", b"fault", "score", b"score", "trainer", b"trainer", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "age_s", b"age_s", "answers", b"answers", "behind_s", b"behind_s", "fault", b"fault", "label", b"label", "name", b"name", "ready", b"ready", "replicas", b"replicas", "score", b"score", "share", b"share", "trainer", b"trainer", "value", b"value"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "behind_s", b"behind_s", "fault", b"fault", "pending_requests", b"pending_requests", "score", b"score", "trainer", b"trainer", "value", b"value"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "answers", b"answers", "behind_s", b"behind_s", "fault", b"fault", "label", b"label", "name", b"name", "pending_requests", b"pending_requests", "ready", b"ready", "replicas", b"replicas", "score", b"score", "share", b"share", "trainer", b"trainer", "value", b"value"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_age_s", b"_age_s"]) -> typing.Literal["age_s"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_behind_s", b"_behind_s"]) -> typing.Literal["behind_s"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_fault", b"_fault"]) -> typing.Literal["fault"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_pending_requests", b"_pending_requests"]) -> typing.Literal["pending_requests"] | None: ...
 
 Global___ServedModel: typing_extensions.TypeAlias = ServedModel
 

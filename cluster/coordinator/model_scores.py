@@ -54,18 +54,20 @@ def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
     }
 
 
-def model_values(coordinator: Coordinator) -> dict[str, ModelValue]:
-    """Compare each served model with the live model by the serving job's value, since both were added."""
+def model_values(coordinator: Coordinator) -> tuple[dict[str, ModelValue], dict[str, int]]:
+    """Return each model's value against the live model since both were added, and its pending requests."""
     choice, job = coordinator.models, coordinator.job
     earnings = restore_metrics(job.members.merged_state(), job.plan.train.metrics).earnings
     if earnings is None:
-        return {}
+        return {}, {}
+    pending = {}
     added, values = {source.name: source.added for source in choice.record.sources}, {}
     for name in choice.names:
         first = max(
             added.get(model, min(added.values(), default=0)) for model in (name, choice.live_model)
         )
         versions = range(first, choice.record.version + 1)
+        pending[name] = earnings.arms.pending_requests(name, earnings.spec.value_weights, versions)
         compare = partial(earnings.arms.compare, name, choice.live_model, versions=versions)
         if (outcome := compare(earnings.spec.value_weights)) is not None:
             alone = {
@@ -73,7 +75,7 @@ def model_values(coordinator: Coordinator) -> dict[str, ModelValue]:
             }
             labels = {label: result[1] for label, result in alone.items() if result is not None}
             values[name] = ModelValue(*outcome, labels)
-    return values
+    return values, pending
 
 
 def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:

@@ -325,7 +325,7 @@ class ServedModel:
 
     `label` is "live", or "candidate" for a challenger. `behind_s` is how far its training data lags that of
     the freshest model, on the worst replica. `answers` counts its predictions since multi-model serving began.
-    `fault` explains why it is stale or not ready.
+    `fault` explains why it is stale or not ready. `value` omits the `pending_requests`, which await a label.
     """
 
     name: str
@@ -342,6 +342,7 @@ class ServedModel:
     score: ModelScore | None = None
     trainer: Trainer | None = None
     value: ModelValue | None = None
+    pending_requests: int | None = None
 
 
 def summarize_checkpoint(point: CheckpointInfo, name: str | None = None) -> Checkpoint:

@@ -164,6 +164,7 @@ def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric
         total, recent = metrics.get(f"loop_{name}"), metrics.get(f"loop_recent_{name}")
         yield _gauge(f"loop_{name}", text, [({"over": "all"}, total), ({"over": "recent"}, recent)])
     for name, text in (
+        ("pending_requests", "Requests that still await a late label."),
         ("catalog_items", "Items in the catalog at the latest impression."),
         ("coverage", "Share of the catalog that has been shown."),
     ):

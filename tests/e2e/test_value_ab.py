@@ -71,6 +71,7 @@ def test_a_challenger_with_other_weights_is_compared_by_value_and_promoted(tmp_p
             [11, 10, 0]
         )
         assert value["labels"] == pytest.approx({"click": 1, "buy": 1})
+        assert listed("pending_requests") == [0, 0]
         assert "+10" in run("models", "list").output
         overall = pytest.approx(1 + 10 * counts[1] / 200)
         until(lambda: loop.progress.loop.get("loop_value_per_request") == overall)

@@ -171,7 +171,12 @@ def test_recent_metrics_follow_a_change_and_the_state_stays_small():
 def test_recent_clicks_leave_out_requests_that_still_await_their_clicks():
     log = log_of(slates(7, 0.5), np.arange(N)[:, None] < N - 300)
     assert earnings_of(log, pending_s=300).metrics()["loop_recent_clicks_per_request"] == 1
-    assert earnings_of(log, pending_s=900).recent(complete=True).requests == N
+    for pending_s, rate in ((300, 1), (900, 1), (N, None)):
+        metrics = earnings_of(log, pending_s=pending_s).metrics()
+        assert (
+            metrics["loop_clicks_per_request"] == metrics["loop_recent_clicks_per_request"] == rate
+        )
+        assert pending_s <= metrics["loop_pending_requests"] <= pending_s + N / 24
 
 
 def test_state_without_reward_metrics_keeps_its_other_metrics():

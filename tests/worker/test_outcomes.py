@@ -2,13 +2,18 @@
 
 import json
 
+import msgpack
 import numpy as np
 import pyarrow as pa
 import pytest
 
 from tests.worker.test_earnings import START, N, earnings_of, log_of, slates
 from tests.worker.test_served import plan_of
+from trilith.cli.models import _models_table
+from trilith.cluster.coordinator.reports import ServedModel
 from trilith.cluster.status_page.metrics import _closed_loop_metrics
+from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.job.errors import JobFileError
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.ps.store.serving_record import ModelSource
@@ -71,6 +76,84 @@ def test_value_omits_requests_that_await_a_label_even_if_they_are_the_majority()
     assert earnings.metrics()["loop_value_per_request"] == 1
 
 
+HOUR_S, MINUTE_US = 3_600, 60_000_000
+LATE_BUY = LoopLabel("buy", "buy", 10, pending_s=48 * HOUR_S)
+CLICK, BUY = LabelSpec("click", "click", MINUTE_US), ("buy", "buy", (48 * 60 + 1) * MINUTE_US)
+VALUE = LoopSpec("click", labels=(LoopLabel("click", "click"), LATE_BUY))
+LATE_LOOPS = {
+    "feed": (
+        JoinSpec((CLICK, LabelSpec(*BUY, is_deferred=True)), tallied=frozenset({"item"})),
+        VALUE,
+    ),
+    "two_windows": (JoinSpec((CLICK, LabelSpec(*BUY)), "two_windows", MINUTE_US), VALUE),
+    "one label": (JoinSpec((LabelSpec(*BUY),), "fake_negatives"), LoopSpec("buy", 48 * HOUR_S)),
+}
+
+
+def ab_test_of(kind, hours, users=10**6):
+    """Return the merged earnings of three workers, and each request's model.
+
+    A request arrives every six minutes, and is clicked. Those of the model "new" lead to a purchase 40 hours later.
+    """
+    (join, spec), split = LATE_LOOPS[kind], TrafficSplit("old", {"new": 0.5})
+    shown = [
+        {"request_id": n, "item": 1, "event_ts_us": START + 6 * n * MINUTE_US}
+        | split.logged_assignment(str(n % users), b"", "predict")
+        for n in range(10 * hours + 1)
+    ]
+    models = [row["ab_arm"][-3:] for row in shown]
+    now_us = shown[-1]["event_ts_us"] + 2 * MINUTE_US
+    actions = [row | {"action": "click"} for row in shown] + [
+        row | {"action": "buy", "event_ts_us": at_us}
+        for row, model in zip(shown, models, strict=True)
+        if model == "new" and (at_us := row["event_ts_us"] + 40 * 60 * MINUTE_US) < now_us
+    ]
+    examples = (
+        Joiner(join).step(*map(pa.RecordBatch.from_pylist, (shown, actions)), now_us).examples
+    )
+    merged, restored = Earnings(LoopSpec(spec.label)), Earnings(spec)
+    for rows in reversed(np.array_split(np.arange(len(examples)), 3)):
+        worker = Earnings(spec)
+        worker.update([examples.take(rows)])
+        merged.merge(worker)
+    restored.load(msgpack.unpackb(msgpack.packb(merged.to_dict())))
+    return restored, models
+
+
+@pytest.mark.parametrize("users", [100, 10**6], ids=["by user", "by request"])
+@pytest.mark.parametrize(
+    ("kind", "value", "gain"), [("feed", 11, 10), ("two_windows", 11, 10), ("one label", 1, 1)]
+)
+def test_a_three_day_test_with_a_two_day_window_compares_its_first_day(kind, value, gain, users):
+    earnings, models = ab_test_of(kind, 73, users)
+    arms, weights = earnings.arms, earnings.spec.value_weights
+    ended, pending = models[:250].count("new"), models[250:].count("new")
+    assert arms.compare("new", "old", weights, range(1))[:3] == pytest.approx((ended, value, gain))
+    assert arms.pending_requests("new", weights, range(1)) == pending
+    assert arms.pending_requests("new", weights, range(1, 2)) == 0
+
+
+def test_no_value_is_reported_before_a_window_has_ended():
+    earnings, models = ab_test_of("feed", 47)
+    assert earnings.arms.compare("new", "old", VALUE.value_weights, range(1)) is None
+    metrics = earnings.metrics()
+    assert metrics["loop_value_per_request"] is metrics["loop_recent_value_per_request"] is None
+    assert ("pending requests", "471", "await a late label") in format_loop_metrics(metrics)
+    gauges = {metric.name: metric.samples for metric in _closed_loop_metrics(metrics)}
+    assert gauges["trilith_loop_pending_requests"][0].value == len(models)
+    table = _models_table([ServedModel("old", "live", 1, 1, 1, 0, 0, 9, pending_requests=7)])
+    assert (table.columns[-1].header, *table.columns[-1].cells) == ("pending", "7")
+
+
+def test_arms_that_were_stored_without_times_count_as_ended():
+    state = earnings_of(log_of(slates(7, 0.5), 1)).to_dict()
+    sums = {"click": np.repeat([1.0, 3.0], 20).tobytes()}
+    state["earnings"]["arms"] = {"0/predict/old": sums, "0/predict/new": sums}
+    earnings = Earnings(VALUE)
+    earnings.load(state)
+    assert earnings.arms.compare("new", "old", {"click": 1}, range(1)) == (20, 3, 0, 0)
+
+
 @pytest.mark.parametrize(("click", "buy", "lift"), [(1, 1, 1), (-2, 1, 5), (1, 0, -1)])
 def test_a_loop_that_trades_clicks_for_value_is_judged_by_value(click, buy, lift):
     is_random = np.arange(N) % 2
@@ -97,7 +180,10 @@ def test_the_interval_covers_the_gain_despite_returning_users_and_a_growing_shar
             values = habits + 5 * version + [row["ab_arm"].endswith("new") for row in logged]
             users = rng.integers(0, 400, 4_000)
             arms.update(
-                pa.RecordBatch.from_pylist(logged).take(users), users >= 0, {"buy": values[users]}
+                pa.RecordBatch.from_pylist(logged).take(users),
+                users >= 0,
+                {"buy": values[users]},
+                {},
             )
         _, _, difference, margin = arms.compare("new", "old", {"buy": 1}, range(2))
         errors.append(difference - 1)

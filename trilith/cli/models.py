@@ -52,7 +52,8 @@ def list_(session: Session) -> None:
     Metrics come from progressive validation, over the time windows in which a model saw the same examples as
     the live model. The column "difference" is the model's log loss minus the live model's, with a 95 %
     confidence interval. Negative values are better. In a closed loop, "gain" is the same difference for the
-    realized value per request, and positive values are better.
+    realized value per request, and positive values are better. Both omit the "pending" requests, whose
+    label windows are still open.
 
     \b
     Examples:
@@ -208,9 +209,10 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
     has_scores = any(model.score is not None for model in models)
     if has_scores:
         columns += ["log loss", "difference", "AUC", "calibration"]
-    has_values = any(model.value is not None for model in models)
+    has_pending = any(model.pending_requests for model in models)
+    has_values = has_pending or any(model.value is not None for model in models)
     if has_values:
-        columns += ["value/request", "gain"]
+        columns += ["value/request", "gain", *(["pending"] if has_pending else [])]
     has_faults = any(model.fault for model in models)
     # Show the trainer column only if there are challengers.
     has_others = len(models) > 1
@@ -232,6 +234,7 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
             row += _value_cells(model)
         table.add_row(
             *row,
+            *([f"{model.pending_requests or 0:,}"] if has_pending else []),
             *([model.fault or ""] if has_faults else []),
             *([describe_trainer(model.trainer)] if has_others else []),
         )

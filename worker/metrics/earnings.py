@@ -18,7 +18,7 @@ from trilith.model.fids import column_fids
 from trilith.model.recommender.logged import AB_ARM, AB_GROUP, CATALOG, SOURCE, WAIT
 from trilith.worker.metrics import traffic
 from trilith.worker.metrics.distinct import DistinctCount
-from trilith.worker.metrics.outcomes import ArmOutcomes, realized_labels
+from trilith.worker.metrics.outcomes import ArmOutcomes, label_due_times, realized_labels
 from trilith.worker.metrics.reach import Reach, numeric_column
 from trilith.worker.metrics.traffic import GROUPS, SHAPE, Lift, Traffic, combine_traffic
 
@@ -76,15 +76,17 @@ class Earnings:
         if not is_usable.all():
             records = filter_rows(records, is_usable)
         keys = (hashes[:, 0] ^ hashes[:, 1])[is_usable]  # each half also chooses a partition
-        seconds, period = dictionary_encode(arrow_array(shown_us[is_usable] // 1_000_000))
+        shown_s = shown_us[is_usable] // 1_000_000
+        seconds, period = dictionary_encode(arrow_array(shown_s))
         starts, merged = np.unique(
             self._period_starts(seconds.to_numpy().tolist()), return_inverse=True
         )
-        self._add_periods(
-            zip(starts.tolist(), self._count_traffic(records, keys, merged[period]), strict=True)
-        )
+        counted = self._count_traffic(records, keys, merged[period], shown_s)
+        self._add_periods(zip(starts.tolist(), counted, strict=True))
 
-    def _count_traffic(self, records: pa.RecordBatch, keys: U64, period: I64) -> list[Traffic]:
+    def _count_traffic(
+        self, records: pa.RecordBatch, keys: U64, period: I64, shown_s: I64
+    ) -> list[Traffic]:
         """Return the traffic of each period. `keys` and `period` give each record's request and period."""
         position, propensity, greedy, randomly = (numeric_column(records, name) for name in _LOGGED)
         is_correction = numeric_column(records, CORRECTS) == 1
@@ -116,7 +118,7 @@ class Earnings:
             realized = realized_labels(
                 records, self.spec.summed_labels, is_impression, is_correction
             )
-            self.arms.update(records, is_first, realized)
+            self.arms.update(records, is_first, realized, label_due_times(self.spec, shown_s))
             for label in self.spec.labels:
                 counts = np.zeros((len(sums), *_LABEL_SHAPE))
                 for part, numbers in enumerate((is_first, realized[label.name])):
@@ -169,36 +171,25 @@ class Earnings:
             start: some[0] if len(some) == 1 else combine_traffic(some, _MOST_ITEMS)
             for start, some in sorted(parts.items())
         }
+        self.arms.settle(max(self._periods, default=0))
 
-    def total(self) -> Traffic:
-        return combine_traffic(self._periods.values())
+    def total(self, pending_s: float = 0.0) -> Traffic:
+        return combine_traffic(period for _, period in self.periods(pending_s))
 
-    def periods(self, *, complete: bool = False) -> list[tuple[int, Traffic]]:
+    def periods(self, pending_s: float = 0.0) -> list[tuple[int, Traffic]]:
         """Return each period's first Unix second and its traffic, oldest first.
 
-        complete: Leave out the periods that may still get clicks, unless they have most of the requests.
-            Otherwise, a young loop would be judged by its cold start.
+        pending_s: Leave out the periods that may still get a label that takes this long to arrive.
         """
         periods = list(self._periods.items())
-        if not complete or not self.spec.pending_s:
+        if not pending_s or not periods:
             return periods
-        settled = self._settled_periods(self.spec.pending_s)
-        requests = [period.requests for _, period in periods]
-        return settled if 2 * sum(requests[: len(settled)]) > sum(requests) else periods
+        [open_from_s] = self._period_starts([int(periods[-1][0] - pending_s)])
+        return [(start, period) for start, period in periods if start < open_from_s]
 
-    def _settled_periods(self, pending_s: float) -> list[tuple[int, Traffic]]:
-        """Return the periods that have all labels that arrive within `pending_s`."""
-        periods = list(self._periods.items())
-        if not pending_s:
-            return periods
-        return periods[: sum(start <= periods[-1][0] - pending_s for start, _ in periods[1:])]
-
-    def recent(self, *, complete: bool = False, clicks: float = -np.inf) -> Traffic:
+    def recent(self, pending_s: float = 0.0, *, clicks: float = -np.inf) -> Traffic:
         """Return the traffic of the latest periods, going back until it has this many clicks."""
-        return self._latest_traffic(self.periods(complete=complete), clicks)
-
-    @staticmethod
-    def _latest_traffic(periods: list[tuple[int, Traffic]], clicks: float = -np.inf) -> Traffic:
+        periods = self.periods(pending_s)
         requests, found = 0, []
         for start, period in reversed(periods):
             if requests >= _RECENT_REQUESTS and clicks <= 0 and start < periods[-1][0] - _RECENT_S:
@@ -209,21 +200,20 @@ class Earnings:
 
     def lift(self, *, is_recent: bool) -> Lift | None:
         """Return the lift in value if the job ranks by it, because that may cost clicks, and else in clicks."""
-        pending_s = [label.pending_s for label in self.spec.labels if label.weight]
-        if not pending_s:
-            return (self.recent(complete=True) if is_recent else self.total()).lift
-        until_s = max(self._periods, default=0) - max(pending_s)
-        periods = [(start, period) for start, period in self._periods.items() if start <= until_s]
-        counted = self._latest_traffic(periods, -np.inf if is_recent else np.inf)
-        return counted.value_lift(self.spec.value_weights)
+        counted, pending_s = self.recent if is_recent else self.total, self.spec.value_pending_s
+        if any(label.weight for label in self.spec.labels):
+            return counted(pending_s).value_lift(self.spec.value_weights)
+        # Pending clicks lower both sides of the ratio. Without them, a young loop would be judged by its cold start.
+        is_young = 2 * self.total(self.spec.pending_s).requests <= self.total().requests
+        return counted(0.0 if is_young else self.spec.pending_s).lift
 
     def metrics(self) -> dict[str, float | None]:
         """Return the metrics of all traffic as loop_NAME, and those of recent traffic as loop_recent_NAME."""
         total, items = self.total(), float(round(self.catalog.estimate()))
         found: dict[str, float | None] = {}
         for prefix, clicked, shown in (
-            ("loop", total, total),
-            ("loop_recent", self.recent(complete=True), self.recent()),
+            ("loop", self.total(self.spec.pending_s), total),
+            ("loop_recent", self.recent(self.spec.pending_s), self.recent()),
         ):
             found[f"{prefix}_clicks_per_request"] = clicked.clicks_per_request
             found[f"{prefix}_top_item_share"] = shown.top_item_share
@@ -235,6 +225,8 @@ class Earnings:
                 found.update(
                     zip(names, self.lift(is_recent=prefix != "loop") or (None,) * 3, strict=True)
                 )
+        if pending_s := max(self.spec.pending_s, self.spec.value_pending_s):
+            found["loop_pending_requests"] = total.requests - self.total(pending_s).requests
         found |= self.reach.metrics() | self._value_metrics()
         return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
 
@@ -243,21 +235,16 @@ class Earnings:
         values: dict[str, float] = defaultdict(float)
         for label in self.spec.labels:
             if label.weight:
-                periods = self._settled_periods(label.pending_s) or self.periods()
-                for prefix, counted in (
-                    ("loop", combine_traffic(period for _, period in periods)),
-                    ("loop_recent", self._latest_traffic(periods)),
-                ):
-                    values[f"{prefix}_value_per_request"] += label.weight * counted.per_request(
-                        label.name
-                    )
+                for prefix, counted in (("loop", self.total), ("loop_recent", self.recent)):
+                    rate = counted(label.pending_s).per_request(label.name)
+                    values[f"{prefix}_value_per_request"] += label.weight * rate
         return {name: None if np.isnan(value) else value for name, value in values.items()}
 
     def merge(self, other: Earnings) -> None:
+        self.arms.add_state(other.arms.to_dict())
         self._add_periods(other._periods.items())
         self.catalog = self.catalog.union(other.catalog)
         self.reach.merge(other.reach)
-        self.arms.add_state(other.arms.to_dict())
         self._seen_keys = self._saved_keys = np.append(self._saved_keys, other._saved_keys)[
             -_REMEMBERED:
         ]
@@ -276,7 +263,7 @@ class Earnings:
         more = {
             "reach": self.reach and self.reach.to_dict(),
             "labels": labels,
-            "arms": self.arms.to_dict(),
+            **self.arms.to_dict(),
         }
         more = {name: state for name, state in more.items() if state}
         return {"earnings": {**own, **more}, "latest_requests": self._saved_keys.tobytes()}
@@ -302,6 +289,6 @@ class Earnings:
                 {name: np.frombuffer(pair).reshape(_LABEL_SHAPE) for name, pair in labels.items()},
             )
         self._periods = dict(sorted(self._periods.items()))
-        self.arms.add_state(state["earnings"].get("arms", {}))
+        self.arms.add_state(state["earnings"])
         if "reach" in state["earnings"]:
             self.reach.load(state["earnings"]["reach"])

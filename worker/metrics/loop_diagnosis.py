@@ -110,10 +110,12 @@ def _diagnose_unshown_items(recent: Traffic, least_clicks: int) -> str | None:
 
 def assess_closed_loop(earnings: Earnings) -> tuple[bool | None, str]:
     """Return whether a loop is good, and why. Only a measured lift makes it good."""
-    recent, lift = earnings.recent(complete=True), current_lift(earnings)
-    text = f"The loop earns {recent.clicks_per_request or 0:#.3g} clicks per request."
-    if (value := earnings.metrics().get("loop_recent_value_per_request")) is not None:
+    recent, lift, metrics = earnings.recent(), current_lift(earnings), earnings.metrics()
+    text = "The loop's requests still await their labels."
+    if (value := metrics.get("loop_recent_value_per_request")) is not None:
         text = f"The loop earns a value of {value:,.4g} per request."
+    elif (clicks := metrics["loop_recent_clicks_per_request"]) is not None:
+        text = f"The loop earns {clicks:#.3g} clicks per request."
     if (problem := diagnose_closed_loop(earnings)) is not None:
         return False, f"{text} {problem}."
     if lift is None:

@@ -27,6 +27,8 @@ def format_loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, 
                 for value in (metrics[f"loop_recent_{name}"], metrics[f"loop_{name}"])
             )
             found.append((name.replace("_", " "), recent, f"recently; {total} overall"))
+    if pending := metrics.get("loop_pending_requests"):
+        found.append(("pending requests", f"{pending:,.0f}", "await a late label"))
     if (lift := metrics.get("loop_lift")) is not None:
         low, high = metrics["loop_lift_low"], metrics["loop_lift_high"]
         note = f"overall; 95% interval {low:+.0%} to {high:+.0%}"

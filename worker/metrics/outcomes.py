@@ -20,13 +20,15 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import F64, Bool
-    from trilith.worker.metrics.spec import LoopLabel
+    from trilith.base.arrays import F64, I64, Bool
+    from trilith.worker.metrics.spec import LoopLabel, LoopSpec
 
 # Every change of the served models or their shares starts new arms. The oldest are dropped.
 _MOST_ARMS = 128
 # An interval needs requests in most groups of both models, and some value in this many.
 _LEAST_GROUPS, _LEAST_EARNING_GROUPS = 15, 5
+# Pending requests are summed in this many steps per label window, which bounds their memory.
+_STEPS = 32
 
 
 def realized_labels(
@@ -50,6 +52,16 @@ def realized_labels(
     return realized
 
 
+def label_due_times(spec: LoopSpec, shown_s: I64) -> dict[str, I64]:
+    """Return the second from which each record counts, by late label. A value's labels wait for each other."""
+    due_s = {}
+    for label in spec.summed_labels:
+        if wait_s := int(np.ceil(max(label.pending_s, spec.value_pending_s))):
+            step_s = max(wait_s // _STEPS, 1)
+            due_s[label.name] = (shown_s // step_s + 1) * step_s + wait_s
+    return due_s
+
+
 class ArmOutcomes:
     """The requests and label sums of each arm of the A/B tests, by random group. Not thread-safe.
 
@@ -61,8 +73,16 @@ class ArmOutcomes:
     def __init__(self) -> None:
         # float64[2, GROUPS] by arm and label: the requests, and the label's sum.
         self._sums: dict[str, dict[str, F64]] = {}
+        # The same sums for requests whose label window is still open, by arm, label and due second.
+        self._pending: dict[tuple[str, str, int], F64] = {}
 
-    def update(self, records: pa.RecordBatch, is_first: Bool, realized: Mapping[str, F64]) -> None:
+    def update(
+        self,
+        records: pa.RecordBatch,
+        is_first: Bool,
+        realized: Mapping[str, F64],
+        due_s: Mapping[str, I64],
+    ) -> None:
         """Count the records that the traffic split assigned. `is_first` marks one record of each request."""
         if AB_ARM not in records.schema.names:
             return
@@ -76,8 +96,27 @@ class ArmOutcomes:
             rows = np.flatnonzero((codes == code) & np.isfinite(groups))
             group = groups[rows].astype(int) % GROUPS
             for label, numbers in realized.items():
-                sums = [np.bincount(group, column[rows], GROUPS) for column in (is_first, numbers)]
-                self._add(arm, label, np.stack(sums))
+                times_s = due_s[label][rows] if label in due_s else np.zeros_like(rows)
+                for time_s in np.unique(times_s).tolist():
+                    columns = np.stack([is_first[rows], numbers[rows]]) * (times_s == time_s)
+                    sums = [np.bincount(group, column, GROUPS) for column in columns]
+                    self._add(arm, label, np.stack(sums), time_s)
+
+    def settle(self, latest_s: int) -> None:
+        """Move the sums that are due by the time of the latest request into the comparison."""
+        for arm, label, due_s in list(self._pending):
+            if arm not in self._sums:
+                del self._pending[arm, label, due_s]
+            elif due_s <= latest_s:
+                self._add(arm, label, self._pending.pop((arm, label, due_s)))
+
+    def pending_requests(self, model: str, weights: Mapping[str, float], versions: range) -> int:
+        """Return how many of a model's requests still await one of the weighted labels."""
+        requests = dict.fromkeys(weights, 0)
+        for (arm, label, _), sums in self._pending.items():
+            if label in weights and _is_arm_of(arm, model, versions):
+                requests[label] += int(sums[0].sum())
+        return max(requests.values())
 
     def compare(
         self, model: str, live: str, weights: Mapping[str, float], versions: range
@@ -85,15 +124,13 @@ class ArmOutcomes:
         """Return a model's requests, its value per request, the difference from `live`, and its 95% margin.
 
         The versions get Mantel-Haenszel weights, and the margin is a jackknife over the groups. Returns None
-        if the two models have never shared the traffic.
+        until label windows have ended for traffic that the two models shared.
         """
-        pairs = []
-        for arm in self._sums:
-            *stratum, name = arm.split("/", 2)
-            if name == model and _split_version(arm) in versions:
-                pairs.append(
-                    [self._values(key, weights) for key in (arm, "/".join([*stratum, live]))]
-                )
+        pairs = [
+            [self._values(arm.removesuffix(model) + name, weights) for name in (model, live)]
+            for arm in self._sums
+            if _is_arm_of(arm, model, versions)
+        ]
         pairs = [pair for pair in pairs if pair[0][:, 0].any() and pair[1][:, 0].any()]
         if not pairs:
             return None
@@ -113,20 +150,27 @@ class ArmOutcomes:
         return int(requests[0, :, 0].sum()), float(means[0, 0]), float(differences[0]), margin
 
     def to_dict(self) -> dict[str, Any]:
-        return {
+        arms = {
             arm: {label: sums.tobytes() for label, sums in labels.items()}
             for arm, labels in self._sums.items()
         }
+        pending = [[*key, sums.tobytes()] for key, sums in self._pending.items()]
+        return {"arms": arms, "pending_arms": pending}
 
     def add_state(self, state: Mapping[str, Any]) -> None:
         """Add a result of to_dict(). Raises TypeError or ValueError."""
-        for arm, labels in state.items():
+        for arm, labels in state.get("arms", {}).items():
             for label, sums in labels.items():
                 self._add(arm, label, np.frombuffer(sums).reshape(2, GROUPS))
+        for arm, label, due_s, sums in state.get("pending_arms", ()):
+            self._add(arm, label, np.frombuffer(sums).reshape(2, GROUPS), int(due_s))
 
-    def _add(self, arm: str, label: str, sums: F64) -> None:
+    def _add(self, arm: str, label: str, sums: F64, due_s: int = 0) -> None:
         labels = self._sums.setdefault(arm, {})
-        labels[label] = labels.get(label, 0.0) + sums
+        if due_s:
+            self._pending[arm, label, due_s] = self._pending.get((arm, label, due_s), 0.0) + sums
+        else:
+            labels[label] = labels.get(label, 0.0) + sums
         if len(self._sums) > _MOST_ARMS:
             del self._sums[min(self._sums, key=_split_version)]
 
@@ -136,6 +180,10 @@ class ArmOutcomes:
         if not weights.keys() <= labels.keys():
             return np.zeros((GROUPS, 2))
         return weighted_sums(labels, weights).T
+
+
+def _is_arm_of(arm: str, model: str, versions: range) -> bool:
+    return arm.split("/", 2)[-1] == model and _split_version(arm) in versions
 
 
 def _split_version(arm: str) -> int:

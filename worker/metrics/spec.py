@@ -52,7 +52,14 @@ class LoopSpec(NamedTuple):
 
     @property
     def summed_labels(self) -> tuple[LoopLabel, ...]:
-        return self.labels or (LoopLabel(self.label, self.label, adds_late=self.adds_late),)
+        only = LoopLabel(self.label, self.label, pending_s=self.pending_s, adds_late=self.adds_late)
+        return self.labels or (only,)
+
+    @property
+    def value_pending_s(self) -> float:
+        """How long after an example the last label of its value may arrive."""
+        weights = self.value_weights
+        return max(label.pending_s for label in self.summed_labels if label.name in weights)
 
     @property
     def value_weights(self) -> dict[str, float]:

@@ -34,7 +34,7 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
     choice = coordinator.models
     reports = _replica_reports(coordinator)
     scores = model_scores(coordinator) if scored else {}
-    values = model_values(coordinator) if scored else {}
+    values, pending = model_values(coordinator) if scored else ({}, {})
     found = []
     for name in sorted(choice.names, key=lambda name: name != choice.live_model):
         statuses = [model for report in reports for model in report.models if model.name == name]
@@ -57,6 +57,7 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
                 fault=next((fault for fault in faults if fault is not None), None),
                 score=scores.get(name),
                 value=values.get(name),
+                pending_requests=pending.get(name),
                 trainer=_own_trainer_status(coordinator)
                 if choice.is_trained_here(name)
                 else choice.trainers.trainer_of(name),

@@ -28,16 +28,18 @@
   };
   const plural = (number, noun) => `${whole(number)} ${noun}${number === 1 ? "" : "s"}`;
 
+  const pendingNote = ({loop_pending_requests: count}) => count ? `; ${plural(count, "request")} pending` : "";
+
   /* The charts. Each line is [column, name, color], and the first line's latest value is shown above the chart.
      worst: samples that share a point show their maximum instead of their mean. */
   const CARDS = [
     {
       title: "Value per request", kind: "number", lines: [["value_per_request", "value per request", 0]],
-      note: ({metrics}) => `recently; ${shown(metrics.loop_value_per_request, "number")} overall`,
+      note: ({metrics}) => `recently; ${shown(metrics.loop_value_per_request, "number")} overall${pendingNote(metrics)}`,
     },
     {
       title: "Clicks per request", kind: "number", from_zero: true, lines: [["clicks_per_request", "clicks per request", 2]],
-      note: ({metrics}) => `recently; ${shown(metrics.loop_clicks_per_request, "number")} over all ${plural(metrics.loop_requests, "request")}`,
+      note: ({metrics}) => `recently; ${shown(metrics.loop_clicks_per_request, "number")} over all ${plural(metrics.loop_requests, "request")}${pendingNote(metrics)}`,
     },
     {
       title: "Top item's share of the first position", kind: "percent", from_zero: true, lines: [["top_item_share", "share", 1]],

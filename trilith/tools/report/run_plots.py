@@ -57,7 +57,7 @@ def closed_loop_plots(run: Run) -> list[Plot]:
         return []
     least = max(_LEAST_REQUESTS, earnings.total().requests / _MOST_STEPS)
     points, times, held = {}, [], Traffic()
-    for start_s, traffic in earnings.periods(complete=True):
+    for start_s, traffic in earnings.periods(earnings.spec.pending_s):
         times.append(start_s)
         if (held := combine_traffic([held, traffic])).requests >= least:
             points[(times[0] + start_s) / 2], times, held = held, [], Traffic()
