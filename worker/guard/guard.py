@@ -85,7 +85,9 @@ class Guard:
         self.alarms: tuple[Alarm, ...] = ()
         self.has_bad_data = True
         self._metric_set = MetricSet(columns)
-        self._baseline = GuardBaseline(self._metric_set)
+        # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
+        fit_step_s = max(self.settings.warm_up_s / _LEAST_WINDOWS, self.settings.window_s)
+        self._baseline = GuardBaseline(self._metric_set, fit_step_s)
         self._rates = RateGuard()
         self._window_us = round(self.settings.window_s * 1e6)
         self._empty_observation = Observation.empty(columns)
@@ -227,7 +229,8 @@ class Guard:
         begin_us, settled = number * self._window_us, self._settled_windows(number)
         now = metrics.compute(seen, history.value_distributions_at(begin_us))
         usual = history.metrics.expected_at(begin_us)
-        change = (metrics.to_test_scale(now.values) - metrics.to_test_scale(usual)) / history.units
+        normal = metrics.to_test_scale(metrics.nearest_normal(now.values, usual))
+        change = (metrics.to_test_scale(now.values) - normal) / history.units
         change[:, ~metrics.rises] = np.minimum(change[:, ~metrics.rises], 0.0)
         change[:, ~metrics.falls] = np.maximum(change[:, ~metrics.falls], 0.0)
         # Compare with the nearest baseline.
@@ -251,7 +254,8 @@ class Guard:
         noise = now.noise * np.sqrt(
             np.where(metrics.rises, np.minimum(history.scatter, alike), alike)
         )
-        by_chance = np.abs(now.values - nearest) / np.maximum(noise, _LEAST_NOISE)
+        distance = np.abs(now.values - metrics.nearest_normal(now.values, nearest))
+        by_chance = distance / np.maximum(noise, _LEAST_NOISE)
         out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.metrics_to_check_mask(usual[0])
         if not settled:
             out &= metrics.shows_damage  # a history may differ from live traffic in every other way

@@ -46,8 +46,10 @@ class GuardBaseline:
     variance between windows to the sampling variance, and `noise` is the latest standard error.
     """
 
-    def __init__(self, metrics: MetricSet) -> None:
+    def __init__(self, metrics: MetricSet, fit_step_s: float) -> None:
+        """Create the baseline. One window adds at most `fit_step_s` to the age of a metric of the model's error."""
         self._metric_set = metrics
+        self._age_steps_s = np.where(metrics.of_fit, fit_step_s, np.inf)
         columns = len(metrics.columns.names)
         self.metrics = SeasonalBaseline(len(metrics.names))
         self.examples = SeasonalBaseline(1)
@@ -102,7 +104,7 @@ class GuardBaseline:
         self.scatter = update_running_median(self.scatter, squares, self.seen[0] + 1)
         self.noise = now.noise
         self.metrics.add_window(begin_us, now.values)
-        self.ages_s += np.where(np.isnan(now.values), 0.0, passed_s)
+        self.ages_s += np.where(np.isnan(now.values), 0.0, np.minimum(passed_s, self._age_steps_s))
         self.spread = self._robust_deviation()
         self.largest.add_window(away, passed_s)
         totals = seen.values.sum(axis=(1, 2), keepdims=True)

@@ -52,6 +52,7 @@ class MetricSet:
     falls, rises: bool[n], whether a decrease or an increase can raise an alarm.
     of_counts: bool[n], whether the metric is of a statistic or pair count, which depends on earlier records.
     shows_damage: bool[n], whether a large change indicates damaged data, whoever the visitors are.
+    of_fit: bool[n], whether the metric measures the model's error, which is unsteady while the model is young.
     """
 
     def __init__(self, columns: ObservedColumns) -> None:
@@ -72,6 +73,8 @@ class MetricSet:
         counted = columns.numbers[len(columns.numbers) - columns.counted :]
         self.of_counts: Bool = np.array([False] * len(STREAM) + [name in counted for name in named])
         self.shows_damage: Bool = np.isin(kinds, _SHOWS_DAMAGE) & ~self.of_counts
+        self.of_fit: Bool = np.isin(kinds, ("entropy", "calibration", "gradient"))
+        self._is_calibration: Bool = np.array(kinds) == "calibration"
         self._is_checked: Bool = np.array(
             [True] * len(STREAM) + [name not in columns.unchecked for name in named]
         )
@@ -119,6 +122,11 @@ class MetricSet:
         found = np.ones(len(self.names), np.bool_)
         found[self._varying] = invert_arcsine_transform(usual[self._heaviest]) < _VARIED
         return found & self._is_checked
+
+    def nearest_normal(self, values: F64, usual: F64) -> F64:
+        """Return the baselines for `values`. Any calibration between the usual and a perfect one is normal."""
+        improved = np.clip(values, np.minimum(usual, 0.0), np.maximum(usual, 0.0))
+        return np.where(self._is_calibration, improved, usual)
 
     def to_test_scale(self, values: F64) -> F64:
         """Return monitored metrics on the scale for anomaly tests, where the positive rate is in log odds."""

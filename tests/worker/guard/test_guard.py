@@ -144,6 +144,35 @@ def test_bad_served_predictions_raise_an_alarm_that_discards_no_data():
     assert not guard.close_window(61, bad.without_served_stats())
 
 
+def alarms_at_ratios(ratios, every=1, last=lambda moment: moment):
+    """Return the alarms by position, if every `every`th window has traffic with the next calibration."""
+    guard, stream = Guard(COLUMNS, SETTINGS), Stream(Season(click=0.15, overdispersion=1.0), 1)
+    moments = [replace(stream.at(0.5), rate=5.0, predicted=ratio) for ratio in ratios]
+    moments[-1] = last(moments[-1])
+    alarms = {}
+    for at, moment in enumerate(moments):
+        seen = served(stream.observe(moment, WINDOW_S))
+        for number in range(at * every, (at + 1) * every):
+            # The example count is steady, but only one window has a sample.
+            seen.sums[0] = 1_500 / every
+            if raised := guard.close_window(number, seen):
+                alarms[at] = {alarm.figure for alarm in raised}
+            seen = stream.observe(moment, 0.0)
+    return alarms
+
+
+@pytest.mark.parametrize("young", [0.087, 4.0])
+def test_a_model_that_becomes_calibrated_raises_no_alarm_but_a_relapse_does(young):
+    ratios = [young] * 45 + [0.86] * 40 + [young]
+    assert alarms_at_ratios(ratios) == {85: {"calibration", "served calibration"}}
+
+
+def test_a_quiet_stream_checks_its_data_before_its_young_model():
+    assert alarms_at_ratios([0.2, 0.2, 0.2, 4.0], every=20) == {}
+    assert "label" in alarms_at_ratios([0.2] * 4, 20, POISONS["labels flipped"])[3]
+    assert "calibration" in alarms_at_ratios([1.0] * 13 + [4.0], every=20)[13]
+
+
 def test_a_baseline_without_the_served_metrics_is_restored():
     guard, stream = trained()
     state = guard.to_dict()
