@@ -118,6 +118,7 @@ class ShardActor:
     expire = _make_forwarding_method(ShardServer.expire)
     forget = _make_forwarding_method(ShardServer.forget)
     remove = _make_forwarding_method(ShardServer.remove)
+    read_rows = _make_forwarding_method(ShardServer.read_rows)
     list_fids = _make_forwarding_method(ShardServer.list_fids)
     digest = _make_forwarding_method(ShardServer.digest)
 

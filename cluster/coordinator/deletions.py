@@ -48,8 +48,8 @@ class DeletionList:
         self.change(lambda deletions: deletions.as_of(epoch))
 
     def send_to(self, leader: ShardPort) -> None:
-        """Make a leader keep the IDs' own rows out of all its later model versions."""
+        """Make a leader keep the IDs' own rows out of all its later model versions. A purge needs USER_TABLES."""
         if ids := self.current.ids:
-            from trilith.model.deleted_ids import own_row_keys
+            from trilith.model.deleted_ids import USER_TABLES, own_row_keys
 
-            leader.forget(self._store.term, own_row_keys(self._features, ids))
+            leader.forget(self._store.term, own_row_keys(self._features, ids), USER_TABLES)

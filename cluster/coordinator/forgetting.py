@@ -9,13 +9,13 @@ from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.leader_calls import call_all_leaders
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
-from trilith.model.deleted_ids import ITEM_TABLES, PAIR_TABLES, deleted_fids, pair_row_keys
+from trilith.model.deleted_ids import ITEM_TABLES, USER_TABLES, deleted_fids, purge_steps
 from trilith.ps.deletions import is_among
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import U64
+    from trilith.base.arrays import F32, U64
     from trilith.cluster.coordinator.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
 
@@ -46,10 +46,10 @@ def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bo
 def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) -> None:
     """Remove the rows of the pending IDs. After an error or a change of leaders, they stay pending.
 
-    1. Remove the IDs' own rows. The other steps wait until the job `may_save` checkpoints.
+    1. Remove the IDs' own rows, except their histories. The other steps wait until the job `may_save` checkpoints.
     2. Pause the workers once, after which none has a record of these IDs in flight.
-    3. Remove the IDs' pairs with all items.
-    4. Commit a checkpoint, and save its epoch with the IDs.
+    3. Remove the IDs' pairs with items, and then their histories. Commit a checkpoint after each.
+    4. Save the last checkpoint's epoch with the IDs.
 
     Blocking checkpoints keeps a step apart from rollbacks and resharding.
     """
@@ -62,12 +62,20 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
         pass
     items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))
     tables = [table.name for table in job.layout.specs[0].tables]
-    for keys in pair_row_keys(deleted_fids(job.plan.examples.features, pending), items, tables):
-        with checkpoints.block_checkpoints():  # 3
-            call_all_leaders(job, "forget", methodcaller("remove", job.term, PAIR_TABLES, keys))
-    with checkpoints.block_checkpoints():  # 4
-        if job.lifecycle.stopped.is_set():
-            raise JobBusyError("forget: the job has stopped")
-        epoch = checkpoints.seal() if job.plan.store is None else checkpoints.commit_all().at.epoch
-        if job.leaders.routing_table.version == leaders:
-            job.deletions.change(lambda deletions: deletions.with_ids(pending, epoch))
+    users = deleted_fids(job.plan.examples.features, pending)
+
+    def read(table: str, fids: U64) -> list[F32]:
+        return call_all_leaders(job, "forget", methodcaller("read_rows", table, fids))
+
+    for names, chunks in purge_steps(users, items, tables, read):
+        for keys in chunks:
+            with checkpoints.block_checkpoints():  # 3
+                call_all_leaders(job, "forget", methodcaller("remove", job.term, names, keys))
+        with checkpoints.block_checkpoints():
+            if job.lifecycle.stopped.is_set():
+                raise JobBusyError("forget: the job has stopped")
+            epoch = checkpoints.commit_all().at.epoch if job.plan.store else checkpoints.seal()
+            if job.leaders.routing_table.version != leaders:
+                return
+            if names == USER_TABLES:  # 4
+                job.deletions.change(methodcaller("with_ids", pending, epoch))

@@ -10,7 +10,7 @@ from trilith.base.errors import ShardUnavailableError
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from trilith.base.arrays import U64
+    from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.shard.spec import ShardSpec
@@ -190,12 +190,16 @@ class ShardPort(Protocol):
         """Remove all expired rows now, or only count them with dry_run. Return the counts by table."""
         ...
 
-    def forget(self, term: int, fids: U64) -> None:
-        """Keep these keys out of all later model versions of this leader. Raises NotLeadingError."""
+    def forget(self, term: int, fids: U64, spared: Collection[str]) -> None:
+        """Keep these keys out of all later model versions, except in the `spared` tables. Raises NotLeadingError."""
         ...
 
     def remove(self, term: int, tables: Collection[str], fids: U64) -> None:
         """Remove rows from those of the tables that exist. Raises NotLeadingError."""
+        ...
+
+    def read_rows(self, table: str, fids: U64) -> F32:
+        """Return rows of a state table, with zeros for those that this shard lacks."""
         ...
 
     def list_fids(self, tables: Collection[str]) -> U64:

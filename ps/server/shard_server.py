@@ -31,7 +31,7 @@ from trilith.ps.store.opening import LazyStore
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from trilith.base.arrays import U64
+    from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.row_order import RowOrder
@@ -301,15 +301,18 @@ class ShardServer(ShardAccess):
         self._accept_term(term)
         return self._get_shard("expiry").expire(dry_run=dry_run)
 
-    def forget(self, term: int, fids: U64) -> None:
+    def forget(self, term: int, fids: U64, spared: Collection[str]) -> None:
         self._accept_term(term)
         with self._get_shard("a deletion").borrow("a deletion") as shard:
-            shard.forget(fids)
+            shard.forget(fids, spared)
 
     def remove(self, term: int, tables: Collection[str], fids: U64) -> None:
         self._accept_term(term)
         with self._get_shard("a deletion").borrow("a deletion") as shard:
             shard.remove(tables, fids)
+
+    def read_rows(self, table: str, fids: U64) -> F32:
+        return self._get_shard("rows").call_under_lock(lambda shard: shard.table(table).pull(fids))
 
     def list_fids(self, tables: Collection[str]) -> U64:
         return self._get_shard("its keys").call_under_lock(lambda shard: shard.list_fids(tables))

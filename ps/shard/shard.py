@@ -76,6 +76,7 @@ class Shard:
         self._sealing_block: Block | None = None
         # The moving average of the number of pushes between a batch's pull and its push. Not saved.
         self.gradient_delay = 0.0
+        self._forgetting_tables: Collection[str] = ()
         self._forgotten: U64 = np.empty(0, np.uint64)
 
     @property
@@ -288,10 +289,11 @@ class Shard:
             for name, table in self._tables.items()
         }
 
-    def forget(self, fids: U64) -> None:
-        """Remove these keys from all tables, now and before each model version. Checkpoints omit the list."""
+    def forget(self, fids: U64, spared: Collection[str]) -> None:
+        """Remove these keys from all but the `spared` tables, now and before each model version. Checkpoints omit the list."""
         self._forgotten = np.union1d(self._forgotten, fids)
-        self.remove(self._tables, fids)
+        self._forgetting_tables = self._tables.keys() - spared
+        self.remove(self._forgetting_tables, fids)
 
     def remove(self, tables: Collection[str], fids: U64) -> None:
         """Remove rows from those of the tables that exist."""
@@ -338,7 +340,7 @@ class Shard:
             )
         progress = self._progress
         after = progress.begin_epoch(epoch)
-        self.remove(self._tables, self._forgotten)
+        self.remove(self._forgetting_tables, self._forgotten)
         self._state.remove_orphans()
         self._sealing_block = replace(
             new_header(self.spec, progress, self._tables, sealed_us, base=False),

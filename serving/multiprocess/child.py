@@ -16,6 +16,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.tracing import flush_traces, start_tracing
 from trilith.base.watched_files import force_reload_all
+from trilith.ps.deletions import Deletions
 from trilith.ps.withdrawals import Withdrawals
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.impression_channel import send_impressions
@@ -171,6 +172,8 @@ class ServingChild:
                     self._channel.send(FirstModelReceived())
             case Withdrawals():
                 self._predictor.withdrawals.update(message)
+            case Deletions():
+                self._replica.forget(self._spec.features, message)
             case Withdraw():
                 self._server.mark_not_ready()
 

@@ -14,6 +14,7 @@ from trilith.serving.multiprocess.process_messages import SharedSegments
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.ps.deletions import Deletions
     from trilith.ps.withdrawals import Withdrawals
     from trilith.serving.replica.shard_set import ShardSet
 
@@ -31,14 +32,16 @@ class ServingProcess:
     reported: ShardSet | None = None
     is_serving: bool = False
     heard_s: float | None = None
-    withdrawals_version: int = 0
+    list_versions: dict[type, int] = field(default_factory=dict)
 
-    def send_withdrawals(self, withdrawals: Withdrawals) -> bool:
-        """Send the withdrawals unless the process has them. Return False if that must be tried again."""
-        if self.withdrawals_version < withdrawals.version and not self.try_send(withdrawals):
-            return False
-        self.withdrawals_version = withdrawals.version
-        return True
+    def lacks(self, listed: Withdrawals | Deletions) -> bool:
+        return self.list_versions.get(type(listed), 0) < listed.version
+
+    def send_list(self, listed: Withdrawals | Deletions) -> bool:
+        """Send a list unless the process has it. Return False if that must be tried again."""
+        if self.lacks(listed) and self.try_send(listed):
+            self.list_versions[type(listed)] = listed.version
+        return not self.lacks(listed)
 
     def send_shards(
         self, newest: ShardSet, parcel: SharedPayload, files: Mapping[int, int]

@@ -44,6 +44,8 @@ from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.web_server import WebServer
+    from trilith.ps.deletions import Deletions
+    from trilith.ps.withdrawals import Withdrawals
     from trilith.serving.config import ServingConfig
     from trilith.serving.multiprocess.shared_port import BoundPort
     from trilith.serving.predict.predictor import Predictor
@@ -399,21 +401,26 @@ class MultiprocessServer:
         with self._changed:
             self._changed.notify_all()
 
+    def _removal_lists(self) -> list[Withdrawals | Deletions]:
+        deleted = self._predictor.deleted
+        return [self._predictor.withdrawals.current, *([deleted.deletions] if deleted else [])]
+
     def _stale_processes(self) -> list[ServingProcess]:
-        """Return the serving processes that lack the newest model version or withdrawals."""
+        """Return the serving processes that lack the newest model version, withdrawals or deletions."""
         running = [instance.process for instance in self._instances if instance.process]
-        version = 0 if self._newest is None else self._predictor.withdrawals.current.version
+        lists = [] if self._newest is None else self._removal_lists()
         return [
             process
             for process in running
-            if process.reported is not self._newest or process.withdrawals_version < version
+            if process.reported is not self._newest or any(map(process.lacks, lists))
         ]
 
     def _publish_loop(self) -> None:
         """Send each new model version to every serving process, skipping versions that are already outdated."""
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._stopping or self._stale_processes())
+                while not (self._stopping or self._stale_processes()):
+                    self._changed.wait(0.1)  # the replica does not announce deletions
                 if self._stopping:
                     return
                 newest, behind = self._newest, self._stale_processes()
@@ -431,9 +438,9 @@ class MultiprocessServer:
             parcel = SharedPayload(ServedSet(reported))
         except OSError:  # this process is short of files or memory
             return False
-        withdrawals = self._predictor.withdrawals.current
+        lists = self._removal_lists()
         sent = [
-            process.send_withdrawals(withdrawals) and process.send_shards(newest, parcel, files)
+            all(map(process.send_list, lists)) and process.send_shards(newest, parcel, files)
             for process in behind
         ]
         return all(sent)

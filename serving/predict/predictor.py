@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from trilith.serving.exploration.policies import Policy, Slate
     from trilith.serving.predict.cell_features import RequestFeatures
     from trilith.serving.predict.inputs import InputField
+    from trilith.serving.replica.deleted_rows import DeletedRows
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.weights import ModelWeights, WeightSource
@@ -138,6 +139,12 @@ class Predictor:
             map(is_evidence_table, self.replica.store_factories)
         )
         return Optimistic() if explores else BEST_FIRST
+
+    @property
+    def deleted(self) -> DeletedRows | None:
+        """The deleted IDs, if there are any. Replace them before reading any row for a request."""
+        deleted = self.replica._deleted  # noqa: SLF001
+        return deleted if deleted is not None and len(deleted.fids) else None
 
     def with_model(self, make_model: Callable[[], Model]) -> Predictor:
         """Return a predictor for another model that reads the same features and weights."""
@@ -231,10 +238,12 @@ class Predictor:
         return Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
 
     def enrich_batch(self, batch: Batch, slates: I64 | None = None) -> Batch:
-        """Return the batch with its statistics, histories and attributes. Raises NotReadyError.
+        """Return the batch with strangers for deleted IDs, and with its stored features. Raises NotReadyError.
 
         slates: The slate offsets, including the end of the last. If None, the batch is one slate.
         """
+        if deleted := self.deleted:
+            batch = deleted.replace_in_batch(batch, self.spec)
         if not self.spec.enrichers:
             return batch
         # By the wall clock, all windows of statistics would be empty after a pause in the stream.
@@ -331,6 +340,8 @@ class Predictor:
         self, features: RequestFeatures, wanted: SlateRequest | None = None
     ) -> Prediction:
         """Score the candidates of a request parsed by the fast path. See predict()."""
+        if deleted := self.deleted:
+            features = features._replace(ids=deleted.replace_in_fields(features.ids, self.spec))
         ids, known = features.ids, None
         if wanted and self._item is not None and len(items := ids.of_field(self._item)) > 1:
             wanted = wanted._replace(items=items)

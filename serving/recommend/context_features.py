@@ -83,8 +83,9 @@ class ContextReader:
         """Return a context as one example, without stored state. Do not modify it. Raises BadRequestError."""
         batch = self._extract_usual_values(context)
         if batch is None or _exceeds_id_limit(context, batch, 1):
-            return self._predictor.extract_batch(context.to_query())
-        return batch
+            batch = self._predictor.extract_batch(context.to_query())
+        deleted = self._predictor.deleted
+        return deleted.replace_in_batch(batch, self._spec) if deleted else batch
 
     def enrich(self, context: Context, given: Batch) -> Batch:
         """Add the stored features to the result of extract(). Those of the item are unspecified."""

@@ -268,6 +268,8 @@ class SourcedRetriever(Retriever):
         if guest:
             identity = text_identities([guest], self._predictor.spec.missing).item()
             users.append(self._guest.slot << IDENTITY_BITS | identity)
+            if deleted := self._predictor.deleted:
+                users = deleted.replace_in_fids(np.array(users, np.uint64)).tolist()
         distinct = np.array([*dict.fromkeys(users)], np.uint64)
         return distinct[~is_anonymous(distinct)]
 

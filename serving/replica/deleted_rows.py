@@ -1,4 +1,4 @@
-"""Keep the rows of deleted IDs out of a replica, whichever model version it serves."""
+"""Keep deleted IDs out of a replica's rows and predictions, whichever model version it serves."""
 
 from __future__ import annotations
 
@@ -8,38 +8,63 @@ from weakref import WeakSet
 
 import numpy as np
 
-from trilith.model.deleted_ids import (
-    ITEM_TABLES,
-    PAIR_TABLES,
-    USER_TABLES,
-    own_row_keys,
-    pair_row_keys,
-)
-from trilith.ps.deletions import is_among
+from trilith.model.batch import Batch
+from trilith.model.deleted_ids import deleted_fids, own_row_keys
+from trilith.model.features import Cross
+from trilith.model.fid_columns import PackedColumns
+from trilith.model.fids import STRANGER_SALT
+from trilith.ps.deletions import NO_DELETIONS, is_among
 from trilith.ps.store.rows import select_rows
-from trilith.serving.replica.row_store import RowChanges, RowReader
 from trilith.serving.replica.shard_tables import ShardTables
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.model.features import FeatureSpec
+    from trilith.model.features.candidates import FieldIds
     from trilith.ps.block.block import Block
     from trilith.ps.deletions import Deletions
     from trilith.serving.replica.shard_set import ShardSet
 
 
 class DeletedRows:
-    """The keys of a replica's deleted rows. Use it under the replica's lock."""
+    """A replica's deleted feature IDs and the keys of their rows. Only the `replace_` methods need no lock."""
 
     def __init__(self) -> None:
         self._keys: U64 = np.empty(0, np.uint64)
-        # The users whose own rows were found, so that their pairs with items must be searched for.
-        self._users = self._keys
+        self.fids = self._keys
+        self.deletions = NO_DELETIONS
         self._clean = WeakSet[ShardTables]()
 
     def add(self, features: FeatureSpec, deletions: Deletions) -> None:
+        self.fids = np.union1d(self.fids, deleted_fids(features, deletions.ids))
+        self.deletions = deletions
         self._keys = np.union1d(self._keys, own_row_keys(features, deletions.ids))
         self._clean.clear()
+
+    def replace_in_fids(self, fids: U64) -> U64:
+        """Return the feature IDs with an unseen one in place of each deleted one."""
+        return np.where(is_among(fids, self.fids), fids ^ np.uint64(STRANGER_SALT), fids)
+
+    def replace_in_batch(self, batch: Batch, spec: FeatureSpec) -> Batch:
+        if not is_among(PackedColumns.pack(batch.columns, batch.size).fids, self.fids).any():
+            return batch
+        columns = {
+            name: replace(column, fids=self.replace_in_fids(column.fids))
+            for name, column in batch.columns.items()
+        }
+        crosses = {f.name: f.cross_fids(columns) for f in spec.features if isinstance(f, Cross)}
+        return replace(batch, columns=columns | crosses)
+
+    def replace_in_fields(self, ids: FieldIds, spec: FeatureSpec) -> FieldIds:
+        if not is_among(ids.entries.fids, self.fids).any():
+            return ids
+        given, size = ids.columns(ids.order.tolist(), repeat=True), ids.size
+        batch = Batch(size, given, np.empty((size, 0), np.float32), np.zeros(size, np.int64))
+        by_name = self.replace_in_batch(batch, spec).columns
+        columns = [by_name[spec.layout.field_names[at]] for at in ids.order]
+        columns[: ids.shared] = [column.slice(slice(0, 1)) for column in columns[: ids.shared]]
+        entries = replace(ids.entries, fids=np.concatenate([column.fids for column in columns]))
+        return ids._replace(entries=entries)
 
     def filter_block(self, block: Block) -> Block:
         """Return a model update without the deleted rows."""
@@ -48,29 +73,11 @@ class DeletedRows:
             if len(self._keys) and (is_deleted := is_among(rows.fids, self._keys)).any():
                 kept = np.flatnonzero(~is_deleted)
                 tables[name] = select_rows(rows, kept, np.arange(rows.removed.size))
-                if name in USER_TABLES:
-                    self._users = np.union1d(self._users, rows.fids[is_deleted])
         return replace(block, tables=tables)
 
     def remove_from(self, shards: ShardSet) -> None:
         """Remove the deleted rows from shards that are served, or are about to be."""
-        writable = [tables for tables in shards.tables() if isinstance(tables, ShardTables)]
-        for tables in (tables for tables in writable if tables not in self._clean):
-            for name in tables.readers.keys() & USER_TABLES:
-                has_row = tables.read(name, self._keys)[0].view(np.uint32).any(axis=1)
-                self._users = np.union1d(self._users, self._keys[has_row])
-            tables.remove(tables.readers, self._keys)
-            self._clean.add(tables)
-        if len(self._users):
-            readers = (tables.readers.get(name) for tables in writable for name in ITEM_TABLES)
-            items = [
-                RowChanges(reader, policy.slot).take_changed_fids()
-                for reader in readers
-                if isinstance(reader, RowReader)
-                for policy in reader.table.spec.slots
-            ]
-            for keys in pair_row_keys(self._users, items, shards.stores):
-                for tables in writable:
-                    tables.remove(PAIR_TABLES, keys)
-        if all(shards.shards) and not shards.interim:
-            self._users = self._users[:0]
+        for tables in shards.tables():
+            if isinstance(tables, ShardTables) and tables not in self._clean:
+                tables.remove(self._keys)
+                self._clean.add(tables)

@@ -11,7 +11,7 @@ from trilith.ps.block.pieces import expected_row_counts
 from trilith.serving.replica.evidence import evidence_table_name, is_evidence_table
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Mapping
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, TableDelta
@@ -76,10 +76,10 @@ class ShardTables(TableReaders):
             chunk = slice(start, start + chunk_rows)
             store.upsert(delta.fids[chunk], delta.weights[chunk], delta.last_seen_s[chunk])
 
-    def remove(self, tables: Collection[str], fids: U64) -> None:
-        """Remove rows from those of the tables that exist."""
-        for name in self._stores.keys() & tables:
-            self._stores[name].remove(fids)
+    def remove(self, fids: U64) -> None:
+        """Remove these keys from all tables."""
+        for store in self._stores.values():
+            store.remove(fids)
 
     def advance_clock(self, event_ts_us: int) -> None:
         """Set the event time used for expiry. Call this after writing rows, so that fresh rows never expire."""

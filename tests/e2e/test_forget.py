@@ -13,7 +13,7 @@ import yaml
 import trilith
 from tests.cli.admin.commands import run as ps_admin
 from tests.conditions import until
-from tests.e2e.test_feed_operations import shop_of
+from tests.e2e.test_feed_operations import serving, shop_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.local.run import LocalRun
@@ -22,9 +22,11 @@ from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_plan
 from trilith.model.fids import make_fid
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.rows import ALL_BUCKETS
+from trilith.serving.client import PredictClient
 
 pytestmark = pytest.mark.system
 
@@ -113,8 +115,11 @@ def test_a_store_keeps_the_rows_of_a_model_that_never_saw_the_user(tmp_path, kin
     epoch, copy, exported = old.manifest.at.epoch, str(tmp_path / "copy"), tmp_path / "exported"
     assert ps_admin("export", str(epoch), copy, "-t", store).exit_code == 0
     replica = open_checkpoint(old.spec, copy, None, print).read_replica(SystemClock())
-    assert {row for row in before if is_served(replica, *row)} == expected
-    shards = restore_engine(old, SystemClock()).shards
+    pairs = {row for row in before if row[0] == "@seen"}  # no request reaches those of the user
+    assert {row for row in before if is_served(replica, *row)} == expected | pairs
+    engine = restore_engine(old, SystemClock())
+    engine.purge_deleted_ids()
+    shards = engine.shards
     assert {(t, k) for t, k in before if any(s.table(t).inspect(k) for s in shards)} == expected
     ps_admin("export", str(epoch), str(exported), "--format", "parquet", "-t", store)
     text = str([pq.read_table(file).to_pydict() for file in exported.rglob("*.parquet")])
@@ -178,3 +183,45 @@ def test_copies_of_a_model_never_train_on_the_user(tmp_path, kind):
     saved = open_checkpoint(purged.spec, str(copy / "store"), None, print)
     assert user_keys(saved) == user_keys(started) == user_keys(purged)
     assert restore_engine(saved, SystemClock()).ledger.counters.passed_over == 5
+
+
+def test_a_purge_tries_only_the_items_that_a_guests_history_lists(tmp_path, monkeypatch):
+    kind = {"kind": "recommender", "user": "user", "item": "item", "guest": "guest"}
+    model = trilith.Model(kind, features=dict.fromkeys(("user", "item", "guest"), "categorical"))
+    records = [{"user": "bob", "guest": None, "item": n} for n in range(300)]
+    records += [{"user": None, "guest": guest, "item": n} for guest in "ab" for n in range(5)]
+    model.partial_fit(records)
+    model.partial_fit([{"user": "bob", "guest": "b", "item": 0}])
+    model.save(tmp_path)
+    tried, remove = [], Shard.remove
+    monkeypatch.setattr(Shard, "remove", lambda *call: (tried.append(len(call[2])), remove(*call)))
+
+    def pairs_without(guest):
+        ps_admin("forget", "guest", guest, "--yes", "-t", str(tmp_path / "store"))
+        [shard] = deepcopy(trilith.load(tmp_path))._fitted.engine.shards
+        return len(shard.table("@seen")), len(shard.table("@trails"))
+
+    assert pairs_without("a") == (305, 5)
+    assert sum(tried) < 20
+    assert pairs_without("b") == (300, 0)  # the login has emptied this history
+
+
+def test_serving_processes_ignore_the_pair_counts_of_a_deleted_user_during_a_pause(tmp_path):
+    job = write_job(tmp_path, "ranker", [ADA, "bob"])
+    keys = {"features": [USER, ITEM, {"name": "both", "kind": "cross", "of": ["user", "item"]}]}
+    keys |= {"pairs": {}, "serve": {"listen": "127.0.0.1:0", "processes": 2}}
+    job.write_text(yaml.safe_dump(yaml.safe_load(job.read_text()) | keys))
+    train(job)
+    with serving(resolve_plan(load_job(job), follow=True)) as run:
+        [process] = run.fleet.replica_processes
+        run.target.pause("publishing")
+        until(lambda: process.replica.held_at, "the replica serves a checkpoint")
+        with PredictClient(process.address) as client:
+
+            def predict(user):
+                return client.predict({"user_id": user}, [{"item": "i1"}]).probabilities[0]
+
+            assert predict(ADA) != predict("stranger")
+            run.target.forget("user", [ADA])
+            until(lambda: predict(ADA) == predict("stranger"), "the user is a stranger")
+            assert predict("bob") != predict("stranger")

@@ -106,7 +106,7 @@ BUGS = {
     "deletion": Bug(
         "a leader publishes the deleted rows that a rollback has restored",
         Shard.begin_seal,
-        "self.remove(self._tables, self._forgotten)",
+        "self.remove(self._forgetting_tables, self._forgotten)",
         "pass",
     ),
     "held-deletion": Bug(

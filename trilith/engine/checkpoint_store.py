@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -11,6 +11,7 @@ from trilith.base.errors import NoCheckpointError, StoreError, StoreUnavailableE
 from trilith.base.redaction import redact_url
 from trilith.engine.warm_start import write_warm_start
 from trilith.ps.block.block import Cursor
+from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.status import StoreStatus
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.definition import Definition, write_definition
@@ -25,10 +26,14 @@ from trilith.ps.store.serving_record import read_serving_record, write_serving_r
 from trilith.ps.store.tasks import run_tasks_serially
 from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.store.writer import StoreWriter
+from trilith.worker.accounting.state import WorkerState
+from trilith.worker.errors import WorkerStateError
+from trilith.worker.metrics.groups import GroupedSums
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.engine.warm_start import WarmStart
     from trilith.ps.deletions import Deletions
@@ -76,6 +81,7 @@ class CheckpointStore:
         self._run_tasks = run_tasks
         self._clock = clock
         self._notify = notify
+        self._deletions = NO_DELETIONS
         self.location = open_location(plan.url)
         self._catalog = CheckpointCatalog(self.location)
         self._read_lock = threading.RLock()
@@ -192,6 +198,8 @@ class CheckpointStore:
 
     def commit(self, written: WrittenEpoch) -> Manifest:
         """Commit a checkpoint. Raises FencedError, StoreUnavailableError, StoreError."""
+        if written.worker and (ids := self._deletions.ids):
+            written = replace(written, worker=without_deleted_groups(written.worker, ids))
         try:
             manifest = self._writer.commit(written)
         except StoreError as error:
@@ -303,12 +311,13 @@ class CheckpointStore:
         )
 
     def read_deletions(self) -> Deletions:
-        return read_deletions(self.location)
+        self._deletions = read_deletions(self.location)
+        return self._deletions
 
     def save_deletions(self, deletions: Deletions) -> Deletions:
         """Write the deletions, and return them as stored. Raises FencedError, StoreUnavailableError."""
         self._lease.check()
-        stored = write_deletions(self.location, deletions, self.term)
+        stored = self._deletions = write_deletions(self.location, deletions, self.term)
         self._lease.check()  # a successor may have read the previous version
         return stored
 
@@ -350,3 +359,19 @@ class CheckpointStore:
             self._lease.release()
         except StoreUnavailableError as error:
             self._notify(f"{error}; the store's lease is released when this process exits")
+
+
+def without_deleted_groups(encoded: bytes, ids: Mapping[str, U64]) -> bytes:
+    """Return an encoded WorkerState in which the groups of these IDs, given by column, count as "(other)"."""
+    with suppress(WorkerStateError):  # a rollback may copy an unreadable state
+        state = WorkerState.decode(encoded)
+        for metrics in (state.metrics, *state.metrics.get("others", {}).values()):
+            for column in ids.keys() & metrics.get("groups", ()):
+                spec = metrics["spec"]
+                bins = None if spec.get("of_numbers") else spec["group_bins"]
+                groups = GroupedSums(spec["group_capacity"], bins)
+                groups.load(metrics["groups"][column])
+                groups.forget(ids[column])
+                metrics["groups"][column] = groups.to_dict()
+        return state.encode()
+    return encoded

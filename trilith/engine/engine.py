@@ -134,6 +134,7 @@ class Engine:
 
         weights = ShardWeightSource(self.shards, self.client)
         replica = build_replica(self.spec.shards, self.clock)
+        replica.forget(self.spec.examples.features, self.deletions)
         predictor = self.spec.predictor(replica, self.clock, weights)
         predictor.withdrawals = self.withdrawals
         return predictor
@@ -186,6 +187,22 @@ class Engine:
             self.ledger.validating = True
             self.ledger.drop_partitions(self.tables.detach_offsets())
             self.clear_removal_log()
+
+    def purge_deleted_ids(self) -> None:
+        """Remove the deleted users' histories and pairs with items. Only saving needs this."""
+        if not (pending := self.deletions.pending):
+            return
+        from trilith.model.deleted_ids import ITEM_TABLES, deleted_fids, purge_steps
+
+        for names, chunks in purge_steps(
+            deleted_fids(self.spec.examples.features, pending),
+            [shard.list_fids(ITEM_TABLES) for shard in self.shards],
+            [table.name for table in self.spec.shards[0].tables],
+            lambda table, fids: [shard.table(table).pull(fids) for shard in self.shards],
+        ):
+            for keys in chunks:
+                for shard in self.shards:
+                    shard.remove(names, keys)
 
     def export(self, shard: Shard, now_us: int) -> Block:
         """Return the whole state of one of the shards. Only the ledger's state has the count of examples."""

@@ -112,6 +112,7 @@ def save_engine_to_store(
         )
         if (deletions := store.read_deletions().with_ids(engine.deletions.ids)).ids:
             store.save_deletions(deletions.as_of(0))  # this model may have their rows
+        engine.purge_deleted_ids()
         headers, n_bytes = {}, 0
         rows = dict.fromkeys((table.name for table in spec.shards[0].tables), 0)
         for shard in engine.shards:
@@ -156,21 +157,15 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
 
 
 def _adopt_deletions(engine: Engine, location: Location, manifest: Manifest) -> None:
-    """Give a store's deleted IDs to the engine of one of its checkpoints, and remove their rows."""
+    """Give a store's deleted IDs to the engine of one of its checkpoints, and remove their own rows."""
     if not (deletions := read_deletions(location).as_of(manifest.at.epoch)).ids:
         return
     from trilith.model import deleted_ids
 
     engine.deletions = deletions
-    shards, features = engine.shards, engine.spec.examples.features
-    items = [shard.list_fids(deleted_ids.ITEM_TABLES) for shard in shards]
-    users = deleted_ids.deleted_fids(features, deletions.pending)
-    for shard in shards:
-        shard.forget(deleted_ids.own_row_keys(features, deletions.ids))
-        for keys in deleted_ids.pair_row_keys(
-            users, items, [table.name for table in shard.spec.tables]
-        ):
-            shard.remove(deleted_ids.PAIR_TABLES, keys)
+    keys = deleted_ids.own_row_keys(engine.spec.examples.features, deletions.ids)
+    for shard in engine.shards:
+        shard.forget(keys, deleted_ids.USER_TABLES)
 
 
 def _record_count(manifest: Manifest) -> int:

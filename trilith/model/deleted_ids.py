@@ -13,8 +13,10 @@ from trilith.model.features import Categorical, MultiValued
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import IDENTITY_MASK, column_fids, slot_prefix
 from trilith.model.recommender.exposure import CLICKED, OUTCOMES, VIEWS
+from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import (
     ITEMS,
+    LOGINS,
     SEEN,
     TRAILS,
     USERS,
@@ -25,35 +27,36 @@ from trilith.ps.deletions import is_among
 from trilith.ps.store.rows import mix64
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
     import pyarrow as pa
 
-    from trilith.base.arrays import U64, Bool
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.features import FeatureSpec
 
 # The tables whose keys are hashes of a user and an item, and those that list these users and items.
-PAIR_TABLES, USER_TABLES, ITEM_TABLES = (SEEN, CLICKED, TRAILS), (USERS, VIEWS), (ITEMS, OUTCOMES)
+PAIR_TABLES = SEEN, CLICKED, TRAILS
+USER_TABLES, ITEM_TABLES = (USERS, VIEWS, LOGINS), (ITEMS, OUTCOMES)
 _IDENTITY, _NONE = np.uint64(IDENTITY_MASK), np.empty(0, np.uint64)
 # A guest's trail has event numbers in place of items.
 _TRAIL_EVENTS = 1 << 16
-_CHUNK_KEYS = 1 << 20
+_CHUNK_KEYS, _CHUNK_USERS = 1 << 18, 1 << 11
 
 
 def deleted_fids(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
-    """Return the feature IDs of the deleted IDs, and those under which their hidden items are stored."""
+    """Return the feature IDs of the deleted IDs."""
     parts = [
         ids[feature.column] | slot_prefix(feature.name, feature.slot)
         for feature in features.features
         if isinstance(feature, Categorical | MultiValued) and feature.column in ids
     ]
-    return np.concatenate([_NONE, *parts, *map(hidden_item_fids, parts)])
+    return np.concatenate([_NONE, *parts])
 
 
 def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
     """Return the sorted keys, in any table, of the rows that belong to one deleted ID alone."""
-    keys = [deleted_fids(features, ids)]
-    fids = keys[0][: len(keys[0]) // 2]
+    fids = deleted_fids(features, ids)
+    keys = [fids, hidden_item_fids(fids)]
     slots = {feature.name: feature.slot for feature in features.fid_features}
     for name, salt in (key for enricher in features.enrichers for key in enricher.salted_keys):
         keys.append(fids[fids & ~_IDENTITY == slot_prefix(name, slots[name])] ^ salt)
@@ -67,16 +70,47 @@ def label_count_keys(fids: U64) -> U64:
     return fids & ~_IDENTITY | mix64(mix64(fids)) & _IDENTITY
 
 
-def pair_row_keys(users: U64, items: Iterable[U64], tables: Collection[str]) -> Iterator[U64]:
-    """Yield, in chunks, every key that users can have in a model's PAIR_TABLES. `items` are the keys of ITEM_TABLES."""
-    if not any(name in tables for name in PAIR_TABLES):
-        return
-    numbers = np.arange(_TRAIL_EVENTS if TRAILS in tables else 1, dtype=np.uint64)
-    others = np.unique(np.concatenate([numbers, *items]) & _IDENTITY).astype(np.int64)
+def purge_steps(
+    fids: U64, items: Iterable[U64], tables: Collection[str], read: Callable[[str, U64], list[F32]]
+) -> Iterator[tuple[Collection[str], Iterable[U64]]]:
+    """Yield tables, and chunks of the users' keys in them. Histories come last, because they list the pairs.
+
+    items: The keys of ITEM_TABLES, which are tried only for users whose histories lack some of their items.
+    read: Returns each shard's rows of a table, with zeros for missing rows.
+    """
+    owners = np.append(fids, hidden_item_fids(fids))
+    if len(fids) and any(name in tables for name in PAIR_TABLES):
+        yield PAIR_TABLES, _pair_row_keys(owners, items, tables, read)
+    yield USER_TABLES, [owners]
+
+
+def _pair_row_keys(
+    fids: U64, items: Iterable[U64], tables: Collection[str], read: Callable[[str, U64], list[F32]]
+) -> Iterator[U64]:
+    unlisted = [_NONE]
+    for users in np.array_split(fids, len(fids) // _CHUNK_USERS + 1):
+        for pairs, history in ((SEEN, USERS), (CLICKED, VIEWS)):
+            for rows in read(history, users) if pairs in tables else ():
+                listed = Requests.from_rows(users, np.zeros(len(users)), rows.copy())
+                has_item = listed.items >= 0
+                yield _pair_keys(users.repeat(has_item.sum(axis=1)), listed.items[has_item])
+                if TRAILS in tables:
+                    counts = np.minimum(listed.events, _TRAIL_EVENTS)
+                    numbers = np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
+                    yield _pair_keys(users.repeat(counts), numbers)
+                unlisted.append(users[listed.forgotten > 0])
+        if TRAILS in tables:  # a login empties the guest's history
+            unlisted += [users[rows.view(np.uint32).any(axis=1)] for rows in read(LOGINS, users)]
+    users = np.unique(np.concatenate(unlisted))
+    trail = np.arange(_TRAIL_EVENTS if TRAILS in tables else 1, dtype=np.uint64)
+    others = np.unique(np.concatenate([trail, *items]) & _IDENTITY).astype(np.int64)
     step = max(1, _CHUNK_KEYS // len(others))
     for first in range(0, len(users), step):
-        chunk = users[first : first + step, None]
-        yield (hash_id_pairs(chunk, others) | chunk & ~_IDENTITY).ravel()
+        yield _pair_keys(users[first : first + step, None], others).ravel()
+
+
+def _pair_keys(users: U64, items: I64) -> U64:
+    return hash_id_pairs(users, items) | users & ~_IDENTITY
 
 
 def deleted_record_mask(columns: pa.RecordBatch, ids: Mapping[str, U64]) -> Bool:

@@ -45,6 +45,8 @@ IDENTITY_BITS = 48
 IDENTITY_MASK = (1 << IDENTITY_BITS) - 1
 SLOTS = 1 << 16
 MISSING_IDENTITY = xxh3_64_intdigest(b"") & IDENTITY_MASK
+# Predictions flip these bits of a deleted ID, which gives an ID that the model has never seen.
+STRANGER_SALT = 0xD6E8_FEB8_6659
 # Python hashes this many strings in less time than it takes to pass them to a kernel.
 _FEW_TEXTS = 32
 

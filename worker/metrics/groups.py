@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 
 from trilith.model.columns.arrow import ListColumn, as_lists, is_list, to_simplest_type
 from trilith.model.columns.values import as_strings
+from trilith.model.fids import text_identities
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.sums import ScoreSums
@@ -18,7 +19,7 @@ from trilith.worker.metrics.sums import ScoreSums
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F64, I64, Bool
+    from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.ingest.arrow import ArrowArray
     from trilith.worker.metrics.summary import MetricSummary
 
@@ -101,18 +102,21 @@ class GroupedSums:
         """Return each group's row in the metric sums. New groups get a new row, or row 0 if none is free."""
         new = [i for i, name in enumerate(names) if name not in self._rows]
         if len(self._rows) + len(new) > 2 * self.capacity:
-            self._evict_rare_groups()
+            self._keep_groups(self._groups_by_count()[: self.capacity])
             new = [i for i, name in enumerate(names) if name not in self._rows]
         new.sort(key=lambda i: (-int(counts[i]), names[i]))
         for i in new[: 2 * self.capacity - len(self._rows)]:
             self._rows[names[i]] = len(self._rows) + 1
         return np.array([self._rows.get(name, 0) for name in names], np.int64)
 
-    def _evict_rare_groups(self) -> None:
-        kept, gone = (
-            self._groups_by_count()[: self.capacity],
-            self._groups_by_count()[self.capacity :],
-        )
+    def forget(self, identities: U64) -> None:
+        """Move the groups of deleted IDs to OTHER."""
+        is_deleted = np.isin(text_identities([*self._rows]).view(np.uint64), identities)
+        self._keep_groups([name for name, row in self._rows.items() if not is_deleted[row - 1]])
+
+    def _keep_groups(self, kept: list[str]) -> None:
+        names = {*kept}
+        gone = [name for name in self._groups_by_count() if name not in names]
         rows = np.array([self._rows[name] for name in gone], np.int64)
         self._sums.add_rows(self._sums, rows, np.zeros_like(rows))
         self._sums.compact_rows(np.array([0, *(self._rows[name] for name in kept)], np.int64))

@@ -65,7 +65,8 @@ _ABOUT = (
     "enter the model as normal scores, or as z-scores by the mean and deviation of the quantiles if their "
     "scale is 'standardized'. 'labels.weights' only serves training. Another variable 'labels.…' instead of 'base_rate' means that the labels are "
     "numeric or that there are several: see docs/guides/labels.md. The table '@pairs' holds pair counts "
-    "under hashed keys; features.py of an ONNX export shows how to read them."
+    "under hashed keys; features.py of an ONNX export shows how to read them. Before you compute crosses "
+    "or pairs, replace each fid that 'deleted' lists with one that the model has not seen."
 )
 
 
@@ -108,7 +109,11 @@ def export_parquet(
     files = table_file_names(manifest)
     read = [*files, *inspectable_state_tables(manifest)]
     counts = dict.fromkeys(files, 0)
-    deleted = _deleted_keys(source, manifest)
+    deleted = deleted_fids = _deleted_fids(source, manifest)
+    if len(deleted):
+        from trilith.model.deleted_ids import label_count_keys
+
+        deleted = np.append(deleted, label_count_keys(deleted))
     with ExitStack() as stack:
         writers = {
             table: stack.enter_context(
@@ -141,26 +146,20 @@ def export_parquet(
     _write_dense(reader, destination)
     for name, content in (beside or {}).items():
         destination.write(name, [content])
-    description = _export_metadata(manifest, files, counts)
+    description = _export_metadata(manifest, files, counts) | {"deleted": deleted_fids.tolist()}
     destination.write(DESCRIPTION, [json.dumps(description, indent=2).encode()])
     written = destination.list()
     return len(written), sum(info.size for info in written)
 
 
-def _deleted_keys(source: Location, manifest: Manifest) -> U64:
-    """Return the keys that the store's deleted IDs have in the exported tables."""
+def _deleted_fids(source: Location, manifest: Manifest) -> U64:
+    """Return the feature IDs of the store's deleted IDs."""
     ids, keys = read_deletions(source).ids, [np.empty(0, np.uint64)]
     for feature in manifest.description.features or ():
         column = dict(feature.settings).get("column", "")
-        if (
-            column in ids
-            and feature.slot is not None
-            and feature.kind in ("categorical", "multi_valued")
-        ):
-            from trilith.model.deleted_ids import label_count_keys
-
-            fids = ids[column] | np.uint64(feature.slot << _SLOT_BITS)
-            keys += [fids, label_count_keys(fids)]
+        has_ids = feature.kind in ("categorical", "multi_valued", "sequence")
+        if has_ids and column in ids and feature.slot is not None:
+            keys.append(ids[column] | np.uint64(feature.slot << _SLOT_BITS))
     return np.concatenate(keys)
 
 

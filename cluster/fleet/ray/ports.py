@@ -76,6 +76,7 @@ class ActorPort:
     expire = _make_remote_method(ShardServer.expire, _TURN_S)
     forget = _make_remote_method(ShardServer.forget, _TURN_S)
     remove = _make_remote_method(ShardServer.remove, _TURN_S)
+    read_rows = _make_remote_method(ShardServer.read_rows, _TURN_S)
     list_fids = _make_remote_method(ShardServer.list_fids, _TURN_S)
     digest = _make_remote_method(ShardServer.digest, _SAVE_S)
 

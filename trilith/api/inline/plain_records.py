@@ -22,7 +22,7 @@ from trilith.model.features.categorical import Categorical
 from trilith.model.features.flatten import Flat
 from trilith.model.features.numeric import LARGEST_INPUT, Numeric
 from trilith.model.features.pair_counts import PairCount
-from trilith.model.fids import IDENTITY_BITS, value_identity
+from trilith.model.fids import IDENTITY_BITS, STRANGER_SALT, value_identity
 from trilith.model.labeling.labels import USUAL_ENCODING, LabelSpec
 from trilith.model.labeling.outliers import (
     SEEN,
@@ -62,6 +62,8 @@ class PlainRecords:
             (at, feature.columns[0], feature.slot << IDENTITY_BITS)
             for at, feature in enumerate(features.fid_features)
         ]
+        deleted = engine.predictor.deleted if engine.deletions.ids else None
+        self._deleted = frozenset(deleted.fids.tolist() if deleted else ())
         # The values whose feature IDs are in the example. Training usually follows a prediction of the same record.
         self._values = [object()] * len(self._ids)
         self._numbers = [
@@ -213,6 +215,8 @@ class PlainRecords:
             identity = _identity_of_text(value) if type(value) is str else value_identity(value)
             if identity is None:
                 return False
+            if self._deleted and prefix | identity in self._deleted:
+                identity ^= STRANGER_SALT
             self._fid_cells[at], self._values[at] = prefix | identity, value
         for at, column in self._numbers:
             number = math.nan if (value := record.get(column)) is None else value

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from trilith.engine.checkpoint_store import without_deleted_groups
 from trilith.engine.engine import Engine
 from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.ps.block.codec import decode_block, encode_block
@@ -31,8 +32,9 @@ class EngineCopy:
 
 def copy_state(engine: Engine) -> EngineCopy:
     engine.ids.flush()
+    engine.purge_deleted_ids()
     shards = [encode_block(engine.export(shard, 0)) for shard in engine.shards]
-    worker = engine.ledger.state().encode()
+    worker = without_deleted_groups(engine.ledger.state().encode(), engine.deletions.ids)
     return EngineCopy(describe_model(engine.spec.shards), shards, worker, dict(engine.ids.values))
 
 

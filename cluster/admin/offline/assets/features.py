@@ -27,6 +27,8 @@ from xxhash import xxh3_64_intdigest
 
 HERE = Path(__file__).parent
 INPUTS = json.loads((HERE / "inputs.json").read_text(encoding="utf-8"))
+DELETED = {*json.loads((HERE / "model.json").read_bytes())["deleted"]}
+STRANGER_SALT = 0xD6E8FEB86659  # turns a deleted ID into one that the model has never seen
 WORD, IDENTITY, GOLDEN = (1 << 64) - 1, (1 << 48) - 1, 0x9E3779B97F4A7C15
 LARGEST_INPUT, LARGEST_NUMBER = 1e12, 1e14
 NUMBER = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
@@ -58,7 +60,8 @@ def fids_of(name, example):
             values = [value for value, _ in entries_of(feature, example)]
         else:
             values = [_single(_value(feature, example))]
-        return [prefix | _identity(_text(value)) for value in values]
+        fids = [prefix | _identity(_text(value)) for value in values]
+        return [f ^ STRANGER_SALT if f in DELETED and kind != "history" else f for f in fids]
 
 
 def entries_of(feature, example):

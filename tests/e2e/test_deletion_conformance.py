@@ -1,0 +1,159 @@
+"""A deleted user gets exactly a stranger's responses, from every kind of feature, state, model and stage.
+
+If a new kind fails the first test, add it to JOBS, so that it depends on the user.
+"""
+
+from copy import deepcopy
+
+import msgpack
+import numpy as np
+import pytest
+
+import trilith
+from tests.cli.admin.commands import run as ps_admin
+from tests.e2e.exported import export, exported_predict
+from tests.e2e.shop import (
+    BEFORE,
+    FIRST_S,
+    ITEM,
+    USER,
+    open_job_store,
+    query,
+    records,
+    shop_job,
+    train,
+)
+from tests.e2e.test_encoders import write_encoder
+from trilith.base.clock import SystemClock
+from trilith.job import load_job
+from trilith.job.planner import resolve_job_config
+from trilith.model.features import ENRICHERS, KINDS
+from trilith.model.features.counted import CountingEnricher
+from trilith.model.fids import STRANGER_SALT, value_identity
+from trilith.model.models.registry import MODELS
+from trilith.model.pipeline import STAGES, Pipeline
+from trilith.serving.predict.fast_path import FastPathReader
+from trilith.serving.requests import row_wise_request
+from trilith.worker.accounting.state import read_worker_state
+
+pytestmark = pytest.mark.system
+
+ADA, BOB = "person-3", "person-4"
+# Each new ID has its own initial embedding, so only this stranger's predictions are the same in every bit.
+STRANGER = str(value_identity(ADA) ^ STRANGER_SALT)
+CROSSED = [USER, ITEM, {"name": "both", "kind": "cross", "of": ["user", "item"]}]
+OF_USER = [
+    {"name": "brand", "kind": "categorical"},
+    {"name": "tags", "kind": "multi_valued", "separator": "|"},
+    {"name": "price", "kind": "numeric"},
+    {"name": "look", "kind": "vector", "size": 3},
+    {"name": "title", "kind": "text", "encoder": "./encoder", "size": 3},
+]
+EVERYTHING = [
+    *CROSSED,
+    BEFORE,
+    *(feature | {"attribute_of": "user"} for feature in OF_USER),
+    {"name": "friends", "kind": "sequence", "of": "user", "column": "user"},
+    {"name": "age", "kind": "bucketised", "boundaries": [3]},
+    {"name": "hour", "kind": "hour_of_day"},
+    {"name": "day", "kind": "day_of_week"},
+]
+IDS = {"user": "user", "item": "item"}
+PAIRS = {"pairs": {"of": [["user", "item"]]}}
+STATISTICS = {"statistics": {"windows": ["1h"]}}
+HIDING = {"event": "type", "weights": {"view": 1, "hide": -1}}
+JOBS = {
+    "plain": PAIRS,
+    "regression": PAIRS | {"label": {"column": "spent", "loss": "squared"}},
+    "everything": STATISTICS | {"features": EVERYTHING, "model": {"kind": "dcn"}},
+    "exported": PAIRS | {"features": CROSSED, "calibration": {"by": "user", "values": [ADA]}},
+    "labels": {"features": CROSSED, "model": {"kind": "deepfm"}, "label": None}
+    | {"labels": [{"column": "click"}, {"column": "spent", "loss": "squared"}]},
+    "torch": {"features": CROSSED}
+    | {
+        "model": {
+            "kind": "torch",
+            "module": "tests.model.recommender.scorers:Product",
+            "served_by": "torch",
+        }
+    },
+    "on a base": {"base": {"job": "base/job.yaml"}},
+    "bandit": {"model": None, "bandit": {"item": "item", "context_size": 16}},
+    "retrieval": {"features": [*CROSSED, BEFORE], "model": {"kind": "fm"}}
+    | {"serve": {"recommend": {"item": "item", "selection": {"user": "user"}}}},
+    "next item": {"model": {"kind": "recommender", **IDS, **HIDING}, "label": None, "train": {}},
+    "feed": {"model": {"kind": "recommender", **IDS}},
+    "scored feed": STATISTICS | {"features": CROSSED, "model": {"kind": "fm"}, "candidates": IDS},
+}
+LOG = [
+    record
+    | {"user": f"person-{record['user']}", "title": "red", "type": "view" if at % 3 else "hide"}
+    for at, record in enumerate(records(600, items=40))
+]
+
+
+def write_job(folder, keys):
+    folder.mkdir(exist_ok=True)
+    if keys.get("features") is EVERYTHING:
+        write_encoder(folder / "encoder")
+    if "base" in keys:
+        train(write_job(folder / "base", {}))
+        assert ps_admin("snapshot", "create", "-t", str(folder / "base/store")).exit_code == 0
+    usual = {"features": [USER, ITEM], "model": {"kind": "logistic"}}
+    usual["train"] = {"metrics": {"group_by": ["user"]}}
+    return shop_job(folder, LOG, **usual | keys)
+
+
+def responses(job, user):
+    """Return a user's response on each path that the job has."""
+    model = trilith.load(job.with_name("store"))
+    predictor = open_job_store(job).predictor(SystemClock())
+    spec, by_path = predictor.spec, {}
+    if spec.recommended:
+        for name, each in (("recommend", model), ("copy", deepcopy(model))):
+            best = each.recommend({"user": user}, 8, request_id="1")
+            by_path[name] = [*best.items, *best.probabilities]
+        if not spec.selection:
+            by_path["guest"] = model.recommend(guest=user).items
+        return by_path
+    context, items = {"user": user}, [{"item": f"i{n}"} for n in range(8)]
+    reader = FastPathReader(spec, 100, None)
+    request = reader.decode(row_wise_request(context, items).SerializeToString())
+    features = reader.extract_features(request, FIRST_S * 10**6)
+    rows = [dict.fromkeys(spec.columns) | context | item | {"ts": FIRST_S} for item in items]
+    return {
+        "fast": predictor.predict_from_features(features).probabilities,
+        "general": predictor.predict(query(predictor, context, items)).probabilities,
+        "explain": predictor.explain(query(predictor, context, items[:1])).probability,
+        "score": model.predict(rows),
+        "one": [model.predict_one(row) for row in rows],
+        "copy": deepcopy(model).predict(rows),
+    }
+
+
+def test_the_jobs_have_every_kind(tmp_path):
+    kinds = {MODELS["counting"]}  # a probe for tests, which makes no predictions
+    for name, keys in JOBS.items():
+        job = load_job(write_job(tmp_path / name, keys))
+        config = resolve_job_config(job)
+        spec, pipeline = config.examples.features, Pipeline.from_model(config.make_model())
+        kinds.update(map(type, [*spec.features, *spec.enrichers, job.settings.model]))
+        kinds.update(stage for stage in STAGES if stage.is_used(pipeline.spec))
+    state = [*(make.__self__ for make in ENRICHERS), *CountingEnricher.__subclasses__()]
+    assert not {*KINDS.values(), *MODELS.values(), *STAGES, *state} - kinds
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_a_deleted_user_is_a_stranger(tmp_path, name):
+    train(job := write_job(tmp_path, JOBS[name]))
+    ada, bob, stranger = (responses(job, user) for user in (ADA, BOB, STRANGER))
+    assert not [path for path in ada if np.array_equal(ada[path], stranger[path])]
+    assert ps_admin("forget", "user", ADA, "--yes", "-t", str(tmp_path / "store")).exit_code == 0
+    np.testing.assert_equal([responses(job, ADA), responses(job, BOB)], [stranger, bob])
+    if name == "exported":
+        assert export(job, "--format", "onnx", "--job", job).exit_code == 0
+        exported = exported_predict(job)([{"user": ADA, "item": f"i{n}"} for n in range(8)])
+        np.testing.assert_allclose(exported[:, 0], stranger["general"], atol=1e-5)
+    train(job)
+    saved = msgpack.packb(read_worker_state(open_job_store(job).manifest).metrics)
+    assert (ADA.encode() in saved, BOB.encode() in saved) == (False, name != "next item")
