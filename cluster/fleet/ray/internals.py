@@ -17,7 +17,7 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 logger = logging.getLogger(__name__)
 
@@ -233,13 +233,18 @@ def omit_dashboard_process() -> None:
     node.start_api_server = lambda *_, **__: None
 
 
-def preset_agent_ports(runtime_env_port: int) -> None:
-    """Give the raylet its agents' ports. Otherwise it exits unless they report them within a fixed 15 s."""
-    services: Any = import_module("ray._private.services")
-    start = services.start_ray_process
+def preset_agent_ports(runtime_env_port: int) -> Callable[[], bool]:
+    """Give the raylet its agents' ports, for which it waits only 15 s. Return a check of whether Ray took them."""
+    module, without = "ray._private.services", "Ray may fail to start on a busy machine"
+    if (start := _private_attr(module, "start_ray_process", without)) is None:
+        return lambda: False
+    replaced: list[str] = []
 
     def start_with_ports(command: list[str], *args: object, **named: object) -> object:
         option = re.compile(r"(?<=--runtime.env.agent.port=)\d+")
+        replaced.extend(filter(option.search, command))
+        if command[0].endswith("raylet") and not replaced:
+            _warn_missing("option for its agent's port", without)
         command = [option.sub(str(runtime_env_port), word) for word in command]
         if command[0].endswith("raylet") and "--metrics-agent-port=0" in command:
             # The dashboard's agent is not needed, but the raylet requires a process in its place.
@@ -248,13 +253,15 @@ def preset_agent_ports(runtime_env_port: int) -> None:
             command.append("--dashboard_agent_command=sleep 2000000000")
         return start(command, *args, **named)
 
-    services.start_ray_process = start_with_ports
+    vars(import_module(module))["start_ray_process"] = start_with_ports
+    return lambda: bool(replaced)
 
 
 def omit_uv_upload() -> None:
     """Keep Ray from uploading the current folder under `uv run`, unless the user has asked for that."""
-    if (name := "RAY_ENABLE_UV_RUN_RUNTIME_ENV") not in os.environ:
-        setattr(import_module("ray._private.ray_constants"), name, False)
+    module, name = "ray._private.ray_constants", "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+    if name not in os.environ and _private_attr(module, name, "`uv run` may upload this folder"):
+        setattr(import_module(module), name, False)
 
 
 def local_cluster_address() -> str | None:

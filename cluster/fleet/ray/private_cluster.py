@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 import traceback
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -130,13 +130,16 @@ def _start_ray() -> str:
         agent = reserved.getsockname()
         if sys.platform != "linux":  # only Linux lets the agent bind a reserved port
             reserved.close()
-        internals.preset_agent_ports(agent[1])
+        is_preset = internals.preset_agent_ports(agent[1])
         internals.omit_dashboard_process()
         context = ray.init(
             "local", num_cpus=_NUM_CPUS, include_dashboard=False, log_to_driver=False
         )
         while ray.nodes()[0]["Alive"]:
-            with suppress(OSError), socket.create_connection(agent):
+            with (
+                suppress(OSError),
+                socket.create_connection(agent) if is_preset() else nullcontext(),
+            ):
                 return str(context.address_info["gcs_address"])
             time.sleep(0.1)
     raise RuntimeError("the raylet or its agent has exited")
