@@ -419,8 +419,7 @@ class MultiprocessServer:
         """Send each new model version to every serving process, skipping versions that are already outdated."""
         while True:
             with self._changed:
-                while not (self._stopping or self._stale_processes()):
-                    self._changed.wait(0.1)  # the replica does not announce deletions
+                self._changed.wait_for(lambda: self._stopping or self._stale_processes())
                 if self._stopping:
                     return
                 newest, behind = self._newest, self._stale_processes()

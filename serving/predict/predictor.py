@@ -143,7 +143,7 @@ class Predictor:
     @property
     def deleted(self) -> DeletedRows | None:
         """The deleted IDs, if there are any. Replace them before reading any row for a request."""
-        deleted = self.replica._deleted  # noqa: SLF001
+        deleted = self.replica.deleted
         return deleted if deleted is not None and len(deleted.fids) else None
 
     def with_model(self, make_model: Callable[[], Model]) -> Predictor:

@@ -9,8 +9,9 @@ from weakref import WeakSet
 import numpy as np
 
 from trilith.model.batch import Batch
-from trilith.model.deleted_ids import deleted_fids, own_row_keys
+from trilith.model.deleted_ids import computed_id_sources, deleted_fids, own_row_keys
 from trilith.model.features import Cross
+from trilith.model.features.entries import is_missing
 from trilith.model.fid_columns import PackedColumns
 from trilith.model.fids import STRANGER_SALT
 from trilith.ps.deletions import NO_DELETIONS, is_among
@@ -52,6 +53,11 @@ class DeletedRows:
             name: replace(column, fids=self.replace_in_fids(column.fids))
             for name, column in batch.columns.items()
         }
+        for name, source in computed_id_sources(spec):
+            given = batch.columns[name]
+            is_derived = is_among(batch.columns[source].fids, self.fids).repeat(given.lengths)
+            is_derived &= ~is_missing(given.fids)
+            columns[name].fids[is_derived] = given.fids[is_derived] ^ np.uint64(STRANGER_SALT)
         crosses = {f.name: f.cross_fids(columns) for f in spec.features if isinstance(f, Cross)}
         return replace(batch, columns=columns | crosses)
 

@@ -120,7 +120,7 @@ class Replica:
         self._clock = clock
         self._needed = frozenset(dense)
         self._prepare = prepare
-        self._deleted: DeletedRows | None = None
+        self.deleted: DeletedRows | None = None
         self._window = StalenessWindow(4_096)
         self._apply_lock = threading.Lock()
         self.blocks_applied = 0
@@ -240,7 +240,7 @@ class Replica:
         return self._apply_block(block, lambda shards: shards.apply(self._without_deleted(block)))
 
     def _without_deleted(self, block: Block) -> Block:
-        return self._prepare(block if self._deleted is None else self._deleted.filter_block(block))
+        return self._prepare(block if self.deleted is None else self.deleted.filter_block(block))
 
     def forget(self, features: FeatureSpec, deletions: Deletions) -> None:
         """Remove the rows of deleted IDs from the served weights and from all later ones."""
@@ -249,9 +249,11 @@ class Replica:
         from trilith.serving.replica.deleted_rows import DeletedRows
 
         with self._apply_lock:
-            self._deleted = self._deleted or DeletedRows()
-            self._deleted.add(features, deletions)
-            self._deleted.remove_from(self._published.shards)
+            self.deleted = self.deleted or DeletedRows()
+            self.deleted.add(features, deletions)
+            self.deleted.remove_from(self._published.shards)
+            if self.ready and self._on_change is not None:
+                self._on_change(self._published.shards)
 
     def _apply_block(self, block: Block, changed: Callable[[ShardSet], ShardSet]) -> bool:
         with self._apply_lock:
@@ -356,8 +358,8 @@ class Replica:
 
     def _publish(self, shards: ShardSet) -> list[Callable[[], None]]:
         """Atomically publish a shard set, and return the callbacks to run if the replica became ready."""
-        if self._deleted is not None:
-            self._deleted.remove_from(shards)
+        if self.deleted is not None:
+            self.deleted.remove_from(shards)
         before = self._published
         present = shards.loaded_shards()
         held = {key: weights for shard in present for key, weights in shard.dense.items()}

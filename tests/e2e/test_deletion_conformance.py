@@ -14,6 +14,7 @@ from tests.cli.admin.commands import run as ps_admin
 from tests.e2e.exported import export, exported_predict
 from tests.e2e.shop import (
     BEFORE,
+    BRAND,
     FIRST_S,
     ITEM,
     USER,
@@ -58,6 +59,8 @@ EVERYTHING = [
     {"name": "hour", "kind": "hour_of_day"},
     {"name": "day", "kind": "day_of_week"},
 ]
+TAGS = {"name": "tags", "kind": "multi_valued", "separator": "|"}
+CROSSES = [{"name": f"by_{of}", "kind": "cross", "of": ["user", of]} for of in ("brand", "tags")]
 IDS = {"user": "user", "item": "item"}
 PAIRS = {"pairs": {"of": [["user", "item"]]}}
 STATISTICS = {"statistics": {"windows": ["1h"]}}
@@ -67,6 +70,7 @@ JOBS = {
     "regression": PAIRS | {"label": {"column": "spent", "loss": "squared"}},
     "everything": STATISTICS | {"features": EVERYTHING, "model": {"kind": "dcn"}},
     "exported": PAIRS | {"features": CROSSED, "calibration": {"by": "user", "values": [ADA]}},
+    "crosses": PAIRS | {"features": [USER, ITEM, BRAND, TAGS, *CROSSES], "model": {"kind": "fm"}},
     "labels": {"features": CROSSED, "model": {"kind": "deepfm"}, "label": None}
     | {"labels": [{"column": "click"}, {"column": "spent", "loss": "squared"}]},
     "torch": {"features": CROSSED}
@@ -117,6 +121,8 @@ def responses(job, user):
             by_path["guest"] = model.recommend(guest=user).items
         return by_path
     context, items = {"user": user}, [{"item": f"i{n}"} for n in range(8)]
+    if "by_tags" in spec.layout.field_names:
+        items = [item | {"tags": "|".join("abc"[: n % 4])} for n, item in enumerate(items)]
     reader = FastPathReader(spec, 100, None)
     request = reader.decode(row_wise_request(context, items).SerializeToString())
     features = reader.extract_features(request, FIRST_S * 10**6)
@@ -157,3 +163,41 @@ def test_a_deleted_user_is_a_stranger(tmp_path, name):
     train(job)
     saved = msgpack.packb(read_worker_state(open_job_store(job).manifest).metrics)
     assert (ADA.encode() in saved, BOB.encode() in saved) == (False, name != "next item")
+
+
+def joined(*columns):
+    return ["|".join(map(str, values)).upper() for values in zip(*columns, strict=True)]
+
+
+def test_ids_that_are_computed_from_a_deleted_user_are_unseen(tmp_path):
+    inputs = {"alias": ["user"], "both": ["user", "item"], "code": ["item"]}
+    computed = {
+        name: {"function": f"{__name__}:joined", "of": dict.fromkeys(of, "text")}
+        for name, of in inputs.items()
+    }
+    features = [USER, ITEM, *({"name": name, "kind": "categorical"} for name in inputs)]
+    train(job := write_job(tmp_path, {"computed": computed, "features": features}))
+
+    def predict():
+        predictor = open_job_store(job).predictor(SystemClock())
+        users = [{"user": user} for user in (ADA, BOB, "stranger")]
+        return predictor.predict(query(predictor, {"item": "i1"}, users)).probabilities.tolist()
+
+    ada, bob, stranger = predict()
+    assert len({ada, bob, stranger}) == 3
+    assert ps_admin("forget", "user", ADA, "--yes", "-t", str(tmp_path / "store")).exit_code == 0
+    assert predict() == [stranger, bob, stranger]
+
+
+def test_no_later_file_of_the_store_has_the_original_id(tmp_path):
+    keys = {"features": [USER | {"keep_names": True}, ITEM, BEFORE], "guard": {}}
+    keys["train"] = {"metrics": {"group_by": ["user"], "impression": "user"}}
+    log = [*LOG, LOG[-1] | {"user": ADA, "click": ADA}, LOG[-1] | {"user": ADA}]
+    train(job := shop_job(tmp_path, log, **keys))
+    earlier = {*(tmp_path / "store").rglob("*")}
+    assert ps_admin("forget", "user", ADA, "--yes", "-t", str(tmp_path / "store")).exit_code == 0
+    train(job)
+    later = [path for path in {*(tmp_path / "store").rglob("*")} - earlier if path.is_file()]
+    saved = repr(read_worker_state(open_job_store(job).manifest)).encode()
+    saved += b"".join(path.read_bytes() for path in later)
+    assert (ADA.encode() in saved, BOB.encode() in saved) == (False, True)

@@ -21,7 +21,7 @@ from trilith.engine.storing import restore_engine
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_plan
-from trilith.model.fids import make_fid
+from trilith.model.fids import STRANGER_SALT, make_fid
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.resume import ResumeSpec
@@ -139,7 +139,8 @@ def test_a_feed_forgets_during_a_pause_and_through_a_rollback(tmp_path):
         slot = shop.run.coordinator.plan.examples.features.features[0].slot
 
         def known_users():
-            return [user for user in (0, 1) if is_served(replica, "@views", make_fid(slot, user))]
+            users = 0, 1, STRANGER_SALT  # the last one replaces 0 in predictions
+            return [user for user in users if is_served(replica, "@views", make_fid(slot, user))]
 
         shop.show()
         old = target.create_snapshot("old")

@@ -112,7 +112,7 @@ BUGS = {
     "held-deletion": Bug(
         "a replica serves the deleted rows of a checkpoint that it loads",
         Replica._publish,
-        "if self._deleted is not None:",
+        "if self.deleted is not None:",
         "if False:",
     ),
 }

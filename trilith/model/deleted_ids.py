@@ -53,6 +53,15 @@ def deleted_fids(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
     return np.concatenate([_NONE, *parts])
 
 
+def computed_id_sources(features: FeatureSpec) -> Iterator[tuple[str, str]]:
+    """Yield the name of each computed ID feature with that of each categorical feature among its inputs."""
+    inputs = {column.name: column.of for column in features.computed}
+    sources = [feature for feature in features.features if isinstance(feature, Categorical)]
+    for feature in features.features:
+        if isinstance(feature, Categorical | MultiValued) and (of := inputs.get(feature.column)):
+            yield from ((feature.name, source.name) for source in sources if source.column in of)
+
+
 def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
     """Return the sorted keys, in any table, of the rows that belong to one deleted ID alone."""
     fids = deleted_fids(features, ids)
