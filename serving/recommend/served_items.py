@@ -70,6 +70,15 @@ class ServedItems:
         [self._item] = (f for f in self._spec.fid_features if f.name == self._spec.recommended)
         self.original_values: Callable[[FidFeature, U64], list[str]] = self._stored_names
 
+    def add_availability_rule(self, settings: RecommendSettings) -> None:
+        """Also apply a challenger's rule, to its model's values. Call this before serving. Raises SpecError."""
+        shared = {stock.feature: stock.none_of for stock in self.availability_filters}
+        for stock in availability_filters(settings, self._spec):
+            # A value that both rules know must not delay a restock.
+            none_of = np.setdiff1d(stock.none_of, shared.get(stock.feature, ()))
+            if len(none_of) or stock.feature not in shared:
+                self.availability_filters.append(stock._replace(none_of=none_of))
+
     def describe(self, names: Sequence[str]) -> list[pb.Item]:
         """Return the state and the attributes of one or more items. Raises NotReadyError."""
         predictor, spec, item = self._predictor, self._spec, self._item

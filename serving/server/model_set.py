@@ -176,7 +176,7 @@ class ModelSet:
         """Warm up a model and start serving it. Runs in a thread of that model."""
         answers = None
         try:
-            answers = self._server.prepare(model.predictor, **model.wanted.search)
+            answers = self._server.prepare(model.predictor, model.wanted.recommend)
         except Exception as error:
             logger.exception(
                 "model %s failed its warm-up prediction and will get no requests", model.wanted.name

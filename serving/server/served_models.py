@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.ps.deletions import Deletions
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.serving.config import RecommendSettings
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +25,7 @@ class FollowedModel:
     name: The job's name. store: Its URL. features, make_model, specs: As recorded in the store.
     added: The ServedModels version that added it, which distinguishes a re-added model.
     shares_replica: Whether it is the serving job's own model with another value, which needs no store.
-    search: Its keys of serve.recommend that replace those of the serving job.
+    recommend: Its own serve.recommend.
     """
 
     name: str
@@ -34,7 +35,7 @@ class FollowedModel:
     specs: tuple[ShardSpec, ...]
     added: int = 0
     shares_replica: bool = False
-    search: Mapping[str, object] = field(default_factory=dict)
+    recommend: RecommendSettings | None = None
 
 
 @dataclass(frozen=True, slots=True)

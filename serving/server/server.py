@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
@@ -135,12 +135,14 @@ class PredictServer(ModelServer):
         self._own_handlers.start(wait=True)
         self._is_warmed_up = True
 
-    def prepare(self, predictor: Predictor, **search: Any) -> ModelHandlers:
-        """Warm up another model, and return its handlers for serve(). `search` replaces keys of serve.recommend.
+    def prepare(self, predictor: Predictor, own: RecommendSettings | None = None) -> ModelHandlers:
+        """Warm up another model, and return its handlers for serve(). `own` is its serve.recommend.
 
         Its replica must be ready, unless it is the server's own. Raises the same errors as Predictor.predict().
         """
-        answers = self._build_handlers(predictor, self._own_handlers.turns, **search)
+        answers = self._build_handlers(predictor, self._own_handlers.turns, own)
+        if own is not None and answers.recommender is not None:
+            answers.recommender.items.add_availability_rule(own)
         if predictor.replica is self._predictor.replica and not predictor.replica.ready:
             predictor.replica.when_ready(answers.start)  # the server's own warm-up covers it
             return answers
@@ -193,9 +195,11 @@ class PredictServer(ModelServer):
         return HttpServer(services, SystemClock(), config.tls)
 
     def _build_handlers(
-        self, predictor: Predictor, turns: Turns | None = None, **search: Any
+        self, predictor: Predictor, turns: Turns | None = None, own: RecommendSettings | None = None
     ) -> ModelHandlers:
-        recommend = self.config.recommend or RecommendSettings(predictor.spec.recommended or "")
+        default = RecommendSettings(predictor.spec.recommended or "")
+        search = {key: getattr(own or default, key) for key in ("shortlist", "exact_up_to")}
+        search = {key: value for key, value in search.items() if value != getattr(default, key)}
         return ModelHandlers(
             predictor,
             self.metrics,
@@ -205,7 +209,7 @@ class PredictServer(ModelServer):
             self.config.parallel_predictions,
             impressions=self._impressions,
             turns=turns,
-            recommend=replace(recommend, **search),
+            recommend=replace(self.config.recommend or default, **search),
             random_share=self.config.random_share,
         )
 

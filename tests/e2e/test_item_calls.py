@@ -1,6 +1,8 @@
 """The item calls of a served feed, over HTTP and gRPC and on the command line."""
 
 import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import numpy as np
@@ -13,7 +15,7 @@ from tests.conditions import until
 from tests.e2e.serving import serving
 from tests.e2e.test_served_feed import Site
 from trilith.base.clock import SystemClock
-from trilith.base.errors import JobBusyError, SpecError
+from trilith.base.errors import JobBusyError
 from trilith.cli.app import app
 from trilith.cluster.admin.offline.changes import export
 from trilith.ingest.errors import SinkError
@@ -59,9 +61,9 @@ class Shop(Site):
         super().__init__(run.fleet.replica_processes[0].http_url)
         self.run, self.job = run, job
 
-    def expect(self, items):
+    def expect(self, items, **more):
         def offered():
-            request = {"k": 50, "will_report": True}
+            request = {"k": 50, "will_report": True, **more}
             return set(self.web.send_unchecked("/v1/recommend", request).body.get("items", ()))
 
         until(lambda: offered() == items, lambda: f"the items differ in {offered() ^ items}")
@@ -232,28 +234,55 @@ def test_updates_change_availability_both_ways_during_a_pause(tmp_path, monkeypa
         shop.expect(ITEMS - {"i4", "i5"})
 
 
-def test_a_challenger_has_its_own_search_but_not_its_own_availability(tmp_path):
+def test_a_challenger_adds_its_availability_rule_to_that_of_the_job(tmp_path, caplog):
     copy = str(tmp_path / "copy")
 
-    def add(**keys):
+    def add(name, store, **keys):
         serve = JOB["serve"] | {"recommend": {"item": "item", **keys}}
-        text = yaml.safe_dump(JOB | {"job": "next", "serve": serve})
-        source = ModelSource("", text, "next.yaml", str(tmp_path), copy)
+        text = yaml.safe_dump(JOB | {"job": name, "serve": serve})
+        source = ModelSource("", text, "next.yaml", str(tmp_path), store)
         shop.run.target.add_model(source, 0.0, new_columns=False)
 
     with shop_in(tmp_path, processes=1) as shop:
-        for keys in {"available": "brand"}, {"available": "stock", "unavailable": "auto"}:
-            with pytest.raises(SpecError, match="must agree on availability"):
-                add(**keys)
+        shop.post("/v1/items", [{"item": "i0", "brand": "gone"}, {"item": "i1", "stock": 0}])
+        shop.expect_attributes("i1", brand="acme", stock=0)
         shop.run.target.create_snapshot("now")
         saved = open_checkpoint(shop.run.coordinator.plan, str(tmp_path / "store"), "now", print)
-        export(saved.location, saved.manifest, open_location(copy), on_progress=print)
-        add(exact_up_to=77)
+        for store in copy, copy + "2":
+            export(saved.location, saved.manifest, open_location(store), on_progress=print)
+        add("same", copy + "2", available="stock")
+        assert "its own availability rule" not in caplog.text
+        add("next", copy, exact_up_to=77, available="brand", unavailable=["gone"])
+        assert "its own availability rule" in caplog.text
+        shop.expect(ITEMS - {"i0", "i1"}, model="next")
         models = shop.run.fleet.replica_processes[0]._models
-        until(lambda: sum(model.ready for model in models.report().models) == 2, "both are ready")
-        recommender = models._followed["next"].answers.recommender
-        assert recommender.keeper._exact_up_to == 77
-        assert [stock.feature for stock in recommender.items.availability_filters] == ["stock"]
+        assert models._followed["next"].answers.recommender.keeper._exact_up_to == 77
+        # No job trains the challengers, so only the list of withdrawals gives them these values.
+        shop.post("/v1/items", [{"item": "i1", "stock": 1}, {"item": "i2", "stock": 0}])
+        shop.expect(ITEMS - {"i2"}, model="same")
+        shop.run.target.promote("next", max_behind_s=3600)
+    with shop_in(tmp_path) as shop:
+        shop.expect(ITEMS - {"i0", "i2"})
+
+
+def test_a_withdrawal_passes_a_flood_of_slow_deletions(tmp_path, monkeypatch):
+    released = threading.Event()
+
+    def forget(user):
+        body = {"feature": "user", "ids": [user]}
+        return Shop(shop.run, shop.job).web.send_unchecked("/v1/forget", body).status
+
+    with shop_in(tmp_path) as shop, ThreadPoolExecutor(70) as pool:
+        monkeypatch.setattr(shop.run.coordinator, "forget", lambda *_: released.wait())
+        calls = [pool.submit(forget, user) for user in range(70)]
+        try:
+            until(lambda: sum(call.done() for call in calls) >= 70 - 32)
+            shop.post("/v1/items/withdraw", {"items": ["i0"]})
+        finally:
+            released.set()
+        assert 429 in {call.result() for call in calls}
+        assert forget(70) == 200
+        shop.expect(ITEMS - {"i0"})
 
 
 def test_sync_follows_the_export_and_asks_before_a_large_withdrawal(tmp_path, monkeypatch):

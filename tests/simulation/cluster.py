@@ -348,7 +348,7 @@ class _NoServer:
     def __init__(self, predictor: Predictor, *_: object) -> None:
         self.live = predictor.name
 
-    def prepare(self, predictor: Predictor) -> Predictor:
+    def prepare(self, predictor: Predictor, _recommend: object) -> Predictor:
         return predictor
 
     def serve(self, _: object, split: TrafficSplit) -> None:

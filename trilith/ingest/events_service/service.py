@@ -56,6 +56,8 @@ _BUSY_S, _FULL_S = 0.05, 1.0
 _LONGEST_READ_S, _LAST_S = 300.0, 0.5
 # The log has at most this many distinct warnings about accepted records.
 _MOST_WARNINGS = 100
+# Deletions may wait for the store, so they get only half the threads of this service and of a coordinator.
+_MOST_DELETIONS = 32
 _FEEDBACK_ONLY = "this token may only send feedback; use a token without feedback_only"
 
 
@@ -92,6 +94,7 @@ class EventsService(pb_grpc.EventsServicer):
         self._lock = threading.Lock()
         self._bytes = 0
         self._reader_permits = threading.BoundedSemaphore(most_readers)
+        self._deletion_permits = threading.BoundedSemaphore(_MOST_DELETIONS)
         self._is_ending = threading.Event()
 
     def stop_reads(self) -> None:
@@ -130,7 +133,8 @@ class EventsService(pb_grpc.EventsServicer):
         with self._request_scope(context), self._reserve(request.ByteSize()):
             coordinator = self._require_catalog().coordinator
             try:
-                is_complete = coordinator.forget(request.feature, [*request.ids])
+                with self._acquire_permit(self._deletion_permits, "deleting IDs"):
+                    is_complete = coordinator.forget(request.feature, [*request.ids])
             except SpecError as error:
                 raise RecordsError(str(error)) from error
             except PsError as error:
@@ -159,7 +163,7 @@ class EventsService(pb_grpc.EventsServicer):
                 is_last = context.time_remaining() < _LAST_S
                 return is_last or self._is_ending.is_set() or not context.is_active()
 
-            with self._acquire_reader_permit():
+            with self._acquire_permit(self._reader_permits, "reading from this service"):
                 yield from self._served.read(request, should_stop)
 
     def Keep(  # noqa: N802
@@ -282,11 +286,11 @@ class EventsService(pb_grpc.EventsServicer):
                 self._bytes -= size
 
     @contextmanager
-    def _acquire_reader_permit(self) -> Iterator[None]:
-        if not self._reader_permits.acquire(blocking=False):
-            why = "too many clients are reading from this service; try again later"
+    def _acquire_permit(self, permits: threading.Semaphore, activity: str) -> Iterator[None]:
+        if not permits.acquire(blocking=False):
+            why = f"too many clients are {activity}; try again later"
             raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, why, _BUSY_S)
         try:
             yield
         finally:
-            self._reader_permits.release()
+            permits.release()

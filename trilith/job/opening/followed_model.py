@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +24,6 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
-from trilith.serving.config import RecommendSettings
 from trilith.serving.recommend.filters import availability_filters
 from trilith.serving.server.served_models import FollowedModel
 
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.serving_record import ModelSource
 
 logger = logging.getLogger(__name__)
-
-_SEARCH_KEYS = ("shortlist", "exact_up_to", "available", "unavailable")
 
 
 def describe_followed_model(
@@ -57,7 +54,15 @@ def describe_followed_model(
     """
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
     store = resolve_store_section(job, ErrorLocations(job.document), source.store)
-    search = {} if host is None else _own_search_keys(job, host, is_new=not source.added)
+    own = job.settings.serve.recommend
+    if host is not None and own is not None and own.available is not None:
+        served = host.settings.serve.recommend or replace(own, available=None)
+        if own.available != served.available or own.unavailable not in (None, served.unavailable):
+            logger.warning(
+                "%s has its own availability rule, whose values apply only once it has trained on them; "
+                "to apply them at once, copy serve.recommend.available and unavailable to the serving job",
+                job.name,
+            )
     if host is not None and store is not None and store.url == host_store:
         # After it was added, it supplies only weights, so that they outlast edits of the host's file.
         if not source.added:
@@ -66,7 +71,7 @@ def describe_followed_model(
         value = resolve_value(replace(job, settings=settings))
         spec = build_spec(host)
         model = replace(spec.examples.features, value=value), spec.make_model, spec.shards
-        return FollowedModel(job.name, store.url, *model, source.added, True, search)
+        return FollowedModel(job.name, store.url, *model, source.added, True, own)
     require_compatible(job.document, "challenger", SpecError)
     _check_imports_allowed(
         job, () if host is None else (*_imported_code_names(host), *host.settings.serve.modules)
@@ -108,27 +113,8 @@ def describe_followed_model(
         # Blocks carry the stored model name, which may differ from the job's name.
         specs=tuple(replace(shard, model=manifest.model) for shard in specs),
         added=source.added,
-        search=search,
+        recommend=own,
     )
-
-
-def _own_search_keys(job: LoadedJob, host: LoadedJob, *, is_new: bool) -> dict[str, object]:
-    """Return the keys of serve.recommend that a challenger sets, and that differ from the host's."""
-    unset = RecommendSettings("")
-    settings = [
-        job.settings.serve.recommend or unset,
-        host.settings.serve.recommend or unset,
-        unset,
-    ]
-    wanted, served, default = map(asdict, settings)
-    keys = [key for key in _SEARCH_KEYS if wanted[key] not in (served[key], default[key])]
-    shared = {"available", "unavailable"}.intersection(keys if task_of(host).item else ())
-    if shared and is_new:
-        raise SpecError(
-            f"{job.name} has its own serve.recommend.available or unavailable, but all models must "
-            f"agree on availability; first set these keys in {host.name}, and restart that job"
-        )
-    return {key: wanted[key] for key in keys if key not in shared}
 
 
 def _check_same_model(job: LoadedJob, host: LoadedJob, store: str) -> None:
