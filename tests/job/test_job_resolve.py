@@ -296,4 +296,5 @@ def test_a_store_path_that_is_not_utf_8_is_rejected() -> None:
 def test_example_job_files_resolve(file: Path) -> None:
     plan = resolve_job_config(load_job(file))
     assert plan.train.batch_size >= 1
-    assert plan.make_model().row_width == plan.shards[0].tables[0].width
+    widths = {table.name: table.width for table in plan.shards[0].tables}
+    assert plan.make_model().row_width == widths["default"]
