@@ -91,10 +91,13 @@ class GuardWindows:
         self._next_window = max(self._next_window, min(known))
         while self._next_window < end:
             number, self._next_window = self._next_window, self._next_window + 1
-            if not self._is_between_stages(number) and any(
-                number in source.windows or source.first <= number
-                for source in self._sources.values()
-            ):
+            is_covered = {
+                key: number in source.windows or source.first <= number
+                for key, source in self._sources.items()
+            }
+            # With turns, a window that one worker skipped may have been all its own.
+            is_partial = self.waits_for_all and not all(map(is_covered.get, live))
+            if any(is_covered.values()) and not (is_partial or self._is_between_stages(number)):
                 yield number, self._merge_window(number)
         for key, source in list(self._sources.items()):
             source.windows = {

@@ -182,7 +182,8 @@ class PublishingGuard:
     def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
         """Record the workers' data statistics, and return the heartbeats of the active workers."""
         job = self._job
-        self._windows.waits_for_all = bool(job.ownership.taking_turns())
+        awaited = set(job.ownership.taking_turns())
+        self._windows.waits_for_all = bool(awaited)
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
         passed_s, self._polled_s = now_s - self._polled_s, now_s
@@ -200,7 +201,9 @@ class PublishingGuard:
             if heartbeat.phase == "learning" and worker in beats:
                 live[source] = heartbeat
                 self._windows.add_idle_time(source, passed_s)
-        return live
+                awaited.discard(worker)
+        # The turns of a worker whose report is late would look like gaps in the traffic.
+        return {} if awaited else live
 
     def _record_checkpoint(self) -> None:
         newest, is_held = self._job.store.newest, self._job.publishing.hold is not None

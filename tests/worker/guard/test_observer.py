@@ -148,6 +148,18 @@ def test_window_closes_once_all_workers_have_passed_it() -> None:
     assert windows.current_window(workers) is None
 
 
+def test_turn_that_a_worker_passed_too_quickly_does_not_look_empty() -> None:
+    windows, workers, closed = GuardWindows(COLUMNS, 10.0), {"a": observer(), "b": observer()}, []
+    windows.waits_for_all = True
+    # Worker b's turn has window 12, which its jump discards before it is reported.
+    for name, seconds in (("a", [101, 111]), ("b", [112]), ("b", [121, 5_001]), ("a", [131])):
+        for second in seconds:
+            workers[name].observe(batch(second, 20), np.full(20, 0.5, np.float32), None)
+        windows.record(name, workers[name].snapshot())
+        closed += windows.take_closed_windows(workers)
+    assert closed == []
+
+
 def test_window_that_a_fast_backfill_left_half_reported_is_skipped() -> None:
     """Its few examples would look like a drop in traffic, and raise an alarm."""
     windows, own, closed = GuardWindows(COLUMNS, SETTINGS.window_s), observer(), []
