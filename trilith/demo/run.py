@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 # Six minutes of event time pass per second, so the site replaces half of its items within 15 s.
 SPEED = 360.0
+# Below 30 visits a second, the site's time slows down too. Otherwise items would retire before anyone had seen them.
+_LONGEST_STEP_S = 1 / 30
 # How long a new shard server takes to start, and how long after a checkpoint the old one is killed.
 _DOWN_S, _UNSAVED_S = 1.0, 0.75
 # Each step takes a few seconds at most, so only a stalled job reaches this limit.
@@ -54,7 +56,7 @@ class Outage:
     """The outage of a killed shard.
 
     recovered_s: When the new shard server had caught up with the killed one.
-    synced_s: When all replicas had reloaded its weights, and the updates that it had made meanwhile.
+    synced_s: When all replicas served weights that include the examples from during the outage.
     lost_records: Stream records that the killed server had applied since its last checkpoint.
     """
 
@@ -154,6 +156,7 @@ class Demo:
                 start_us=history.end_us,
                 speed=SPEED,
                 per_s=self._loop.visits_per_s,
+                longest_step_s=_LONGEST_STEP_S,
                 draw_users=history.draw_live_users,
             )
             try:
@@ -213,10 +216,13 @@ class Demo:
         self._wait_until(
             lambda: loop.progress.examples > self._history.events, "the first live examples"
         )
-        self._result.outage = self._kill_shard(min(_DOWN_S, 0.1 * seconds))
+        self._result.outage = self._kill_shard(site, min(_DOWN_S, 0.1 * seconds))
+        # The comparison with the frozen copy needs enough visits, however slowly they are served.
+        enough_s = site.elapsed_s + min(0.15 * seconds, 5.0)
         self._wait_s(max(live_s + seconds - self._now_s(), 0.15 * seconds))
+        self._wait_until(lambda: site.elapsed_s >= enough_s, "the last visits")
 
-    def _kill_shard(self, down_s: float) -> Outage:
+    def _kill_shard(self, site: Site, down_s: float) -> Outage:
         """Kill the shard between two checkpoints, and wait until the job has recovered."""
         loop = self._loop
         before = loop.saved_records("live")
@@ -235,7 +241,8 @@ class Demo:
         finally:
             loop.restart_shard()  # even after Ctrl-C, because the job needs it to stop gracefully
         self._wait_until(lambda: loop.applied_records("live") >= had, "the shard's recovery")
-        recovered_s = self._now_s()
+        recovered_s, shown = self._now_s(), site.shown
+        self._wait_until(lambda: loop.applied_records("live") >= shown, "the outage's examples")
         self._wait_until(lambda: all(v.generation > old for v in self._served()), "the replicas")
         reloaded_us = self._clock.now_us()
         self._wait_until(lambda: all(v.sealed_us > reloaded_us for v in self._served()), "a sync")

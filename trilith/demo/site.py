@@ -6,6 +6,7 @@ The true click probabilities are known, which gives an oracle. Popularity drifts
 from __future__ import annotations
 
 import heapq
+import math
 import threading
 from collections import Counter
 from dataclasses import dataclass
@@ -144,18 +145,21 @@ class Site:
         speed: float,
         per_s: float = 500.0,
         delay_s: float = 20.0,
+        longest_step_s: float = math.inf,
         draw_users: Callable[[np.random.Generator, I64], I64] = regular_users,
     ) -> None:
         """Set up the site. Up to `per_s` visits a second each request a slate.
 
         `delay_s` is the mean event time from an impression to its click. `draw_users` draws a visitor
-        for each event time.
+        for each event time. A visit adds at most `longest_step_s` to `elapsed_s`, from which event time follows.
         """
         self.answers: list[TimedResponse] = []
         self.visits: list[Visit] = []
         self._stride = 1
         self.errors: Counter[str] = Counter()
         self.shown = self.clicks = 0
+        self.elapsed_s = 0.0
+        self._longest_step_s = longest_step_s
         self._client = client
         self._clock = clock
         self._taste = taste
@@ -184,13 +188,14 @@ class Site:
             self._thread.join()
 
     def _visitor_loop(self) -> None:
-        due_s = self._clock.monotonic_s()
+        due_s, visited_s = self._clock.monotonic_s(), self._began_s
         while not self._stop.wait(max(0.0, due_s - self._clock.monotonic_s())):
             # A slow response delays the next visitor, and missed visits are dropped.
-            due_s = max(due_s + self._interval_s, self._clock.monotonic_s())
-            now_us = self._began_us + round(
-                (self._clock.monotonic_s() - self._began_s) * self._speed * 1e6
-            )
+            now_s = self._clock.monotonic_s()
+            due_s = max(due_s + self._interval_s, now_s)
+            self.elapsed_s += min(now_s - visited_s, self._longest_step_s)
+            visited_s = now_s
+            now_us = self._began_us + round(self.elapsed_s * self._speed * 1e6)
             # On a busy machine, the demo may end late. The server rejects events from the future.
             now_us = min(now_us, self._clock.now_us())
             try:
