@@ -62,7 +62,9 @@ class LastCheckpoint:
         Raises StoreError, or ShardUnavailableError if even a partial checkpoint cannot be saved.
         """
         job, finished = self._job, self._training.finished_version
-        retrain_s = _RETRAIN_TO_END_S if to_end else _RETRAIN_S if finished else 0.0
+        # After a reassignment, a finished job looks unfinished until its workers report again.
+        had_ended = self._training.last_finished_version == job.leaders.routing_table.version
+        retrain_s = _RETRAIN_TO_END_S if to_end else _RETRAIN_S if finished or had_ended else 0.0
         by_s = job.clock.monotonic_s() + retrain_s
         try:
             for _ in range(_ATTEMPTS):

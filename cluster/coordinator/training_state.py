@@ -21,6 +21,7 @@ class TrainingState:
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
+        self.last_finished_version: tuple[int, int] | None = None
         self._began_s, self._initial_counts = job.clock.monotonic_s(), self._example_counts()
 
     @property
@@ -33,7 +34,10 @@ class TrainingState:
         """The routing table version at which training reached the end of the stream, or None if it has not."""
         routing = self._job.leaders.routing_table
         has_ended = not self._job.ownership.is_in_history and self._is_finished_for_routing(routing)
-        return routing.version if has_ended else None
+        if not has_ended:
+            return None
+        self.last_finished_version = routing.version
+        return routing.version
 
     @property
     def has_read_all(self) -> bool:

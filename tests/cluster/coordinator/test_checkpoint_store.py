@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
-from unittest.mock import Mock
+from unittest.mock import Mock, PropertyMock
 
 import pytest
 
@@ -272,6 +272,7 @@ def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
     training = SimpleNamespace(
         finished_version=job.leaders.routing_table.version if was_finished else None,
         failed_heartbeat=failure,
+        last_finished_version=None,
     )
 
     def replace_leader(**_):
@@ -290,7 +291,9 @@ def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
 def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, error):
     job, checkpoints = Job(scheduler), Mock()
     training = SimpleNamespace(
-        finished_version=job.leaders.routing_table.version, failed_heartbeat=None
+        finished_version=job.leaders.routing_table.version,
+        failed_heartbeat=None,
+        last_finished_version=None,
     )
     checkpoints.commit.side_effect = [*[error] * 20, None]
     assert stop(job, checkpoints, training) == (4, False, False)
@@ -304,6 +307,14 @@ def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, e
     checkpoints.commit.side_effect = None
     assert stop(job, checkpoints, training) == (0, True, True)
     checkpoints.commit_latest_metrics.assert_called_once()
+
+
+def test_a_finished_job_that_stops_during_a_reassignment_stays_finished(scheduler):
+    job = Job(scheduler)
+    version = job.leaders.routing_table.version
+    training = Mock(last_finished_version=version, failed_heartbeat=None)
+    type(training).finished_version = PropertyMock(side_effect=[None, None, None, version])
+    assert stop(job, Mock(), training)[1:] == (True, True)
 
 
 def test_a_store_without_checkpoints_reports_none(store):
