@@ -25,6 +25,7 @@ class _WorkerObservations:
     clock_us: int = 0
     first: int = 0
     quiet_us: int = 0
+    took_turns: bool = False
     windows: dict[int, Observation] = field(default_factory=dict)
 
 
@@ -68,6 +69,7 @@ class GuardWindows:
         if observed.clock_us < self._until_us:
             self._history_us = max(self._history_us, observed.clock_us)
         known.first = observed.first
+        known.took_turns |= self.waits_for_all
         known.windows.update(observed.windows)
 
     def add_idle_time(self, source: Hashable, seconds: float) -> None:
@@ -91,13 +93,11 @@ class GuardWindows:
         self._next_window = max(self._next_window, min(known))
         while self._next_window < end:
             number, self._next_window = self._next_window, self._next_window + 1
-            is_covered = {
-                key: number in source.windows or source.first <= number
-                for key, source in self._sources.items()
-            }
+            sources = self._sources.values()
+            skipping = [s for s in sources if number < s.first and number not in s.windows]
             # With turns, a window that one worker skipped may have been all its own.
-            is_partial = self.waits_for_all and not all(map(is_covered.get, live))
-            if any(is_covered.values()) and not (is_partial or self._is_between_stages(number)):
+            is_unknown = len(skipping) == len(sources) or any(s.took_turns for s in skipping)
+            if not (is_unknown or self._is_between_stages(number)):
                 yield number, self._merge_window(number)
         for key, source in list(self._sources.items()):
             source.windows = {

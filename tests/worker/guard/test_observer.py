@@ -157,7 +157,8 @@ def test_turn_that_a_worker_passed_too_quickly_does_not_look_empty() -> None:
             workers[name].observe(batch(second, 20), np.full(20, 0.5, np.float32), None)
         windows.record(name, workers[name].snapshot())
         closed += windows.take_closed_windows(workers)
-    assert closed == []
+    windows.waits_for_all = False  # the remaining windows close after the turns have ended
+    assert [*closed, *windows.take_closed_windows(workers)] == []
 
 
 def test_window_that_a_fast_backfill_left_half_reported_is_skipped() -> None:
