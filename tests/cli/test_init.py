@@ -74,7 +74,8 @@ def test_numeric_table_gives_a_job_that_learns(rows):
 
 
 def test_job_file_can_be_in_the_data_folder(monkeypatch):
-    Path("examples/data/headlines.jsonl").unlink()
+    for other_log in ("headlines.jsonl", "views.jsonl", "purchases.csv"):
+        Path("examples/data", other_log).unlink(missing_ok=True)
     monkeypatch.chdir("examples/data")
     run("init", ".")
     assert json.loads(run("job", "validate", "job.yaml", "--json").stdout)["data"]["usable"] == 240
