@@ -113,7 +113,8 @@ def _read_row_groups(
     context.enable_progress_bars = False
     shares = _split_into_tasks(groups)
     # Ray Data starts a process for each declared CPU, and `--cluster local` declares far more than it has.
-    pool = ray.data.TaskPoolStrategy(available_cpus() if len(ray.nodes()) == 1 else None)
+    most_tasks = min(available_cpus(), len(shares))  # Ray warns of a limit that it cannot reach
+    pool = ray.data.TaskPoolStrategy(most_tasks if len(ray.nodes()) == 1 and shares else None)
     decode = partial(_decode_groups, file=file, select=select)
     with ray.data.DataContext.current(context):
         decoded = ray.data.from_items(
