@@ -142,6 +142,7 @@ needs:
   tables\.default\.initializer\..*: {tables: {default: {initializer: {kind: normal, scale: 0.1}}}}
   tables\.default\.(remembered_fids|admission_window): {features: {item: {admission: {after: 2}}}}
   tables\.default\.on_full: {tables: {default: {capacity_rows: 16}}}
+  tables\.default\.dim: {model: {kind: dcn}}
   train\.on_full: {train: {memory: 1GiB}}
   train\.(max_drift|max_wait): {train: {workers: 2}}
   train\.metrics\.group_capacity: {train: {metrics: {group_by: [user]}}}
