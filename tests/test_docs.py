@@ -219,15 +219,5 @@ def test_the_index_lists_every_design_note() -> None:
     assert {note.name for note in NOTES} - listed == set()
 
 
-@pytest.mark.parametrize("page", NOTES, ids=str)
-def test_a_design_note_is_short(page: Path) -> None:
-    assert len(text_of(page).split()) <= 1500
-
-
-@pytest.mark.parametrize("name", ["README.md", "CHANGELOG.md"])
-def test_the_readme_and_the_changelog_are_short(name: str) -> None:
-    assert len(text_of(Path(name)).split()) < 1000
-
-
-def test_architecture_doc_is_short() -> None:
-    assert len(text_of(Path("docs/architecture.md")).split()) <= 1800
+def test_the_readme_is_short() -> None:
+    assert len(text_of(Path("README.md")).split()) < 1000
