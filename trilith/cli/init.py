@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 _GUESSES, _FORMAT = "Override a guess", "Override the file format"
 _RECOMMENDER = "Override a guess for a recommender"
+_CATALOG = "Describe a catalog"
 
 
 def _option(name: str, metavar: str, text: str, panel: str | None = _GUESSES) -> Any:
@@ -109,6 +110,19 @@ def init(
             _RECOMMENDER,
         ),
     ] = None,
+    export: Annotated[
+        str | None, _option("--export", "SHOP", "The shop system, or none.", _CATALOG)
+    ] = None,
+    parent: Annotated[
+        str | None, _option("--parent", "COLUMN", "The product of a variant.", _CATALOG)
+    ] = None,
+    hidden: Annotated[
+        list[str] | None, _option("--hidden", "COLUMN=VALUE", "Hidden rows. Repeatable.", _CATALOG)
+    ] = None,
+    sold_out: Annotated[
+        list[str] | None,
+        _option("--sold-out", "COLUMN=VALUE", "Sold-out rows. Repeatable.", _CATALOG),
+    ] = None,
     weight: Annotated[
         list[str] | None,
         _option(
@@ -168,6 +182,8 @@ def init(
     from trilith.base.clock import SystemClock
     from trilith.base.redaction import redact_url
     from trilith.cli.terminal.console import make_console
+    from trilith.ingest.sources.shop_exports import shop_exports
+    from trilith.job.opening.catalog import count_catalog
     from trilith.job.planner import resolve_job_config
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
@@ -179,6 +195,8 @@ def init(
 
     if any("=" not in option for option in kind or ()):
         raise typer.BadParameter("write COLUMN=KIND, such as zip=categorical", param_hint="--kind")
+    if any("=" not in option for option in (*(hidden or ()), *(sold_out or ()))):
+        raise typer.BadParameter("write COLUMN=VALUE", param_hint="--hidden or --sold-out")
     weight_columns = [given for given in weight or () if "=" not in given]
     if len(weight_columns) > 1:
         raise typer.BadParameter("give one column, or TYPE=NUMBER", param_hint="--weight")
@@ -209,8 +227,14 @@ def init(
         online=online,
         catalog=catalog,
         available=available,
+        export=export,
+        parent=parent,
+        hidden=hidden or (),
+        sold_out=sold_out or (),
     )
     with exit_on_error(redact_url(data), as_json=as_json):
+        if export not in (None, "none") and export not in shop_exports():
+            raise InitError(f"unknown --export {export}; use one of {', '.join(shop_exports())}")
         if output.exists() and not force:
             raise InitError(f"{output} already exists; give --force to overwrite it, or --output")
         if output.exists() and Path(data).exists() and output.samefile(data):
@@ -232,6 +256,13 @@ def init(
         text = job_text.render_job_file(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
         resolve_job_config(job)
+        with make_console(stderr=True).status("reading the catalog", spinner="line"):
+            counts = count_catalog(job)
+        if options.has_catalog_rules and counts is None:
+            raise InitError(
+                "--export, --parent, --hidden and --sold-out describe a catalog; give --online, and "
+                "--item or --catalog"
+            )
         write_output(output, text)
     notes = list(draft.notes)
     store = job_text.store_path(name)
@@ -239,9 +270,10 @@ def init(
         notes.append(f"the job will resume from {store}; to train a new model, give another --name")
     command = f"trilith {'serve' if online else 'train'} {shlex.quote(str(output))}"
     if as_json:
-        typer.echo(json.dumps(_draft_to_json(draft, name, output, notes, command), indent=2))
+        result = _draft_to_json(draft, name, output, notes, command) | {"catalog": counts}
+        typer.echo(json.dumps(result, indent=2))
     else:
-        _print_draft(draft, output, notes, command)
+        _print_draft(draft, output, notes, command, counts)
 
 
 def _parse_weight(given: str) -> tuple[str, float]:
@@ -254,7 +286,9 @@ def _parse_weight(given: str) -> tuple[str, float]:
     )
 
 
-def _print_draft(draft: Draft, output: Path, notes: list[str], command: str) -> None:
+def _print_draft(
+    draft: Draft, output: Path, notes: list[str], command: str, counts: dict[str, Any] | None
+) -> None:
     from rich.text import Text
 
     from trilith.base.formatting import limit_similar
@@ -284,6 +318,17 @@ def _print_draft(draft: Draft, output: Path, notes: list[str], command: str) -> 
         "data",
         f"{format_settings(draft.sample.source)}; read {read} {len(draft.sample.records):,} records",
     )
+    if counts is not None:
+        print_line(
+            "catalog",
+            f"{counts['export'] or 'unknown'} export; {counts['items']:,} items from {counts['rows']:,} "
+            f"rows: {counts['variants']:,} variants, {counts['hidden']:,} hidden, "
+            f"{counts['sold_out']:,} sold out, {counts['skipped']:,} skipped",
+        )
+        print_line(
+            "",
+            "to correct this, give --export, --item, --parent, --hidden, --sold-out or --available",
+        )
     if draft.label is not None:
         label = draft.label.section or {}
         rule = f" {label['positive_if']}" if "positive_if" in label else ""

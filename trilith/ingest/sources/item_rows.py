@@ -3,32 +3,47 @@
 from __future__ import annotations
 
 import logging
+import re
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
+from trilith.ingest.sources.shop_exports import (
+    ShopExport,
+    find_name,
+    match_rows,
+    with_decimal_points,
+)
 from trilith.model.columns.arrow import is_list, null_mask, take_rows, to_simplest_type
 from trilith.model.columns.list_parsing import parse_bracketed_list
 from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.features import Categorical, MultiValued
-from trilith.model.features.availability import Availability, unavailable_values
+from trilith.model.features.availability import (
+    AVAILABLE_WORDS,
+    UNAVAILABLE_WORDS,
+    Availability,
+    unavailable_values,
+)
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY, column_fids, is_anonymous
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-    from trilith.base.arrays import I64, U64, Bool
+    from trilith.base.arrays import I64, Bool
     from trilith.model.columns.arrow import Column
     from trilith.model.columns.missing import MissingStrings
     from trilith.model.features import Feature
 
 logger = logging.getLogger(__name__)
-# The values by which WooCommerce and Shopify mark a product that is not listed.
+# In a `published` column, these values hide an item, as the usual words do.
 DRAFT_VALUES = ("-1", "'-1", "unlisted")
+# The attribute that the rules fill in for a file without a stock column.
+LISTED = "is_listed"
 _TOTALS = ("Total", "TOTAL", "Totals", "Grand Total", "Grand total")
 
 
@@ -37,6 +52,7 @@ class ItemRows:
     """The rules of `stages.catalog_rows`. `item` is the job's name for the file's column `id`.
 
     has_variants: Whether rows with one ID are variants. If not, a later row corrects an earlier one.
+    counts: The numbers of rows of each kind, and of items, in all merged records.
     """
 
     item: str
@@ -45,23 +61,25 @@ class ItemRows:
     missing: MissingStrings
     has_variants: bool
     id: str
-    parent: str | None = None
-    parent_key: str | None = None
+    export: ShopExport
     published: Sequence[str] = ()
-    backorders: Mapping[str, str] | None = None
+    keep_variants: bool = False
+    counts: Counter[str] = field(default_factory=Counter)
     _warnings: set[str] = field(default_factory=set)
 
     def merge(self, records: pa.RecordBatch) -> tuple[pa.RecordBatch, I64]:
         """Return one row for each item, and the ascending indices of the items' last records."""
         columns = {name: to_simplest_type(records[name]) for name in records.schema.names}
-        parents = self._parent_rows(columns)
-        ids = take_rows(columns[self.id], parents)
+        parents, products, is_extra = self.export.arrange(columns, self.id)
+        own = np.arange(len(parents))
+        ids = take_rows(columns[self.id], own if self.keep_variants else parents)
         fids = column_fids(np.uint64(0), to_identifiers(ids)[0], self.missing)
-        is_child = parents != np.arange(len(ids))
-        is_offered = self._correct_stock(columns, fids, is_child)
+        is_child = (parents != own) | match_rows(self.export.variant, columns)
+        is_offered, is_hidden, is_sold_out = self._correct_stock(columns, products, is_child)
+        self._complete_attributes(columns, products, is_child)
         rows = np.flatnonzero(~is_anonymous(fids))
-        if len(rows) < len(ids):
-            self.warn(f"{len(ids) - len(rows):,} rows have no {self.id}, and are skipped")
+        if absent := len(ids) - len(rows) - is_extra.sum():
+            self.warn(f"{absent:,} rows have no {self.id}, and are skipped")
         if self.has_variants and len(rows) > 1 and str(ids[int(rows[-1])]).rstrip(":") in _TOTALS:
             self.warn(f"the last row, {ids[int(rows[-1])]}, is taken for a sum, and is skipped")
             rows = rows[:-1]
@@ -85,6 +103,14 @@ class ItemRows:
                 columns[name] = _unite(columns[name], cells, items[has_value], lists[name])
         columns[self.item] = take_rows(ids, last)
         self._clear_invalid_values(columns)
+        self.counts.update(
+            rows=size,
+            skipped=size - len(rows),
+            variants=int((products != own)[rows].sum()),
+            hidden=int(is_hidden[rows].sum()),
+            sold_out=int(is_sold_out[rows].sum()),
+            items=len(last),
+        )
         return pa.RecordBatch.from_pydict(columns), last
 
     def warn(self, message: str) -> None:
@@ -103,45 +129,79 @@ class ItemRows:
         records = pa.RecordBatch.from_pydict(columns)
         return InputRows(records, np.zeros(len(records), np.int64), self.missing)
 
-    def _correct_stock(self, columns: dict[str, Column], fids: U64, is_child: Bool) -> Bool:
-        """Set the stock of unpublished items to 0, and of backorders to 1. Return a mask of the rows that are in stock."""
-        rows = self._input_rows(columns)
-        if self.availability is None or (stock := self.availability.feature.columns[0]) not in rows:
-            return np.ones(rows.size, np.bool_)
-        is_hidden = np.zeros(rows.size, np.bool_)
-        unpublished = [*unavailable_values("auto"), *DRAFT_VALUES]
-        for name in filter(rows.__contains__, self.published):
-            is_hidden |= Availability(Categorical(name, name, 1), unpublished).read(rows)[1]
+    def _correct_stock(
+        self, columns: dict[str, Column], products: I64, is_child: Bool
+    ) -> tuple[Bool, Bool, Bool]:
+        """Set the stock to 0 or 1 if the rules overrule it. Return masks of the rows in stock, hidden and sold out."""
+        export = self.export
+        stock = self.availability.feature.columns[0] if self.availability else ""
+        rules = [*export.hidden, *export.unlisted, *export.sold_out]
+        has_status = any(find_name(names, columns) for rule in rules for names in rule)
+        if stock == LISTED and has_status:
+            columns.setdefault(stock, pa.array(["1"] * len(products)))
+        if self.availability is None or stock not in columns:
+            return np.ones_like(is_child), np.zeros_like(is_child), np.zeros_like(is_child)
+        if rules and not has_status:
+            self.warn(f"the file has no {min(rules[0]).partition('|')[0]}, so it hides no item")
+        is_hidden = self._hidden_rows(columns, products, is_child)
+        has_value, is_unavailable = self.availability.read(self._input_rows(columns))
+        # A numeric stock column may also hold words, such as InStock.
+        is_word = ~has_value & self._has_value(columns[stock])
+        is_in, is_out = (
+            is_word & match_rows([{stock: "|".join(words)}], columns)
+            for words in (AVAILABLE_WORDS, UNAVAILABLE_WORDS)
+        )
+        is_in |= (is_unavailable | is_word) & match_rows(export.backorders, columns)
+        is_out = ((is_out | is_unavailable) & ~is_in) | match_rows(export.sold_out, columns)
+        if export.name is not None:
+            is_shared = match_rows(export.shared_stock, columns) & ~is_child
+            follows = is_child & np.isin(products, products[is_shared])
+            is_out[follows] = np.isin(products[follows], products[is_shared & is_out])
+            is_in |= follows & is_unavailable
+            # A product with variants is sold out if none of them can be bought.
+            is_parent = ~is_child & np.isin(products, products[is_child])
+            is_out |= is_parent & ~np.isin(products, products[is_child & ~is_out & ~is_hidden])
+        is_zero = is_hidden | (is_out & (is_in | ~is_unavailable))
+        if is_zero.any() or is_in.any():
+            values = np.array(as_strings(columns[stock])[0].to_pylist(), object)
+            values[is_in], values[is_zero] = "1", "0"
+            columns[stock] = pa.array(values, pa.string())
+        return (has_value | is_in) & ~is_out & ~is_hidden, is_hidden, is_out & ~is_hidden
+
+    def _hidden_rows(self, columns: dict[str, Column], products: I64, is_child: Bool) -> Bool:
+        rows, unpublished = self._input_rows(columns), [*unavailable_values("auto"), *DRAFT_VALUES]
+        is_hidden = match_rows(self.export.hidden, columns)
+        is_hidden |= np.isin(
+            products, products[match_rows(self.export.unlisted, columns) & ~is_child]
+        )
+        names = [find_name(names, columns) for rule in self.export.hidden for names in rule]
+        for name in filter(rows.__contains__, [*names, *self.published]):
+            if name in self.published:
+                is_hidden |= Availability(Categorical(name, name, 1), unpublished).read(rows)[1]
             # Variants often leave the product's columns empty.
             is_stated = self._has_value(columns[name]) & ~is_child
-            is_hidden |= ~is_stated & np.isin(fids, fids[is_hidden & is_stated])
-        has_value, is_unavailable = self.availability.read(rows)
-        is_backorder = np.zeros(rows.size, np.bool_)
-        for name, value in (self.backorders or {}).items():
-            if name in columns:
-                cells = as_strings(columns[name])[0].to_pylist()
-                is_backorder |= is_unavailable & np.array(
-                    [(c or "") == value for c in cells], np.bool_
-                )
-        if is_hidden.any() or is_backorder.any():
-            values = np.array(as_strings(columns[stock])[0].to_pylist(), object)
-            values[is_backorder], values[is_hidden] = "1", "0"
-            columns[stock] = pa.array(values, pa.string())
-        return has_value & (is_backorder | ~is_unavailable) & ~is_hidden
+            is_hidden |= ~is_stated & np.isin(products, products[is_hidden & is_stated])
+        return is_hidden
 
-    def _parent_rows(self, columns: dict[str, Column]) -> I64:
-        """Return the row of each row's parent, or its own if the file has no such parent."""
-        if self.parent not in columns:
-            return np.arange(len(columns[self.id]))
-        places = {
-            f"{prefix}{key}": at
-            for prefix, name in (("", self.id), ("id:", self.id), ("", self.parent_key))
-            if name in columns
-            for at, key in enumerate(as_strings(columns[name])[0].to_pylist())
-            if key
-        }
-        parents = as_strings(columns[self.parent])[0].to_pylist()
-        return np.array([places.get(key or "", at) for at, key in enumerate(parents)], np.int64)
+    def _complete_attributes(
+        self, columns: dict[str, Column], products: I64, is_child: Bool
+    ) -> None:
+        """Normalize mixed decimals, and give the variants that stay apart the values of their product."""
+        are_apart = self.keep_variants or find_name(self.export.id, columns) not in ("", self.id)
+        own = np.arange(len(products))
+        for feature in self.attributes:
+            is_stock = self.availability is not None and feature == self.availability.feature
+            for name in columns.keys() & feature.columns:
+                if self.export.mixes_decimals and feature.reads == "number":
+                    columns[name] = with_decimal_points(columns[name])
+                if are_apart and not (
+                    is_stock or re.fullmatch(self.export.not_inherited, name, re.IGNORECASE)
+                ):
+                    has_value, sources = self._has_value(columns[name]), np.full_like(own, -1)
+                    np.maximum.at(sources, products, np.where(has_value & ~is_child, own, -1))
+                    columns[name] = take_rows(
+                        columns[name], np.where(has_value, own, sources[products])
+                    )
 
     def _clear_invalid_values(self, columns: dict[str, Column]) -> None:
         for feature in self.attributes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,8 @@ from pydantic import TypeAdapter
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import RecordsError
-from trilith.ingest.sources.item_rows import ItemRows
+from trilith.ingest.sources.item_rows import LISTED, ItemRows
+from trilith.ingest.sources.shop_exports import ShopExport, find_name, shop_exports
 from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.job.opening.file import FORMATS, detect_format
@@ -21,7 +23,7 @@ from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.sources import CatalogRowsSection, SourceSection
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
     import pyarrow as pa
@@ -40,19 +42,61 @@ def open_catalog(
     item = next(feature.columns[0] for feature in spec.features if feature.name == spec.recommended)
     stages = job.settings.stages
     keys = (stages.catalog_rows if stages else None) or CatalogRowsSection()
+    availability = resolve_availability(job, spec)
     rows = ItemRows(
         item,
         [feature for feature in spec.features if feature.attribute_of],
-        resolve_availability(job, spec),
+        availability,
         spec.missing,
         has_variants=not (stages and stages.catalog and stages.catalog_rows is None),
-        **keys.model_dump() | {"id": keys.id or item},
+        id=keys.id or item,
+        export=_resolve_export(keys, availability.feature.columns if availability else (), job),
+        published=keys.published,
+        keep_variants=keys.keep_variants,
     )
-    others = {*attribute_columns(job), keys.parent, keys.parent_key, *keys.published}
-    others = others.union(keys.backorders or ()) - {rows.id}
+    others = attribute_columns(job)
+    if keys.export or keys.hidden or keys.sold_out:
+        others.discard(LISTED)
     listed = replace(job, settings=job.settings.model_copy(update={"source": section}))
-    also = sorted(filter(None, others))
+    also = sorted(others.union(keys.published, rows.export.column_names()) - {rows.id})
     return open_source(listed, [rows.id], errors, also=also, events_at=events_at), rows
+
+
+def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJob) -> ShopExport:
+    """Return the rules of the named export, with those of the other keys. Raises JobFileError."""
+    errors, place = ErrorLocations(job.document), ("stages", "catalog_rows")
+    export = shop_exports().get(keys.export) if keys.export else ShopExport()
+    if export is None:
+        errors.reject((*place, "export"), f"unknown export; use one of {', '.join(shop_exports())}")
+    if (keys.hidden or keys.sold_out) and not stock:
+        errors.reject(place, "no attribute can withdraw these rows; set serve.recommend.available")
+
+    def rules(values: Mapping[str, Sequence[str]] | None) -> list[dict[str, str]]:
+        return [{name: re.escape(value)} for name, own in (values or {}).items() for value in own]
+
+    if not find_name(export.stock, stock):
+        export = replace(export, backorders=(), shared_stock=())
+    backorders = {name: [value] for name, value in (keys.backorders or {}).items()}
+    return replace(
+        export,
+        parent=keys.parent or export.parent,
+        parent_key=keys.parent_key or export.parent_key,
+        hidden=[*export.hidden, *rules(keys.hidden)],
+        sold_out=rules(keys.sold_out),
+        backorders=[*export.backorders, *rules(backorders)],
+    )
+
+
+def count_catalog(job: LoadedJob) -> dict[str, Any] | None:
+    """Read a job's catalog, if it has one, and return its export and counts. Raises as open_source()."""
+    stages = job.settings.stages
+    if stages is None or (section := stages.history if stages.catalog else stages.items) is None:
+        return None
+    source, rows = open_catalog(job, section, ErrorLocations(job.document))
+    for name in source.partitions():
+        if batches := [chunk.columns for chunk in source.read(name, 0)]:
+            rows.merge(concat_batches(batches))
+    return {"export": rows.export.name, **rows.counts} if rows.counts else None
 
 
 def read_catalog(job: LoadedJob, path: Path, *, may_skip: bool = True) -> Iterator[pa.RecordBatch]:

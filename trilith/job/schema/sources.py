@@ -181,6 +181,11 @@ class CatalogRowsSection(PydanticSection):
     values of all variants in a `multi_valued` attribute, and otherwise takes the first value.
     """
 
+    export: Text | None = key(
+        "Shop system that wrote the file. The other keys add to its rules. If null, only they apply.",
+        "woocommerce",
+        default=None,
+    )
     id: Text | None = key(
         "Column of the item's ID in the catalog. If null, it is the same as in events.",
         "id",
@@ -194,6 +199,21 @@ class CatalogRowsSection(PydanticSection):
     parent_key: Text | None = key(
         "Column that `parent` refers to. If null, it refers only to the ID, as `12` or `id:12`.",
         "SKU",
+        default=None,
+    )
+    keep_variants: bool = key(
+        "Whether a variant with its own ID stays an item, and inherits its product's status and attributes.",
+        True,
+        default=False,
+    )
+    hidden: dict[Text, tuple[str, ...]] | None = key(
+        "By column, the values that withdraw a row and its variants. If null, there are none.",
+        {"State": ["retired"]},
+        default=None,
+    )
+    sold_out: dict[Text, tuple[str, ...]] | None = key(
+        "By column, the values that withdraw only their own row. If null, there are none.",
+        {"Supply": ["gone"]},
         default=None,
     )
     published: tuple[Text, ...] = key(

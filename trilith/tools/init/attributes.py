@@ -118,13 +118,17 @@ def availability_columns(columns: Sequence[ColumnProfile]) -> list[ColumnProfile
         for column in sorted(stocks, key=lambda column: not is_flag(column))
         if is_flag(column) or column.numbers is not None
     ]
-    statuses = [c for name, c in named.items() if _STATUS.fullmatch(name) and is_flag(c)]
     # A column that withdraws every item is not maintained.
     return [
         c
-        for c in (*usable[:1], *statuses)
+        for c in (*usable[:1], *filter(is_status, columns))
         if not all(v.lower() in UNAVAILABLE_WORDS for v in c.values)
     ]
+
+
+def is_status(column: ColumnProfile) -> bool:
+    """Return whether a column says if an item is published."""
+    return bool(_STATUS.fullmatch("".join(column.words))) and is_flag(column)
 
 
 def is_flag(column: ColumnProfile) -> bool:

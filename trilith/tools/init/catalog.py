@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pyarrow as pa
 
-from trilith.ingest.sources.item_rows import DRAFT_VALUES
+from trilith.ingest.sources import shop_exports
+from trilith.ingest.sources.item_rows import DRAFT_VALUES, LISTED
 from trilith.tools.init.attributes import (
     GROUPS,
     TEXTS,
@@ -18,8 +21,9 @@ from trilith.tools.init.attributes import (
     infer_attribute,
     is_flag,
     is_negated_flag,
+    is_status,
 )
-from trilith.tools.init.columns import find_column, word_set
+from trilith.tools.init.columns import ColumnProfile, find_column, word_set
 from trilith.tools.init.drafter import RECOMMENDER
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.features import Feature, uselessness_reason
@@ -44,17 +48,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import Bool
-    from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.drafter import Draft
 
 # A list of items may name a few of them twice.
 _DISTINCT = 0.95
-# Shopify sells a variant at any quantity if it is not tracked, or if its policy says so.
-_BACKORDERS: dict[tuple[str, ...], str] = {
-    ("variant", "inventory", "tracker"): "",
-    ("variant", "inventory", "policy"): "continue",
-}
 _HANDLES = (("handle",), ("url", "handle"))
+_PARENTS = "parent|parentid|parentsku"
 _LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
 _PAGE_WORDS = word_set(
     "image images img thumbnail seo poster email tax taxable download button visible global position allow allowed fulfillment policy tracker"
@@ -67,6 +66,10 @@ _USUAL_WEIGHTS = {"view": 1, "click": 1, "like": 3, "cart": 3, "purchase": 5, "d
 class CatalogDrafter(RecommenderDrafter):
     """Drafts a feed that starts from a list of items."""
 
+    @cached_property
+    def _export(self) -> shop_exports.ShopExport:
+        return shop_exports.recognize_export(self._columns, self._options.export)
+
     def item_column(self, *, is_certain: bool = False) -> ColumnProfile | None:
         """Return the ID column if the data is a list of items. `is_certain` says that it is no log."""
         options, free = self._options, [*filter(may_be_id, self._unused_columns([]))]
@@ -74,11 +77,11 @@ class CatalogDrafter(RecommenderDrafter):
             item: ColumnProfile | None = find_column(self._columns, options.item, "--item")
         elif len(self._columns) == 1:
             [item] = self._columns.values()
-        else:
+        elif (item := self._export_column(self._export.id)) is None or not item.values:
             item = min((column for column in free if _id_rank(column)), key=_id_rank, default=None)
         if item is None or item.is_typed_list or item.is_nested or not item.values:
             return None
-        if is_certain:
+        if is_certain or options.has_catalog_rules:
             return item
         others = [column for column in free if column is not item]
         if options.user is not None:
@@ -93,7 +96,7 @@ class CatalogDrafter(RecommenderDrafter):
             )
         ):
             return None
-        if _is_distinct(item) or item.words in _HANDLES:
+        if _is_distinct(item) or item.words in _HANDLES or self._export.name:
             return item
         # Without a user's name, only the absence of event times tells variants from events.
         is_timed = any(_varies(times.column, item) for times in self._times.values())
@@ -117,9 +120,11 @@ class CatalogDrafter(RecommenderDrafter):
             for column in self._columns.values()
         )
 
-    def build_catalog_draft(self, item: ColumnProfile) -> Draft:
-        """Return the draft. Raises InitError."""
+    def build_catalog_draft(self, item: ColumnProfile, logged: Sequence[str] = ()) -> Draft:
+        """Return the draft. `logged` has the item IDs of a log. Raises InitError."""
         self._check_options()
+        rows, links = self._arrange_rows(item.name, logged)
+        item = self._columns[item.name]
         options = self._options
         event = (
             None
@@ -147,11 +152,8 @@ class CatalogDrafter(RecommenderDrafter):
         if event is not None:
             model |= {"event": event, "weights": _USUAL_WEIGHTS | {**options.weights}}
             self._reasons["model.weights"] = f"by {event}; --weight TYPE=NUMBER adds a type"
-        self._sections |= {
-            "model": model,
-            "stages": {"catalog_rows": (rows := self._parent_keys(item))},
-        }
-        used = [item, *(self._columns[name] for name in rows.values())]
+        self._sections |= {"model": model, "stages": {"catalog_rows": rows}}
+        used = [item, *filter(None, map(self._export_column, links))]
         features += self._infer_attributes(np.zeros_like(item.present), item, model["item"], used)
         source = self._sections["source"]
         if (
@@ -164,19 +166,10 @@ class CatalogDrafter(RecommenderDrafter):
             "model": "the file is a list of items",
             "model.repeats": "whether clicked items may return",
             "model.catalog_only": "an event does not add an unlisted item",
-            "stages.catalog_rows": "the variants of a product become one item",
+            "stages.catalog_rows": "how rows become items",
         }
-        if "parent" in rows or len(item.values) < item.present.sum():
-            fix = "delete stages.catalog_rows.parent" if "parent" in rows else "give another --item"
-            if not _is_grouped(item):
-                fix += "; if they are events, give --user"
-            self._notes.append(
-                f"rows with the same {rows.get('parent', item.name)} are merged into one item; to keep them apart, {fix}"
-            )
-        if absent := int((~item.present).sum()):
-            self._notes.append(
-                f"{absent:,} rows have no {item.name}, and will be skipped; --item names another column"
-            )
+        if not (self._export.name or _is_grouped(item)):
+            self._notes.append(f"if the rows with the same {item.name} are events, give --user")
         return replace(
             self._build_draft(None, features, label=None, item=item.name), is_catalog=True
         )
@@ -186,6 +179,7 @@ class CatalogDrafter(RecommenderDrafter):
         columns = [*self._columns.values()]
         return not item.name_has_any_word(_EXAMPLE_WORDS) and bool(
             item.words in _HANDLES
+            or self._export.name
             or best_column_by_name([item], ROLES["item"])
             or self._has_product_columns()
             or availability_columns(columns)
@@ -198,55 +192,82 @@ class CatalogDrafter(RecommenderDrafter):
             for c in self._columns.values()
         )
 
-    def _parent_keys(self, item: ColumnProfile) -> dict[str, Any]:
-        """Return the keys for variants that name their product, as in WooCommerce."""
-        columns = self._unused_columns([item])
-        for parent in (
-            c for c in columns if c.words in (("parent",), ("parent", "id"), ("parent", "sku"))
-        ):
-            keys = next(({"parent_key": c.name} for c in columns if c.words == ("sku",)), {})
-            known = {
-                *item.values,
-                *(value for name in keys.values() for value in self._columns[name].values),
-            }
-            if any(value.removeprefix("id:") in known for value in parent.values):
-                return {"parent": parent.name} | keys
-        return {}
+    def _export_column(self, names: str) -> ColumnProfile | None:
+        unused = {column.name: column for column in self._unused_columns([])}
+        return unused.get(shop_exports.find_name(names, unused))
+
+    def _arrange_rows(self, item: str, logged: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
+        """Profile the rows as the job will read them. Return `catalog_rows`, and the columns that link variants."""
+        export, options = self._export, self._options
+        keys: dict[str, Any] = {"export": export.name}
+        for key, pairs in ("hidden", options.hidden), ("sold_out", options.sold_out):
+            for name, _, value in (pair.partition("=") for pair in pairs):
+                column = self._find_column(name, f"--{key.replace('_', '-')}")
+                keys.setdefault(key, {}).setdefault(column, []).append(value)
+        named = {"".join(c.words): c.name for c in self._unused_columns([self._columns[item]])}
+        guess = None if export.name else named.get(shop_exports.find_name(_PARENTS, named))
+        if parent := options.parent or guess:
+            link: dict[str, Any] = {"parent_key": named.get("sku", export.parent_key)}
+            link["parent"] = self._find_column(parent, "--parent")
+            export = replace(export, **link)
+            keys |= link
+        columns = {name: column.column for name, column in self._columns.items()}
+        parents = export.arrange(columns, item)[0]
+        children = np.flatnonzero(parents != np.arange(len(parents)))
+        ids = np.array(shop_exports.cells_of(item, columns), object)
+        variants, products = ({*logged} & {*ids[rows]} for rows in (children, parents[children]))
+        keys["keep_variants"] = len(variants) > len(products)
+        source = self._sections["source"]
+        if export.mixes_decimals and source["format"] in ("csv", "tsv"):
+            if source.get("thousands") == ".":  # inferred from weights such as 1.250
+                del source["thousands"]
+            source["decimal"] = "."
+            columns = {name: shop_exports.with_decimal_points(own) for name, own in columns.items()}
+        if export.name:
+            self._columns = {name: ColumnProfile(name, own) for name, own in columns.items()}
+        links = [export.parent, export.parent_key, export.children[0]]
+        return {key: value for key, value in keys.items() if value}, links if len(children) else []
 
     def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
         if self._options.available is not None:
             return super()._stock_column(used)
+        keys = self._sections["stages"]["catalog_rows"]
         columns = availability_columns(self._unused_columns(used))
+        if stock := self._export_column(self._export.stock):
+            ruled = self._export.column_names()
+            columns = [
+                self._computed_stock(stock.name),
+                *(c for c in columns if is_status(c) and c.name not in ruled),
+            ]
+        self._notes += [
+            f"{column.name} withdraws no items; if it should, give --sold-out COLUMN=VALUE"
+            for column in filter(is_negated_flag, self._unused_columns(used))
+            if column.name not in keys.get("hidden", {}) | keys.get("sold_out", {})
+        ]
         # Only `published` knows words such as unlisted, so it also lists a status that serves as the stock.
-        published = [
+        if published := [
             c.name
             for at, c in enumerate(columns)
             if at or (c.numbers is None and {*DRAFT_VALUES}.intersection(c.values))
-        ]
-        if published:
-            self._sections["stages"]["catalog_rows"]["published"] = published
-        if columns:
-            self._notes.append(
-                f"items are withdrawn by {' and '.join(column.name for column in columns)}; to change "
-                "this, give --available with a column or none"
-            )
-        elif flags := [
-            c.name for c in self._unused_columns(used) if is_flag(c) and not is_negated_flag(c)
         ]:
+            keys["published"] = published
+            self._notes.append(f"drafts are hidden by {' and '.join(published)}")
+        if columns:
+            return columns[0]
+        if self._export.hidden or keys.keys() & {"hidden", "sold_out"}:
+            return self._computed_stock(LISTED)
+        if flags := [c.name for c in self._unused_columns(used) if is_flag(c)]:
             self._notes.append(
-                f"no column withdraws items; if one of {', '.join(flags)} should, give it as --available. "
-                "To predict it instead, give it as --label"
+                f"no column withdraws items; if one of {', '.join(flags)} should, give it as --available "
+                "or --hidden. To predict it instead, give it as --label"
             )
-        self._notes += [
-            f"{column.name} withdraws no items; filter by it in requests"
-            for column in filter(is_negated_flag, self._unused_columns(used))
-        ]
-        backorders = {
-            c.name: _BACKORDERS[c.words] for c in self._columns.values() if c.words in _BACKORDERS
-        }
-        if backorders and columns and columns[0].words == ("variant", "inventory", "qty"):
-            self._sections["stages"]["catalog_rows"]["backorders"] = backorders
-        return next(iter(columns), None)
+        return None
+
+    def _computed_stock(self, name: str) -> ColumnProfile:
+        """Profile a column as numeric, because the rules will replace words such as Unlimited."""
+        stock = ColumnProfile(name, pa.repeat(1, len(self._sample.records)))
+        self._columns = {**self._columns, name: stock}
+        return stock
 
     def _attribute(self, column: ColumnProfile, item: ColumnProfile, kind: str | None) -> Feature:
         feature = infer_attribute(column, kind, varies=_varies(column, item))

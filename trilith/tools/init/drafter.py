@@ -62,6 +62,14 @@ class Options:
     weight: str | None = None
     catalog: str | None = None
     available: str | None = None
+    export: str | None = None
+    parent: str | None = None
+    hidden: Sequence[str] = ()
+    sold_out: Sequence[str] = ()
+
+    @property
+    def has_catalog_rules(self) -> bool:
+        return any((self.export not in (None, "none"), self.parent, self.hidden, self.sold_out))
 
     @property
     def wants_recommender(self) -> bool:
@@ -73,6 +81,7 @@ class Options:
             self.repeats,
             self.catalog,
             self.available,
+            self.has_catalog_rules or None,
         )
         return self.model == RECOMMENDER or any(option is not None for option in given)
 

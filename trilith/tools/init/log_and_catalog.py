@@ -119,7 +119,7 @@ def _draft_from_log(
                 len({*ids.values} & {*item.values})
                 > 0.2 * min(len(ids.values), len(item.values)) * samples[other].is_complete
             ):
-                draft = replace(lister.build_catalog_draft(item), data=other)
+                draft = replace(lister.build_catalog_draft(item, ids.values), data=other)
                 drafts.append(((item.name == ids.name, len(draft.features)), draft))
                 break
     if not drafts:

@@ -1,0 +1,128 @@
+"""Recognize a shop's product export, and find the product of each row (docs/design/sources.md#catalogs)."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from functools import cache
+from importlib.resources import files
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import yaml
+
+from trilith.model.columns.arrow import take_rows
+from trilith.model.columns.values import as_strings
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from trilith.base.arrays import I64, Bool
+    from trilith.model.columns.arrow import Column
+
+    # A row matches if, for any one mapping, each column matches its regular expression in any letter case.
+    Rules = Sequence[Mapping[str, str]]
+
+
+@dataclass(frozen=True)
+class ShopExport:
+    """The layout of an export. `A|B` gives two names of one column. A rule for an absent column is ignored."""
+
+    name: str | None = None
+    id: str = ""  # the product's ID
+    signature: Sequence[str] = ()  # the other columns by which the export is recognized
+    stock: str = ""
+    parent: str = ""  # names a variant's product, by its ID or its `parent_key`
+    parent_key: str = ""
+    children: Sequence[str] = ("", "")  # the column that lists variants, and the pattern of an ID
+    continuation: Rules = ()  # rows that belong to the product above them
+    variant: Rules = ()  # variants that share their ID with a row for the whole product
+    extra: Rules = ()  # images and translations, which are skipped if the product has other rows
+    not_inherited: str = ""  # a pattern of the columns that a variant never takes from its product
+    hidden: Rules = ()
+    unlisted: Rules = ()  # like `hidden`, but ignored in a variant's row
+    sold_out: Rules = ()
+    backorders: Rules = ()  # rows that are sold without stock
+    shared_stock: Rules = ()  # products whose stock applies to all their variants
+    mixes_decimals: bool = False  # whether decimal commas and points may occur in one file
+
+    def column_names(self) -> set[str]:
+        """Return every name of the columns that the rules read."""
+        rules = [*self.continuation, *self.variant, *self.extra, *self.hidden, *self.unlisted]
+        rules += [*self.sold_out, *self.backorders, *self.shared_stock]
+        columns = {self.id, self.parent, self.parent_key, self.children[0]}.union(*rules)
+        return columns.union(*(names.split("|") for names in columns)) - {""}
+
+    def arrange(self, columns: dict[str, Column], item: str) -> tuple[I64, I64, Bool]:
+        """Fill in the IDs of continuation rows and clear the extra rows, in place. `item` is the item's column.
+
+        Returns each row's parent row (itself if it has none), its product's first row, and a mask of the extra rows.
+        """
+        rows, key = np.arange(len(columns[item])), find_name(self.id, columns) or item
+        starts = np.maximum.accumulate(np.where(match_rows(self.continuation, columns), 0, rows))
+        columns[key] = take_rows(columns[key], starts)
+        ids, is_extra = cells_of(key, columns), match_rows(self.extra, columns)
+        places = {ids[at]: at for at in rows[~is_extra][::-1].tolist() if ids[at]}
+        firsts = np.array([places.get(own, starts[at]) for at, own in enumerate(ids)], np.int64)
+        is_extra &= firsts != rows
+        if is_extra.any():
+            kept = np.where(is_extra, -1, rows)
+            columns |= {name: take_rows(column, kept) for name, column in columns.items()}
+        places |= {f"id:{own}": at for own, at in places.items()}
+        places |= {own: at for at, own in enumerate(cells_of(self.parent_key, columns)) if own}
+        parents = rows.copy()
+        for at, cell in enumerate(cells_of(self.parent, columns)):
+            parents[at] = places.get(cell, at)
+        for at, cell in enumerate(cells_of(self.children[0], columns)):
+            for child in places.keys() & re.findall(self.children[1], cell):
+                parents[places[child]] = at
+        return parents, firsts[parents], is_extra
+
+
+@cache
+def shop_exports() -> dict[str, ShopExport]:
+    """Return the known exports by name."""
+    table = yaml.safe_load((files(__package__) / "assets/shop_exports.yaml").read_bytes())
+    return {name: ShopExport(name, **keys) for name, keys in table.items()}
+
+
+def recognize_export(columns: Collection[str], name: str | None = None) -> ShopExport:
+    """Return the export with this name, or by default with these columns. An unknown one has no rules."""
+    if name is not None:
+        return shop_exports().get(name, ShopExport())
+    for export in shop_exports().values():
+        if all(find_name(names, columns) for names in (export.id, *export.signature)):
+            return export
+    return ShopExport()
+
+
+def find_name(names: str, columns: Collection[str]) -> str:
+    """Return the name that a file uses for the column `A|B`, or an empty string."""
+    return next((name for name in (names, *names.split("|")) if name in columns), "")
+
+
+def cells_of(names: str, columns: Mapping[str, Column]) -> list[str]:
+    """Return the cells of a column as strings, or none if the file lacks it."""
+    name = find_name(names, columns)
+    return [cell or "" for cell in as_strings(columns[name])[0].to_pylist()] if name else []
+
+
+def match_rows(rules: Rules, columns: Mapping[str, Column]) -> Bool:
+    """Return a mask of the rows that match any of the rules."""
+    matches = np.zeros(len(next(iter(columns.values()))), np.bool_)
+    for rule in rules:
+        is_match = np.ones_like(matches)
+        for names, pattern in rule.items():
+            cells = cells_of(names, columns)
+            values = {c for c in set(cells) if re.fullmatch(pattern, c.strip(), re.IGNORECASE)}
+            is_match &= [cell in values for cell in cells] or False
+        matches |= is_match
+    return matches
+
+
+def with_decimal_points(column: Column) -> Column:
+    """Rewrite cells such as 12,50 as 12.50."""
+    is_text = pa.types.is_string(column.type)
+    return pc.replace_substring_regex(column, r"^(\d+),(\d+)$", r"\1.\2") if is_text else column
