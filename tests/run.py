@@ -22,6 +22,9 @@ SEPARATE = {
     "pandas": ("tests/ingest/sources/test_ray_data.py", "tests/api/with_pandas"),
     "clouds": ("tests/ps/store/test_google_and_azure.py",),
 }
+# The demo starts a second Ray cluster and runs in real time. Linux shares the CPUs between sessions, so beside other tests
+# all processes of that cluster together get the share of a single test's server.
+ALONE = "tests/cluster/fleet/ray/test_private_cluster.py::test_the_demo_recovers_from_a_killed_shard_process"
 
 
 def run_quick() -> bool:
@@ -38,7 +41,7 @@ def run_system() -> bool:
     wait, so they run in one process beside the other system tests.
     """
     codes = [subprocess.call([*REST, *BY_FILE, "-m", "not system"], cwd=ROOT)]
-    on_ray = [*REST, "-m", "ray"]
+    on_ray = [*REST, "-m", "ray", "--deselect", ALONE]
     with (
         tempfile.TemporaryFile("w+") as output,
         subprocess.Popen(on_ray, cwd=ROOT, stdout=output, stderr=subprocess.STDOUT) as ray,
@@ -48,6 +51,7 @@ def run_system() -> bool:
         codes.append(ray.wait())
         output.seek(0)
         print(output.read(), end="", flush=True)
+    codes.append(subprocess.call([*REST, ALONE], cwd=ROOT))
     for folder, paths in SEPARATE.items():
         environment = {**os.environ, "PYTHONPATH": str(Path(sys.prefix, folder))}
         codes.append(subprocess.call([*REST, *paths], cwd=ROOT, env=environment))
