@@ -162,11 +162,3 @@ def test_a_regression_trains_on_a_base_model_only_without_pair_counts(tmp_path):
 def test_pair_counts_without_eligible_features_are_rejected(tmp_path):
     with pytest.raises(JobFileError, match="leave pairs out"):
         train(paired_job(tmp_path, features=[{"name": "item", "kind": "multi_valued"}]))
-
-
-def test_the_default_model_warns_about_undeclared_slates_of_two():
-    log = [
-        record | {"ts": FIRST_S + at // 2, "user": at // 2} for at, record in enumerate(LOG[:301])
-    ]
-    with pytest.warns(trilith.DataWarning, match="same ts and user"):
-        trilith.Model(label="click", time="ts", features=[USER, ITEM]).fit(log)

@@ -119,6 +119,8 @@ regression: {label: {loss: squared}}
 fake negatives: {label: {loss: fake_negative_weighted}}
 own label column: {label: {column: z}}
 label delay: {label: {delay: 1h}}
+event_time.column: {event_time: {column: ts}}
+event_time.records_per_s: {event_time: {column: null, unit: null, records_per_s: 1}}
 no event time: {event_time: null}
 no timestamps: {event_time: {column: null, unit: null, records_per_s: 1}}
 Kafka: {source: &kafka {format: kafka, path: null, servers: "127.0.0.1:1", topic: rows}}

@@ -19,11 +19,11 @@ from trilith.ingest.sources.stored_columns import find_column
 from trilith.ingest.stream.hashing import salted_hash
 from trilith.job.data_notes.ids import check_rounded_ids
 from trilith.job.data_notes.notes import collect_data_warnings
-from trilith.job.data_notes.slates import slate_warnings
 from trilith.job.model_spec import ModelSpec, source_columns
 from trilith.job.planner import resolve_plan
 from trilith.job.recipe.examples import resolve_event_time
 from trilith.job.schema.columns import used_columns
+from trilith.job.schema.compatibility import has_traits
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.event_time import EventTimeSpec
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.job.model_recipe import ModelRecipe
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
@@ -94,6 +95,8 @@ class TableData:
         for name in self._omitted_columns(spec, names):
             self.frame.add(name, pa.nulls(self.frame.rows))
         self._check_columns(names)
+        if self.shuffles and self._order is None:
+            self._order = self._random_order(job, spec.recipe)
         source = self._build_source(job, [*names, *spec.examples.optional_columns])
         for note in check_rounded_ids(spec.examples.features, source.table):
             warn(note)
@@ -104,12 +107,7 @@ class TableData:
 
     def notes(self, job: LoadedJob, spec: ModelSpec, source: Source) -> list[str]:
         """Return warnings about the first records of the table's source."""
-        notes = collect_data_warnings(job, spec.examples, source, workers=spec.train.workers)
-        if isinstance(source, MemorySource):  # a table has no preview
-            notes += slate_warnings(
-                spec.task, spec.examples, (x.columns for x in source.read("", 0))
-            )
-        return notes
+        return collect_data_warnings(job, spec.examples, source, workers=spec.train.workers)
 
     def open_for_prediction(
         self, examples: ExampleSpec, now_us: int, trained_until_us: int
@@ -189,19 +187,23 @@ class TableData:
             and self._has_column(time.column)
         ):
             self._order = _time_order(self._read_column(time.column), time)
-        elif self.shuffles and self._order is None and job.settings.event_time is None:
-            self._order = self._random_order(job)
         is_sorted = self._order is None or not len(self._order)
         return MemorySource(table if is_sorted else table.take(self._order), names)
 
-    def _random_order(self, job: LoadedJob) -> Any:
-        """Return a seeded permutation of the rows that keeps each slate together."""
-        train = job.settings.train
-        order = np.random.default_rng(train.seed).permutation(self.frame.rows)
-        slate = job.settings.slate_column
+    def _random_order(self, job: LoadedJob, recipe: ModelRecipe) -> Any:
+        """Return a seeded permutation of the rows that keeps each slate together, or None if their order matters."""
+        is_forced = recipe.ignores_order.value or has_traits(job.document, "source.shuffle")
+        if job.settings.event_time is not None and not is_forced:
+            return None
+        rows = np.arange(self.frame.rows)
+        order = np.random.default_rng(job.settings.train.seed).permutation(rows)
+        inferred = recipe.inferred_slates.value
+        slate = inferred.column if inferred else job.settings.slate_column
         if slate is None or not self._has_column(slate):
             return order
         keys = slate_keys(self._read_column(slate), [slate], USUAL_MISSING)
+        if inferred:
+            keys = inferred.starts(keys, rows, rows).view(np.uint64)
         return np.lexsort((order, order[np.unique(keys, return_inverse=True)[1]]))
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:

@@ -22,9 +22,11 @@ class DataSample:
 
     open_source: Callable[[Sequence[str], bool], Source]
 
-    def first_records(self, columns: Sequence[str]) -> pa.RecordBatch | None:
+    def first_records(
+        self, columns: Sequence[str], *, is_unsorted: bool = False
+    ) -> pa.RecordBatch | None:
         """Return the stream's first records, or None if there are none or they lack a column."""
-        with closing(self.first_chunks(columns, 1)) as chunks:
+        with closing(self.first_chunks(columns, 1, is_unsorted=is_unsorted)) as chunks:
             return next(chunks, None)
 
     def first_chunks(

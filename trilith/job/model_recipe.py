@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from msgspec import Struct, structs, to_builtins
 
+from trilith.model.features.slates import InferredSlates  # noqa: TC001  # msgspec reads it
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -74,6 +76,7 @@ class ModelRecipe(Struct, frozen=True):
     initial_bias: The log-odds at which predictions start, or None to follow the mean label.
     pairs: The number of pairs of features whose labels are counted, or None without pair counts.
     labels: The encoding of each binary label column whose first records showed one (model.labeling.labels).
+    inferred_slates, ignores_order: What the order of the first records showed (job.recipe.row_order).
     shuffles: Whether sorted files may be shuffled by default. Stores of earlier releases keep the file order.
     rates_vectors: Whether a feed matches its context with item vectors. An older store's click model has no such inputs.
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
@@ -88,6 +91,8 @@ class ModelRecipe(Struct, frozen=True):
     pairs: Decision[int | None] = Decision(None)
     floor: Decision[bool] = Decision(False)
     labels: Decision[dict[str, str] | None] = Decision(None)
+    inferred_slates: Decision[InferredSlates | None] = Decision(None)
+    ignores_order: Decision[bool] = Decision(False)
     shuffles: bool = False
     rates_vectors: bool = False
     fast_layers: bool = False
@@ -154,7 +159,7 @@ def format_recipe(facts: Mapping[str, Any]) -> str:
     """Format the result of explained_decisions() as indented lines."""
     width = max((len(fact["summary"]) for fact in facts.values()), default=0)
     return "\n".join(
-        f"  {name.replace('_', ' '):<13}{fact['summary']:<{width}}  {fact['reason']}"
+        f"  {name.replace('_', ' '):<12} {fact['summary']:<{width}}  {fact['reason']}"
         + (f" ({fact['key']})" if fact["key"] else "")
         for name, fact in facts.items()
     )

@@ -98,7 +98,8 @@ class Plan(JobConfig):
         plan = super().with_stored_model(learned, sample or self.sample)
         needs_columns = {*plan.examples.optional_columns} - {*self.examples.optional_columns}
         needs_strings = self.examples.id_columns - plan.examples.id_columns
-        needs_order = self.shuffles and not plan.recipe.shuffles
+        is_sequence = self.recipe.ignores_order.value and not plan.recipe.ignores_order.value
+        needs_order = self.shuffles and (is_sequence or not plan.recipe.shuffles)
         if self.open_source is not None and (needs_columns or needs_strings or needs_order):
             shuffles = self.shuffles and not needs_order
             return replace(plan, source=self.open_source(plan), shuffles=shuffles)

@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk, LiveSource, Source
     from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
+    from trilith.model.features.slates import InferredSlates
     from trilith.ps.deletions import Deletions
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
@@ -117,6 +118,7 @@ class StreamReader:
     sizes, at_once, size_at, density: See worker.stream.batching. For `on_broken`, see worker.stream.merge.merged.
     is_over: Returns whether to end a live stream. It is polled while the stream is idle.
     slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
+    inferred_slates: Set if equal keys are one slate only in nearby records.
     windows: Keeps the stream aligned with other workers in event time. until: Offsets at which partitions end.
     skim: Lets the source defer columns, which complete_batches() then adds.
     """
@@ -138,6 +140,7 @@ class StreamReader:
         is_over: Callable[[], bool] = lambda: False,
         on_broken: Callable[[SourceError], object] | None = None,
         slate_keys: SlateKeys | None = None,
+        inferred_slates: InferredSlates | None = None,
         size_at: Callable[[int], int] | None = None,
         density: DensityLimit | None = None,
         windows: Windows | None = None,
@@ -157,6 +160,7 @@ class StreamReader:
         self._is_over = is_over
         self._on_broken = on_broken
         self._slate_keys = slate_keys
+        self._inferred_slates = inferred_slates
         self._size_at = size_at or (lambda _: batch_size)
         self._density = density
         self._windows = windows
@@ -272,7 +276,7 @@ class StreamReader:
             feeds, place, most_open=self._most_open, wait=wait, on_broken=self._on_broken
         )
         if self._slate_keys is not None:
-            pieces = identify_slates(pieces, self._slate_keys)
+            pieces = identify_slates(pieces, self._slate_keys, self._inferred_slates)
         density = self._density
         if self._windows is not None and limits is None:
             pieces = align_to_windows(pieces, self._windows, self._batching_rules)

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I64, U64
+    from trilith.model.features.slates import InferredSlates
     from trilith.worker.stream.micro_batch import MicroBatch
 
     # Returns a key for each record; see model.features.slates.slate_keys.
@@ -29,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 
 def identify_slates(
-    pieces: Iterator[MicroBatch | None], keys_of: SlateKeys
+    pieces: Iterator[MicroBatch | None], keys_of: SlateKeys, inferred: InferredSlates | None = None
 ) -> Iterator[MicroBatch | None]:
     """Yield the same records with their slates identified, in chunks that do not split any slate.
 
@@ -37,9 +38,9 @@ def identify_slates(
     back.
     """
     held: MicroBatch | None = None
-    complete = partial(
-        _yield_complete_slates, keys_of=keys_of, on_split=cache(_warn_of_split_slates)
-    )
+    # Inferred slates overlap in any busy log, and the job has no setting to correct.
+    on_split = (lambda: None) if inferred else cache(_warn_of_split_slates)
+    complete = partial(_yield_complete_slates, keys_of, inferred, on_split)
     try:
         for piece in pieces:
             if piece is not None:
@@ -70,13 +71,19 @@ def slate_boundaries(piece: MicroBatch) -> I64:
 
 
 def _yield_complete_slates(
-    held: MicroBatch, *, keys_of: SlateKeys, on_split: Callable[[], None], flush: bool
+    keys_of: SlateKeys,
+    inferred: InferredSlates | None,
+    on_split: Callable[[], None],
+    held: MicroBatch,
+    *,
+    flush: bool,
 ) -> Generator[MicroBatch, None, MicroBatch | None]:
     """Yield the buffered records whose slates are complete, and return the remaining records."""
     known = held.end if flush else held.end - SLATE_REACH
     keys = keys_of(held.columns) if held.begin < known else np.empty(0, np.uint64)
     while held.begin < known:
-        found = replace(held, slates=slate_starts(keys, held.places))
+        starts = partial(inferred.starts, times_us=held.event_ts_us) if inferred else slate_starts
+        found = replace(held, slates=starts(keys, held.places))
         cuts = slate_boundaries(found)
         too_long = np.flatnonzero(
             (np.diff(cuts) > SLATE_REACH) & (cuts[:-1] + SLATE_REACH <= known)

@@ -134,12 +134,3 @@ def test_slate_ids_that_two_files_share_are_reported(tmp_path, second, is_shared
     files = {"a": records_of([*range(10), None], 1), "b": records_of([*second, None], 1)}
     notes = notes_of(tmp_path, files, train={"metrics": {"impression": "slate"}})
     assert ("share values of slate" in notes) == is_shared
-
-
-@pytest.mark.parametrize(
-    ("size", "column", "is_reported"), [(4, None, True), (1, None, False), (4, "slate", False)]
-)
-def test_slates_that_the_job_does_not_declare_are_reported(tmp_path, size, column, is_reported):
-    train = {"metrics": {"impression": column}}
-    notes = notes_of(tmp_path, {"a": records_of(range(60), size)}, statistics="auto", train=train)
-    assert ("the same ts and user" in notes) == is_reported

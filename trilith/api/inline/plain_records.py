@@ -104,7 +104,8 @@ class PlainRecords:
             *(examples.explode, examples.named, examples.weight, examples.sampling),
             *(examples.checks, features.computed, features.held),
             *(enricher is not features.pair_counts for enricher in features.enrichers),
-            *(features.slate_columns, spec.train.unique, model.offsets),
+            features.slate_columns and not spec.recipe.inferred_slates.value,
+            *(spec.train.unique, model.offsets),
             *(correction.name != STACKING for correction in model.corrections),
         )
         is_plain = (

@@ -82,7 +82,6 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     texts.check_list_separators,
     repeats.check_duplicate_events,
     shared_users.check_user_overlap,
-    slates.check_undeclared_slates,
     slates.check_shared_slate_ids,
     _check_pause_tolerance,
     _check_missing_join,

@@ -232,6 +232,7 @@ def _make_stream_reader(
         is_over=is_over,
         on_broken=None if unread is None else unread.record,
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
+        inferred_slates=plan.recipe.inferred_slates.value,
         size_at=size_at,
         windows=windows,
         **options,

@@ -15,6 +15,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.pairs import with_cross_counts
+from trilith.job.recipe.row_order import decide_ignores_order, infer_slates
 from trilith.job.recipe.slates import configured_slates, decide_slates
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
@@ -38,7 +39,9 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     slates = decide_slates(given, features.missing)
     # Even without slates, an example must not see the labels of its own request.
     groups = slates.value or configured_slates(given.job).value
-    features = replace(features, slate_columns=groups.keys if groups else ())
+    inferred = Decision(None) if groups else infer_slates(given, features)
+    keys = (inferred.value.column,) if inferred.value else ()
+    features = replace(features, slate_columns=groups.keys if groups else keys)
     features, pairs = with_cross_counts(given, features)
     features, statistics = with_statistics(given, features, slates.value)
     stacking = (
@@ -57,6 +60,8 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     recipe = msgspec.structs.replace(
         recipe,
         labels=labels,
+        inferred_slates=inferred,
+        ignores_order=Decision(False) if groups else decide_ignores_order(given, features),
         shuffles=shuffles,
         rates_vectors=rates_vectors,
         batches_if_wide=given.stored is None or given.stored.batches_if_wide,

@@ -24,15 +24,17 @@ def shuffle_rule(job: LoadedJob, spec: ModelSpec) -> ShuffleRule | None:
     source, examples, slate = job.settings.source, spec.examples, job.settings.slate_column
     if not isinstance(source, FilesSource) or source.shuffle is False:
         return None
-    if not source.shuffle and (not spec.recipe.shuffles or has_traits(job.document, _NEEDS_ORDER)):
+    is_forced = source.shuffle or spec.recipe.ignores_order.value
+    if not is_forced and (not spec.recipe.shuffles or has_traits(job.document, _NEEDS_ORDER)):
         return None
     from trilith.ingest.sources.shuffled import ShuffleRule
 
     ids = examples.id_columns
+    inferred = spec.recipe.inferred_slates.value
     return ShuffleRule(
         spec.train.seed,
         {name: name in ids for name in examples.columns if name != slate},
-        slate,
+        inferred.column if inferred else slate,
         may_have_counts=examples.weight is not None and examples.weight.counts is not False,
-        is_forced=bool(source.shuffle),
+        is_forced=is_forced,
     )

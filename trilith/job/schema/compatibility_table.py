@@ -300,7 +300,10 @@ REJECTED = {
         "source.order_by": "a followed source cannot be sorted; remove order_by, or set source.follow: false",
         "train.passes > 1": "a followed source has no end; set train.passes: 1, or source.follow: false",
     },
-    "event_time, source.format: avazu, source.order_by, source.follow": {
+    "event_time.records_per_s and no recommender": {
+        "source.shuffle": "the order of the records is their time",
+    },
+    "event_time.column, source.format: avazu, source.order_by, source.follow": {
         "source.shuffle": "only a finite source without event times or order_by can be shuffled",
     },
     "Delta or Iceberg table": {

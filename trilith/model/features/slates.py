@@ -1,11 +1,12 @@
 """Group examples into slates, the items that one user was shown at once (docs/design/sources.md#slates).
 
 A slate is one record with item lists, a click with its sampled negatives, or all records with the same value
-in the job's slate column. The records of a slate need not be adjacent.
+in the job's slate column. The records of a slate need not be adjacent. Other jobs may have InferredSlates.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -28,6 +29,35 @@ DRAWN_SLATE = "@slate"
 # Below this mean size, slates count as single records. It is low because overlooking real slates costs more.
 LEAST_MEAN_SIZE = 1.25
 _ALONE = np.uint64(1 << 63)
+
+
+@dataclass(frozen=True, slots=True)
+class InferredSlates:
+    """Slates without an ID: nearby records with the same value in `column`, or with any value if it `is_time`.
+
+    A record continues a slate if it follows fewer than `reach` records, and at most `gap_us`, later.
+    """
+
+    column: str
+    reach: int
+    gap_us: int | None
+    is_time: bool = False
+
+    def __str__(self) -> str:
+        return f"records near in {self.column}" if self.is_time else f"runs of {self.column}"
+
+    def starts(self, keys: U64, places: I64, times_us: I64) -> I64:
+        """Return the stream position at which each row's slate starts. `keys` are those of `column`."""
+        keys = np.zeros_like(keys) if self.is_time else keys
+        order = np.argsort(keys, kind="stable")
+        is_new = np.ones(len(keys), np.bool_)
+        is_new[1:] = (np.diff(keys[order]) != 0) | (np.diff(order) >= self.reach)
+        is_new[1:] |= np.diff(places[order]) >= SLATE_REACH  # the stream looks no further ahead
+        if self.gap_us is not None:
+            is_new[1:] |= np.abs(np.diff(times_us[order])) > self.gap_us
+        starts = np.empty_like(places)
+        starts[order] = places[order[is_new]][np.cumsum(is_new) - 1]
+        return starts
 
 
 def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingStrings) -> U64:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
+from trilith.job.recipe.row_order import are_items_sorted
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute, is_negated_flag
@@ -85,8 +86,7 @@ class RecommenderDrafter(Drafter):
         }
         time = self._select_event_time()
         if time is None:
-            self._sections["event_time"] = {"records_per_s": 1}
-            self._reasons["event_time"] = "none; records are read in file order, a second apart"
+            self._order_without_times(user, item)
         features = [id_feature(user, "user"), id_feature(item, "item")]
         model: dict[str, Any] = {"kind": RECOMMENDER}
         model |= {"user": features[0].entry["name"], "item": features[1].entry["name"]}
@@ -113,6 +113,20 @@ class RecommenderDrafter(Drafter):
         is_given = self._options.wants_recommender
         self._reasons["model"] = "as given" if is_given else "the log has no label"
         return self._build_draft(time, features, label=None, item=item.name)
+
+    def _order_without_times(self, user: ColumnProfile, item: ColumnProfile) -> None:
+        """Use the order of the file as time, unless it is sorted, perhaps by a column that the job does not read."""
+        self._sections["event_time"] = {"records_per_s": 1}
+        self._reasons["event_time"] = "none; records are read in file order, a second apart"
+        keys = [
+            column.numbers[user.present]
+            for column in self._columns.values()
+            if column.numbers is not None and (column is item or not _counts_steps(column, user))
+        ]
+        if are_items_sorted(user.codes[user.present], item.codes[user.present], keys):
+            self._sections["source"]["shuffle"] = self._options.time != "none"
+            if self._options.time != "none":
+                self._reasons["event_time"] = "none; the items are sorted, so records are shuffled"
 
     def _check_options(self) -> None:
         if self._options.wants_label:
@@ -450,6 +464,12 @@ def _default_event_weight(event_type: str) -> tuple[int, bool]:
     if weight is None:
         return 1, False
     return (weight, True) if weight <= 1 or matching_words(known) >= {*words} else (0, False)
+
+
+def _counts_steps(column: ColumnProfile, user: ColumnProfile) -> bool:
+    """Return whether a column rises like the number of an event or a visit. A rating has few values, and ties."""
+    rises = np.mean(np.diff(np.asarray(column.numbers)[np.argsort(user.codes, kind="stable")]) > 0)
+    return bool(rises > 0.5 or column.is_id)
 
 
 def _as_strings(lists: ColumnProfile) -> ColumnProfile:

@@ -1,0 +1,88 @@
+"""Slates without an ID, and logs whose order is no sequence."""
+
+from __future__ import annotations
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from pyarrow import csv
+
+import trilith
+from tests.e2e.jobs import job_text
+from tests.random_logs import random_pages, random_plays
+from trilith.job import parse_job
+from trilith.job.planner import resolve_plan
+from trilith.job.recipe.row_order import are_items_sorted
+from trilith.model.features.slates import InferredSlates
+
+pytestmark = pytest.mark.system
+
+
+def job_keys(folder, log):
+    csv.write_csv(pa.table(log), folder / "log.csv")
+    return {
+        "source": {"format": "csv", "path": str(folder / "log.csv")},
+        "event_time": {"column": "time"} if "time" in log else None,
+        "label": {"column": "click"},
+        "features": [{"name": name, "kind": "categorical"} for name in ("user", "item")],
+        "model": {"kind": "fm"},
+    }
+
+
+def test_a_slate_ends_at_a_pause_or_beyond_its_reach():
+    keys, times = np.array([1, 2, 1, 1, 2, 2], np.uint64), np.array([0, 0, 5, 11, 5, 5])
+    starts = InferredSlates("user", reach=3, gap_us=5).starts(keys, np.arange(6), times)
+    assert starts.tolist() == [0, 1, 0, 3, 4, 4]
+
+
+@pytest.mark.parametrize("times", [np.arange(2_000), np.arange(2_000) // 20, None])
+def test_independent_records_form_no_slates(tmp_path, times):
+    random = np.random.default_rng(1)
+    log = {k: random.permutation(v) for k, v in random_pages(random, "no time", "shared").items()}
+    log |= {} if times is None else {"time": 1_780_000_000 + times}
+    plan = resolve_plan(parse_job(job_text(**job_keys(tmp_path, log))))
+    assert plan.recipe.inferred_slates.value is None
+
+
+@pytest.mark.parametrize("layout", ["no time", "by item"])
+def test_a_model_on_a_table_cannot_predict_a_burst(layout):
+    log = random_pages(np.random.default_rng(1), layout, "shared")
+    model = trilith.Model(label="click", time="time" if "time" in log else None).fit(log)
+    assert model.metrics["auc"] < 0.6
+
+
+@pytest.mark.parametrize("layout", ["seconds", "no time"])
+def test_a_resumed_job_keeps_its_slates_whole(tmp_path, layout):
+    keys = job_keys(tmp_path, random_pages(np.random.default_rng(1), layout, "shared"))
+    keys |= {"job": "bursts", "train": {"batch_size": 32}, "admin": "off", "status_page": "off"}
+    if layout == "no time":
+        keys["source"]["shuffle"] = True
+    else:
+        keys["statistics"] = "auto"
+        keys["features"].append({"name": "had", "kind": "history", "of": "item", "by": "user"})
+    whole = trilith.Job(keys).train()
+    keys["store"] = {"url": str(tmp_path / "store")}
+    trilith.Job(keys).train(max_examples=902)
+    assert whole.auc < 0.6
+    assert trilith.Job(keys).train().log_loss == pytest.approx(whole.log_loss, rel=1e-5)
+
+
+@pytest.mark.parametrize("key", ["descending item", "title", "popularity", "nothing"])
+def test_sorted_items_are_recognized_without_their_key(key):
+    log = random_plays(np.random.default_rng(1), key)
+    assert are_items_sorted(log["user"], log["item"], []) == (key != "nothing")
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_a_recommender_learns_a_sorted_order_only_on_request(shuffle):
+    log = random_plays(np.random.default_rng(1), "title")
+    model = trilith.Model("recommender").fit(log, shuffle=shuffle)
+    assert bool(model.metrics["verdict_good"]) != shuffle
+
+
+def test_a_table_that_is_grouped_by_an_id_has_no_slates(tmp_path):
+    random = np.random.default_rng(1)
+    log = random_pages(random, "no time", "shared")
+    log["click"] = random.binomial(1, 0.2 + 0.4 * log["click"])
+    plan = resolve_plan(parse_job(job_text(**job_keys(tmp_path, log))))
+    assert plan.recipe.inferred_slates.value is None

@@ -1,0 +1,174 @@
+"""Infer what the order of a job's records means: slates without an ID, or sorted items (docs/design/sources.md#slates)."""
+
+from __future__ import annotations
+
+from graphlib import CycleError, TopologicalSorter
+from itertools import product
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.job.model_recipe import Decision
+from trilith.job.recipe.delay import resolve_delay
+from trilith.job.recipe.examples import resolve_event_time
+from trilith.job.schema.compatibility import has_traits
+from trilith.job.schema.event_source import FilesSource
+from trilith.job.tasks import task_of
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.features.rows import InputRows
+from trilith.model.features.slates import SLATE_REACH, InferredSlates, slate_keys
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import F64, I64, U64
+    from trilith.job.model_recipe import RecipeInputs
+    from trilith.model.features import FeatureSpec
+
+# Fewer records, or fewer steps from a user's item to the next, are inconclusive.
+_FEWEST_RECORDS = 200
+# A request that follows another this soon cannot yet know which of its items will be clicked.
+_LONGEST_GAP_US = 10_000_000
+# The records of a slate may be spread over a busy log, mixed with a few other slates, or adjacent.
+_REACHES = SLATE_REACH, 64, 2
+# A larger group is a day or a section of a sorted table.
+_LARGEST_SLATE = 256
+# Beyond chance, this share of the records must continue a slate.
+_LEAST_SHARE = 0.05
+# Without times, a column with fewer values is a category by which a table is grouped, and needs a full shuffle.
+_FEWEST_VALUES = 30
+# Items are sorted by a key if this share of its changes has one direction. Some rows may have been appended.
+_SORTED_SHARE = 0.9
+
+
+def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[InferredSlates | None]:
+    """Return the slates of a job that declares none. They only delay labels, and add no input to the model."""
+    job, label = given.job, task_of(given.job).target()
+    if task_of(job).presets.slates or resolve_delay(job, given.errors):
+        return Decision(None)
+    weight, is_counted = (
+        job.settings.weight,
+        has_traits(job.document, "pair counts, stateful feature"),
+    )
+    if weight and weight.counts is not False and not is_counted:
+        return Decision(None)  # the rows may be totals, which slates would reduce to their ratios
+    time = resolve_event_time(job, given.errors)
+    clock = [time.column] if isinstance(time, EventTimeSpec) else []
+    if given.stored and not given.is_new:
+        kept = given.stored.inferred_slates
+        is_read = kept.value and kept.value.column in (*features.columns, *clock)
+        return kept if is_read else Decision(None)
+    records = _first_records(given, [*features.columns, *label.label_columns[:1], *clock])
+    if records is None:
+        return Decision(None)
+    records = records.slice(0, SLATE_REACH)
+    places = np.arange(len(records))
+    rows = InputRows(records, places, features.missing)
+    times_us = time.extract(rows) if isinstance(time, EventTimeSpec) else places
+    permutation = np.random.default_rng(0).permutation(places)
+    best, best_share = None, _LEAST_SHARE + 2 / len(places) ** 0.5
+    ids = {name: slate_keys(records, [name], features.missing) for name in features.columns}
+    names = [name for name in ids if clock or len(np.unique(ids[name])) >= _FEWEST_VALUES]
+    for name, reach in product(names, _REACHES):
+        rule = InferredSlates(name, reach, _LONGEST_GAP_US if clock else None)
+        starts = rule.starts(ids[name], places, times_us)
+        if (share := np.mean(starts != places)) > best_share and _are_small(starts):
+            share -= np.mean(rule.starts(ids[name][permutation], places, times_us) != places)
+            if share > best_share:
+                best, best_share = rule, share + 0.01  # a shorter reach must fit clearly better
+    labels = slate_keys(records, label.label_columns[:1], features.missing)
+    if clock:
+        best = best or _slates_by_time(clock[0], times_us, labels)
+    elif best and not _are_labels_linked(best.starts(ids[best.column], places, places), labels):
+        best = None
+    reason = "they seem to be shown together, and do not see each other's labels"
+    return Decision(best, reason if best else "", "slates.column")
+
+
+def _slates_by_time(column: str, times_us: I64, labels: U64) -> InferredSlates | None:
+    """Return slates that pauses separate, if adjacent labels agree more or less often across a pause."""
+    gaps_us, agrees = np.abs(np.diff(times_us)), labels[1:] == labels[:-1]
+    gap_us = min(int(gaps_us.mean()), _LONGEST_GAP_US)
+    rule = InferredSlates(column, 2, gap_us, is_time=True)
+    is_pause = gaps_us > gap_us
+    deviation = agrees.std() * is_pause.std() / len(agrees) ** 0.5
+    is_evident = abs(np.cov(agrees, is_pause)[0, 1]) > 4 * deviation
+    return rule if is_evident and _are_small(np.cumsum(is_pause)) else None
+
+
+def _are_labels_linked(slates: I64, labels: U64) -> bool:
+    """Return whether the records of a group share one label, or compete for the rarer labels.
+
+    Otherwise, they are a table that is grouped by an ID, and counting that ID's labels is no leak.
+    """
+    order = np.argsort(slates, kind="stable")
+    differs, is_border = np.diff(labels[order]) != 0, np.diff(slates[order]) != 0
+    if differs[~is_border].mean() < differs[is_border].mean() / 4:
+        return True
+    values, counts = np.unique(labels, return_counts=True)
+    is_rare = labels != values[counts.argmax()]
+    residuals = is_rare - is_rare.mean()
+    sizes, sums, squares = (np.bincount(slates, own) for own in (None, residuals, residuals**2))
+    covariances = (sums**2 - squares) / np.maximum(sizes, 1)
+    return bool(covariances.sum() < -4 * np.linalg.norm(covariances))
+
+
+def _are_small(slates: I64) -> bool:
+    """Return whether most records are in a group that is small enough to be shown at once."""
+    return bool(np.median(np.bincount(slates)[slates]) <= _LARGEST_SLATE)
+
+
+def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision[bool]:
+    """Return whether a recommender shuffles its records, because they have no times and their items are sorted."""
+    events, source = task_of(given.job).events, given.job.settings.source
+    if events is None or not isinstance(source, FilesSource):
+        return Decision(False)
+    is_timed = isinstance(resolve_event_time(given.job, given.errors), EventTimeSpec)
+    if is_timed or source.order_by or source.follow or source.shuffle is not None:
+        return Decision(False)
+    if given.stored and not given.is_new:
+        return given.stored.ignores_order
+    records = _first_records(given, [events.user, events.column])
+    if records is None:
+        return Decision(False)
+    users, items = (
+        slate_keys(records, [name], features.missing) for name in (events.user, events.column)
+    )
+    is_sorted = are_items_sorted(users, items, [parse_numbers(records[events.column]).values])
+    reason = "each user's items are sorted, so their order is no sequence"
+    return Decision(is_sorted, reason if is_sorted else "", "source.shuffle")
+
+
+def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) -> bool:
+    """Return whether each user's items are sorted by popularity, by one of `keys`, or in any common order."""
+    _, codes, counts = np.unique(items, return_inverse=True, return_counts=True)
+    order = np.argsort(users, kind="stable")
+    is_step = (np.diff(users[order]) == 0) & (np.diff(codes[order]) != 0)
+    before, after = order[:-1][is_step], order[1:][is_step]
+    if len(before) < _FEWEST_RECORDS:
+        return False
+    for key in (counts[codes], *keys):
+        rises, falls = np.sum(key[after] > key[before]), np.sum(key[after] < key[before])
+        if max(rises, falls) > _SORTED_SHARE * max(rises + falls, _FEWEST_RECORDS / 4):
+            return True
+    # Steps that follow any one order of the items, such as that of their titles, never form a cycle.
+    graph = TopologicalSorter[int]()
+    for step in zip(codes[after].tolist(), codes[before].tolist(), strict=True):
+        graph.add(*step)
+    try:
+        graph.prepare()
+    except CycleError:
+        return False
+    return len(before) > len(counts)  # fewer steps rarely form a cycle in any order
+
+
+def _first_records(given: RecipeInputs, columns: Sequence[str]) -> pa.RecordBatch | None:
+    """Return enough first records of a job's files, or None. Reading a remote stream would delay every start."""
+    source, names = given.job.settings.source, [*dict.fromkeys(columns)]
+    if given.sample is None or not isinstance(source, FilesSource):
+        return None
+    records = given.sample.first_records(names, is_unsorted=not source.order_by)
+    return records if records is not None and len(records) >= _FEWEST_RECORDS else None
