@@ -132,7 +132,9 @@ class ContextReader:
                 feature.reads == "number" or not feature.columns
             ):
                 columns[feature.name] = feature.extract(rows, columns)
-            elif isinstance(feature, Numeric) and not feature.date_format:
+            elif isinstance(feature, Numeric) and not (
+                feature.date_format or feature.number_format
+            ):
                 dense[:, self._spec.layout.dense_slices[feature.name]] = feature.extract(rows)
             else:
                 return None

@@ -32,7 +32,8 @@ def warns(pattern):
 def test_tables_files_and_init_infer_the_same_feature_kinds(tmp_path):
     genres = [f"g{item % 3}|g{item % 7}" for item in ITEM]
     table = pa.table(LOG | {"x1": 1.0 * ITEM, "age": NOISE, "genres": genres})
-    expected = USUAL | {"x1": "categorical", "age": "numeric", "genres": "multi_valued"}
+    expected = USUAL | {"x1": "categorical", "age": "categorical", "genres": "multi_valued"}
+    expected |= {"x1_number": "numeric", "age_number": "numeric"}
     files = [str(tmp_path / "a.parquet"), str(tmp_path / "a.csv")]
     pq.write_table(table, files[0])
     pyarrow.csv.write_csv(table, files[1])
@@ -44,23 +45,23 @@ def test_tables_files_and_init_infer_the_same_feature_kinds(tmp_path):
         assert {feature.entry["name"]: feature.entry["kind"] for feature in drafted} == expected
 
 
-@pytest.mark.parametrize(
-    ("values", "kind"),
-    [(NOISE, "categorical"), (1.0 * NOISE, "numeric"), ((NOISE / 7).astype(str), "categorical")],
-)
-def test_ambiguous_column_gets_its_kind_from_its_dtype_with_a_warning(values, kind):
-    with warns(f"x: treated as {kind}, but.*`features`"):
-        assert kinds(model_of(features=None).fit(LOG | {"x": values}))["x"] == kind
+def test_numbers_stored_as_strings_are_ids_with_a_warning():
+    with warns("x: treated as categorical, but.*`features`"):
+        model = model_of(features=None).fit(LOG | {"x": (NOISE / 7).astype(str)})
+    assert kinds(model)["x"] == "categorical"
 
 
 def test_all_null_float_column_stays_numeric():
     assert kinds(model_of(features=None).fit(LOG | {"x": np.nan * NOISE}))["x"] == "numeric"
 
 
-def test_integer_valued_floats_correlated_with_the_label_stay_numeric():
-    with warns("treated as numeric"):
-        model = trilith.Model(loss="squared").fit({"x": 1.0 * NOISE}, 3 * NOISE)
-    assert kinds(model)["x"] == "numeric"
+@pytest.mark.parametrize("features", [None, {"user": "categorical", "x": "numeric"}])
+def test_a_warm_start_reads_integers_as_the_earlier_model_did(features, tmp_path):
+    data = {"user": LOG["user"], "x": 1.0 * NOISE, "y": LOG["click"]}
+    earlier = trilith.Model(label="y", features=features).fit(data)
+    earlier.save(tmp_path / "a")
+    model = trilith.Model(label="y", init_from={"store": str(tmp_path / "a/store")}).fit(data)
+    assert kinds(model) == kinds(earlier)
 
 
 def test_feature_without_an_explicit_kind_gets_it_from_the_column_type():

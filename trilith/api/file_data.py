@@ -47,7 +47,7 @@ class FileData:
         if self._section["format"] in FORMATS:
             self._section["shuffle"] = False
 
-    def keys_with_feature_kinds(self, varies: Keys) -> Keys:
+    def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
         first = self._first
         if first is None:
             job = self._load_job(
@@ -61,6 +61,7 @@ class FileData:
             names,
             lambda name: first.column(name) if first.schema.get_all_field_indices(name) else None,
             varies,
+            earlier=earlier,
             are_texts=self._section["format"] not in ("parquet", "arrow", "jsonl", "tfrecord"),
         )
         # Some formats imply the time.

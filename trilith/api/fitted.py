@@ -102,7 +102,7 @@ class Fitted:
         for entry in earlier["features"] if bandit else ():
             is_attribute = entry["name"] in (bandit.get("attributes") or ())
             varies = {**varies, entry.get("column") or entry["name"]: is_attribute}
-        keys = opened.keys_with_feature_kinds(varies)
+        keys = opened.keys_with_feature_kinds(varies, earlier)
         init_from = None
         if keys.get("init_from"):
             init_from = resolve_init_section(job_from_keys(with_in_memory_source(keys), folder))

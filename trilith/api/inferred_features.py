@@ -25,6 +25,7 @@ from trilith.tools.init.features import (
     UNSURE,
     exclusion_reason_by_name,
     infer_feature,
+    infer_features,
     kind_from_type,
 )
 from trilith.tools.init.pairs import select_feature_crosses
@@ -41,15 +42,23 @@ _ID_TYPES = frozenset({str, int})  # faster to rule out than to test for _FLOATS
 _FLOATS = (float, np.floating)
 # The keys that do not rely on the kinds of the features that they name.
 _ANY_KIND = ("features", "train", "source", "pairs")
+_ANY_FEATURES = (None, "logistic", "fm", "deepfm", "dcn")
 
 
 def infer_kinds(
-    keys: Keys, names: Sequence[str], column_of: ColumnOf, varies: Keys, *, are_texts: bool
+    keys: Keys,
+    names: Sequence[str],
+    column_of: ColumnOf,
+    varies: Keys,
+    *,
+    earlier: Keys | None,
+    are_texts: bool,
 ) -> Keys:
     """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
 
     `pairs: auto` is replaced by the pairs that the data suggests. A bandit gets `attributes`; see Fitted.varies.
     names: The data's columns. are_texts: Whether the data stores numbers as strings, as a CSV file does.
+    earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
     """
     explode = keys.get("explode") or {}
     lists = explode.get("columns") or {}
@@ -73,6 +82,14 @@ def infer_kinds(
     ]
     named = {*_strings_in([others, keys | dict.fromkeys(_ANY_KIND)])}
     counted = as_section(keys.get("statistics"), "kind").get("of") or ()  # these must be IDs
+    # Other models, such as a PyTorch module or a bandit, give each feature a role.
+    may_add = (
+        not keys.get("bandit")
+        and as_section(keys.get("model"), "kind").get("kind") in _ANY_FEATURES
+    )
+    bounded = as_section(keys.get("pairs"), "kind").get("boundaries") or ()
+    taken = {*names, *(entry.get("name") for entry in entries)}
+    numbers: list[Keys] = []
     found, notes, blanks = [], dict[str, list[str]](), set[str]()
     for entry in entries:
         name = entry.get("column") or entry.get("name")
@@ -93,16 +110,24 @@ def infer_kinds(
                 warn(f"{name} is not used, unless `features` lists it: {why}")
                 continue
             is_fixed = is_used or bool(entry.keys() - {"name", "column"})
-            guess, note = _infer_kind(name, column, target, are_texts, is_fixed)
+            is_free = may_add and not is_fixed and name not in bounded
+            guesses, note = _infer_kinds(
+                name, column, taken if is_free else None, are_texts, is_fixed
+            )
+            if earlier and len(entry) == 1 and (kept := _earlier_kinds(name, earlier)):
+                guesses, note = kept, ""
+            guess = guesses[0]
+            numbers += [number for number in guesses[1:] if number not in numbers]
             if name not in counted:
                 notes.setdefault(note, []).append(name)
-            if guess["kind"] == "numeric" and pt.is_string(to_simplest_type(column).type):
+            if guesses[-1]["kind"] == "numeric" and pt.is_string(to_simplest_type(column).type):
                 blanks.update(ColumnProfile(name, column).missing_markers)
         if keys.get("bandit") and name == "position" and column is not None:
             guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
         found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
         if "column" not in entry and escape_ranges(str(name)) != name and name in names:
             found[-1] |= {"name": escape_ranges(name), "column": name}
+    found += numbers
     for note in filter(None, notes):
         warn(f"{', '.join(notes[note])}: {note}; to choose, list the kinds in `features`")
     if not found:
@@ -146,6 +171,7 @@ class InferenceChecker:
     def __init__(self, given: Keys, keys: Keys) -> None:
         kinds = {feature["name"]: feature["kind"] for feature in keys["features"]}
         stated = {feature["name"] for feature in given.get("features", ()) if "kind" in feature}
+        stated |= {entry.get("column") for entry in keys["features"] if entry["kind"] == "numeric"}
         self.ids = {name for name in kinds if kinds[name] == "categorical"} - stated
         self._takes_all, self._used = "features" not in given, {*_non_feature_columns(keys), *kinds}
         # The columns that the inference has seen, and how often it was repeated.
@@ -197,31 +223,53 @@ def _exclusion_reason(name: str, column: Any, is_needed: bool) -> str | None:
     return None if is_needed else exclusion_reason_by_name(name)
 
 
-def _infer_kind(
-    name: str, column: Any, target: Any, are_texts: bool, is_fixed: bool
-) -> tuple[Keys, str]:
-    """Return the kind that `trilith init` infers, or in doubt that of the column's type, and a warning or ""."""
+def _earlier_kinds(name: str, earlier: Keys) -> list[Keys]:
+    """Return an earlier model's plain ID or number of this name, followed by its other numbers of that column."""
+    settings = {"name", "kind", "column", "transform", "number_format"}
+    plain = [
+        e
+        for e in earlier["features"]
+        if e.keys() <= settings and e.get("column", e["name"]) == name
+    ]
+    first = [entry for entry in plain if entry["name"] == name]
+    return first and first + [e for e in plain if e["kind"] == "numeric" and e not in first]
+
+
+def _infer_kinds(
+    name: str, column: Any, taken: set[str] | None, are_texts: bool, is_fixed: bool
+) -> tuple[list[Keys], str]:
+    """Return the kinds that `trilith init` infers, or in doubt that of the column's type, and a warning or "".
+
+    taken: The names that a second feature must avoid, or None if the column can have only one.
+    """
     typed, is_decided = kind_from_type(column)
     if is_decided or (
         (profile := ColumnProfile(name, column)).is_id and typed["kind"] != "numeric"
     ):
-        return typed, ""
-    feature = infer_feature(profile, target)
-    guess = {
-        key: value for key, value in feature.entry.items() if key in ("kind", "size", "separator")
-    }
+        return [typed], ""
+    feature = infer_feature(profile)
+    if taken is not None:
+        feature, *second = infer_features(profile, taken, may_recur=typed["kind"] != "numeric")
+        # Digits that a table stores as strings are IDs.
+        if second and (
+            are_texts or profile.is_typed_number or parse_numbers(column).unreadable is not None
+        ):
+            second[0].entry.pop("transform", None)
+            return [{"kind": "categorical"}, second[0].entry], ""
+    settings = ("kind", "size", "separator", "weights", "number_format")
+    guess = {key: value for key, value in feature.entry.items() if key in settings}
     if guess["kind"] == "numeric" and pt.is_string(profile.column.type):
         numbers = parse_numbers(column)
         # A bad cell explains why a table stores numbers as strings.
         if not are_texts and numbers.unreadable is None:
             is_fixed = True
         elif (np.modf(numbers.values)[0] % 1 > 0).any():
-            return guess, ""
+            return [guess], ""
     if feature.reason.endswith(UNSURE) or (is_fixed and guess != typed):
         other = guess["kind"] if guess != typed else "categorical"
         is_flag = len(profile.values) <= 2 and other != "numeric"
-        return typed, "" if is_flag else f"treated as {typed['kind']}, but may be {other}"
-    return guess, "" if guess == typed else f"inferred as {guess['kind']} from the name or values"
+        return [typed], "" if is_flag else f"treated as {typed['kind']}, but may be {other}"
+    return [guess], "" if guess == typed else f"inferred as {guess['kind']} from the name or values"
 
 
 def _non_feature_columns(keys: Keys) -> Iterator[Any]:

@@ -73,9 +73,14 @@ class TableData:
         self._keys, self._folder = keys, folder
         self._order: Any = None
 
-    def keys_with_feature_kinds(self, varies: Keys) -> Keys:
+    def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
         keys = infer_kinds(
-            self._keys, self.frame.names, self._sample_column, varies, are_texts=False
+            self._keys,
+            self.frame.names,
+            self._sample_column,
+            varies,
+            earlier=earlier,
+            are_texts=False,
         )
         name = keys.get("event_time", {}).get("column")
         times = self._read_column(name) if name and self._has_column(name) else None

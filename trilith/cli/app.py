@@ -7,9 +7,10 @@ import signal
 import sys
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import typer
+from typer.core import TyperCommand
 
 from trilith.base.priority import allow_process_renice
 from trilith.base.rpc.listening import raise_open_file_limit
@@ -59,6 +60,20 @@ _COMMANDS = {
 }
 
 
+class _SingleValueCommand(TyperCommand):
+    """A command that rejects a second value for an option, instead of dropping the first."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        given: list[Any] = self.make_parser(ctx).parse_args([*args])[2]
+        for option in given:
+            if given.count(option) > 1 and not (option.multiple or option.is_flag):
+                advice = (
+                    ", and list several under `labels` in the job" if option.name == "label" else ""
+                )
+                raise typer.BadParameter(f"give this option once{advice}", ctx, option)
+        return super().parse_args(ctx, args)
+
+
 def _build_app(names: Iterable[str]) -> typer.Typer:
     """Return the application with these commands, and import only their modules."""
     app = make_console_app("trilith", help_text=_HELP, exit_codes=EXIT_CODES)
@@ -68,7 +83,7 @@ def _build_app(names: Iterable[str]) -> typer.Typer:
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)
         else:
-            app.command(name)(command)
+            app.command(name, cls=_SingleValueCommand if name == "init" else None)(command)
     reflow_help(app)
     return app
 

@@ -257,8 +257,8 @@ def test_feature_kinds_are_inferred(tmp_path):
         "jpeg",
     }
     assert kinds(draft) == {
-        **dict.fromkeys(["user", "shopId", "C7", "no_1_3"], "categorical"),
-        **dict.fromkeys(["price", "n_visits", "height"], "numeric"),
+        **dict.fromkeys(["user", "shopId", "C7", "no_1_3", "n_visits", "height"], "categorical"),
+        **dict.fromkeys(["price", "n_visits_number", "height_number", "C7_number"], "numeric"),
         **dict.fromkeys(["tags", "title", "genres"], "multi_valued"),
         "picture": "vector",
     }
@@ -287,7 +287,7 @@ HONEST = {
 def test_leaking_features_are_excluded_and_strong_features_are_kept(tmp_path):
     draft, _ = draft_from_columns(tmp_path, LEAKS | HONEST, label="clicked")
     assert {entry.column for entry in draft.left_out if entry.is_leak} == set(LEAKS)
-    assert set(kinds(draft)) == {"user", "price", *HONEST}
+    assert set(kinds(draft)) == {"user", "price", "read_time_number", *HONEST}
     assert any(note.startswith("affinity alone predicts") for note in draft.notes)
 
 
@@ -335,7 +335,7 @@ def test_count_column_of_an_aggregated_log_becomes_the_weight(tmp_path, name, da
     columns[name] = counts.astype(kind)
     draft, _ = draft_from_columns(tmp_path, columns)
     assert draft.sections["weight"] == {"column": name, "counts": True}
-    assert {*kinds(draft)} == {"ad", "site"}
+    assert {*kinds(draft)} == {"ad", "site", "site_number"}
     assert "pairs" not in add_pair_counts(draft).sections
     assert "weight" not in draft_from_columns(tmp_path, columns, keep=[name])[0].sections
 
@@ -372,7 +372,7 @@ def test_hashes_are_ids_whatever_their_name(tmp_path):
     amounts = {"I1": rng.integers(9, size=N), "i_price": columns["i_brand_l2"]}
     inferred = kinds(draft_from_columns(tmp_path, columns | amounts)[0])
     assert {inferred[name] for name in columns} == {"categorical"}
-    assert {inferred[name] for name in amounts} == {"numeric"}
+    assert {inferred[f"{name}_number"] for name in amounts} == {"numeric"}
 
 
 @pytest.mark.parametrize("largest", [999_999_999.0, 1e10, np.inf])

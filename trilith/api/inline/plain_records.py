@@ -120,7 +120,7 @@ class PlainRecords:
             and all(type(feature) is Categorical for feature in features.fid_features)
             and all(
                 type(feature) is Numeric
-                and feature.date_format is None
+                and not (feature.date_format or feature.number_format)
                 and (feature.normalised, feature.transform, feature.missing) == (True, "none", None)
                 for feature in features.dense
                 if not isinstance(feature, PairCount)

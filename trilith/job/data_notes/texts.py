@@ -1,4 +1,4 @@
-"""Warn about strings that contain a list of values but would be read as a single ID."""
+"""Detect strings that hold lists, for `trilith init` and for the warning about a wrong separator."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow.types as pt
 
+from trilith.model.columns.list_parsing import WEIGHTED_ID, parse_bracketed_list
 from trilith.model.features import ValueFeature
 
 if TYPE_CHECKING:
@@ -16,11 +17,6 @@ if TYPE_CHECKING:
 
 # Fewer strings are inconclusive.
 _LEAST_TEXTS = 8
-_SEPARATORS = "|;,"
-# The list format of Go and NumPy.
-_BLANKS_WITHIN = re.compile(r"\[\s*[^\s,'\"\[\]]+(?:\s+[^\s,'\"\[\]]+)*\s*\]")
-# The list formats of PostgreSQL and Java.
-_WITHOUT_QUOTES = re.compile(r"\{[^{}:\"]*\}|\[[^\[\]'\"]*\]")
 
 
 def check_list_separators(poll: DataPreview) -> Iterator[str]:
@@ -28,11 +24,12 @@ def check_list_separators(poll: DataPreview) -> Iterator[str]:
     for feature in poll.examples.features.features:
         if isinstance(feature, ValueFeature) and feature.has_many:
             texts = _sample_strings(poll, feature.column)
-            advice = (
-                _separator_advice(texts, feature.separator) if len(texts) >= _LEAST_TEXTS else None
-            )
-            if advice is not None:
-                yield f"feature {feature.name} reads strings such as {texts[0]!r} {advice}"
+            sign = infer_separator(texts) if len(texts) >= _LEAST_TEXTS else None
+            if sign and not any(feature.separator in text for text in texts if feature.separator):
+                yield (
+                    f"feature {feature.name} reads strings such as {texts[0]!r} as one value each: "
+                    f"set separator: {sign!r} if {sign.strip() or 'a space'} separates them"
+                )
 
 
 def _sample_strings(poll: DataPreview, column: str) -> list[str]:
@@ -46,17 +43,28 @@ def _sample_strings(poll: DataPreview, column: str) -> list[str]:
     return sorted(found, key=lambda text: (-len(text), text)) if count >= _LEAST_TEXTS else []
 
 
-def _separator_advice(texts: Sequence[str], separator: str | None) -> str | None:
-    if all(map(_BLANKS_WITHIN.fullmatch, texts)) and any(
-        " " in text.strip("[ ]") for text in texts
-    ):
-        return None if separator == " " else "as one value each: set separator: ' ' to split them"
-    if all(map(_WITHOUT_QUOTES.fullmatch, texts)):
-        splits = separator is not None and separator.strip() in ("", ",")
-        return None if splits else "as one value each: set separator: ',' to split them"
-    if separator is not None and any(separator in text for text in texts):
+def are_bracketed_lists(texts: Sequence[str], separator: str | None) -> bool:
+    """Return whether training parses most of the strings as lists in brackets, and none as one value."""
+    parsed = {text: parse_bracketed_list(text, separator) for text in texts[:200]}
+    is_single = any(values == (text,) for text, values in parsed.items())
+    return not is_single and 2 * sum(map(bool, parsed.values())) >= len(parsed) > 0
+
+
+def infer_separator(texts: Sequence[str]) -> str | None:
+    """Return the `separator` that distinct strings need to be read as lists of recurring IDs, or None."""
+    if are_bracketed_lists(texts, None):
         return None
-    for sign in _SEPARATORS:
-        if sign != separator and sum(sign in text for text in texts) > len(texts) // 2:
-            return f"as one value each: set separator: {sign!r} if {sign} separates them"
+    for sign in ", ":  # PostgreSQL, Java and Go write lists without quotes
+        if any(sign in text for text in texts) and are_bracketed_lists(texts, sign):
+            return sign
+    for sign in "|;,^ ":
+        if sum(sign in text for text in texts) < max(2, 0.1 * len(texts)):
+            continue
+        parts = [part.strip() for text in texts for part in text.split(sign)]
+        is_coded = sum(any(map(str.isdigit, part)) for part in parts) > 0.9 * len(parts)
+        is_prose = sign in ", " and not is_coded and any(" " in text for text in texts)
+        ids = {re.sub(WEIGHTED_ID, r"\1", part) for part in {*parts}}
+        if not is_prose and (sign == "|" or len(ids) < 0.7 * len(parts)):
+            # With a separator, training would reject objects as malformed lists.
+            return None if parse_bracketed_list(texts[0], sign) is None else sign
     return None

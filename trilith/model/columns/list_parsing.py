@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
 
 NO_LIST = "is a list that was cut short, or an object"
+# A list entry that has its own weight, such as sports:0.7.
+WEIGHTED_ID = r"^(.+)[:=] ?([-+]?[\d.]+(?:[eE][-+]?\d+)?)$"
 
 _BRACKETS = (b"[", b"{", b"(")
 _CLOSING = {"[": "]", "{": "}", "(": ")"}

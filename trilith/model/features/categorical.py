@@ -6,12 +6,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Self
 
 import numpy as np
+import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.columns.arrow import as_lists, is_list
-from trilith.model.columns.list_parsing import NO_LIST, split_values
+from trilith.model.columns.list_parsing import NO_LIST, WEIGHTED_ID, split_values
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import to_identifiers
 from trilith.model.errors import FeatureError
@@ -106,7 +107,8 @@ class MultiValued(ValueFeature):
     )
     weights: Name | None = key(
         "Column with one number per ID, which multiplies its embedding. `mean` then divides by the sum of "
-        "the absolute weights, and `sqrtn` by the root of the sum of their squares. If null, all are 1.",
+        "the absolute weights, and `sqrtn` by the root of the sum of their squares. If null, all are 1. "
+        "If it is the feature's own column, the entries are written as `sports:0.7`.",
         "tag_scores",
         default=None,
     )
@@ -164,6 +166,8 @@ class MultiValued(ValueFeature):
         if failed is not None:
             self._reject_rows(rows, self.column, lists.offsets, failed, NOT_TEXT)
         values, offsets = self._split(rows, self.column, column, values, lists.offsets)
+        if self.weights == self.column and pt.is_string(values.type):
+            values = pc.replace_substring_regex(values, WEIGHTED_ID, r"\1")
         return column_fids(slot_prefix(self.name, self.slot), values, rows.missing), values, offsets
 
     def _split(
@@ -184,6 +188,8 @@ class MultiValued(ValueFeature):
             return None
         lists = as_lists(column := rows.column(self.name, name))
         values, own = self._split(rows, name, column, lists.values, lists.offsets)
+        if name == self.column and pt.is_string(values.type):
+            values = pc.replace_substring_regex(values, WEIGHTED_ID, r"\2")
         # The job's markers of missing values, such as 0 or -1, are valid weights.
         weights = np.fmin(parse_numbers(values).values, np.inf)  # NaN becomes infinite
         weights = self._align(rows, name, weights, own, offsets, np.inf)

@@ -12,6 +12,7 @@ from trilith.model.batch import FidColumn
 from trilith.model.columns.formatted_numbers import ambiguous_number_mask
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.time_patterns import compile_time_pattern
+from trilith.model.columns.units import NUMBER_FORMAT, remove_units
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
@@ -103,8 +104,20 @@ class Numeric(DenseFeature):
     normalised: bool = False
     standardised: bool = False  # whether the learned scaling is linear
     attribute_of: Name | None = attribute_of_field()
+    number_format: str | None = key(
+        "Reads numbers with a unit: `#,###.#` or `#.###,#`, with the unit before or after it. Plain "
+        "numbers are accepted too, and other units are invalid. If null, numbers have no unit.",
+        "#,###.# km",
+        default=None,
+    )
 
     def __post_init__(self) -> None:
+        if self.number_format and (
+            self.date_format or not NUMBER_FORMAT.fullmatch(self.number_format)
+        ):
+            raise FeatureError(
+                self.name, "write number_format like '#,###.# km', without date_format"
+            )
         if self.attribute_of is not None and self.missing is None and not self.normalised:
             raise FeatureError(
                 self.name,
@@ -151,7 +164,7 @@ class Numeric(DenseFeature):
         settings = DenseFeature.identity_settings(self)
         settings["mean"] = 0.0 if self.mean is None else self.mean
         settings["scale"] = 1.0 if self.scale is None else self.scale
-        del settings["date_format"]
+        del settings["date_format"], settings["number_format"]
         for flag in ("normalised", "standardised"):
             if not settings[flag]:
                 del settings[flag]
@@ -176,17 +189,17 @@ class Numeric(DenseFeature):
         return math.nan if self.normalised else 0.0
 
     def raw_values(self, rows: InputRows) -> Column:
-        """Return the feature's column, with any dates as seconds."""
+        """Return the feature's column, with any dates as seconds and without units."""
         column = rows.scalar_column(self.name, self.column)
         if self.date_format is None:
-            return column
+            return remove_units(column, self.number_format) if self.number_format else column
         from trilith.model.columns.dates import dates_to_seconds
 
         return dates_to_seconds(column, self.date_format)
 
     def numbers(self, rows: InputRows) -> NumericColumn:
         """Return the values before their transform."""
-        if self.date_format is None:
+        if self.date_format is None and not self.number_format:
             return rows.numeric_column(self.name, self.column)
         return parse_numbers(self.raw_values(rows), rows.missing)
 

@@ -13,7 +13,7 @@ from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.availability import AVAILABLE_WORDS, UNAVAILABLE_WORDS
 from trilith.tools.init.columns import word_set
 from trilith.tools.init.event_time import DATE_PATTERNS
-from trilith.tools.init.features import Feature, infer_feature
+from trilith.tools.init.features import MEASURES, Feature, infer_feature
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -28,10 +28,6 @@ _LISTS = word_set(
 )
 TEXTS = word_set(
     "title name headline description body summary overview text abstract plot synopsis"
-)
-_MEASURES = word_set(
-    "year price cost rating ratings stars score runtime pages votes reviews discount stock grams width date time "
-    "min max timestamp at qty quantity preis prix precio prezzo prijs cena цена"
 )
 _DATES = word_set("date added created updated published released")
 _STOCK = re.compile(
@@ -52,15 +48,15 @@ _DEFAULT_MAX_VALUES = 32
 def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = False) -> Feature:
     """Return the feature for an attribute. `varies` says that it differs between a product's variants."""
     if kind in (None, "numeric") and (formats := date_formats(column)):
-        entry = infer_feature(column, None, "numeric").entry | {"date_format": formats[0]}
+        entry = infer_feature(column, kind="numeric").entry | {"date_format": formats[0]}
         return Feature(entry, "a date, in seconds since 1970")
     separator = _list_separator(column)
-    guess = infer_feature(column, None).entry["kind"]
+    guess = infer_feature(column).entry["kind"]
     if column.numbers is not None:
-        is_measure = not column.is_id and not _MEASURES.isdisjoint(
-            column.words[-1:] + column.words[:1]
-        )
-        guess = "numeric" if is_measure and not _is_worded(column, {"true", "false"}) else guess
+        if not column.is_id and not MEASURES.isdisjoint(column.words[-1:] + column.words[:1]):
+            guess = guess if _is_worded(column, {"true", "false"}) else "numeric"
+        elif not GROUPS.isdisjoint(column.words[-1:]):
+            guess = "categorical"
     elif not (column.is_typed_list or column.is_stringified_list):
         is_text = (
             guess == "multi_valued"
@@ -75,12 +71,12 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
         guess = "multi_valued" if separator else "categorical"
         if "price" in column.words[-1:] and _is_mostly_numeric(column):
             guess = "numeric"
-    entry = infer_feature(column, None, kind or guess).entry
-    entry.pop("in_requests", None)
+    entry = infer_feature(column, kind=kind or guess).entry
+    entry = {key: value for key, value in entry.items() if key not in ("in_requests", "weights")}
     if entry["kind"] == "multi_valued":
         entry |= ({"separator": separator} if separator else {}) | {"truncate": True}
         if column.is_stringified_list:
-            entry["separator"] = "|"  # CSV needs one, and a comma would split quoted values
+            entry["separator"] = column.separator or "|"  # a comma would split quoted values
         if entry.get("separator") == " ":
             return Feature(entry, f"its first {_DEFAULT_MAX_VALUES} words")
         lists = [value.split(separator) for value in column.values] if separator else column.lists

@@ -12,11 +12,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.types as pt
 
+from trilith.job.data_notes.texts import are_bracketed_lists, infer_separator
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
-from trilith.model.columns.list_parsing import split_values
+from trilith.model.columns.list_parsing import WEIGHTED_ID, split_values
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.units import infer_number_format, remove_units
 from trilith.model.columns.values import as_strings
 from trilith.tools.init.errors import InitError
 
@@ -144,43 +146,38 @@ class ColumnProfile:
         return found
 
     @cached_property
-    def separator(self) -> str | None:
-        """The delimiter, if the values are strings that list recurring IDs."""
-        if self.is_typed_list or self.numbers is not None:
+    def number_format(self) -> str | None:
+        """The `number_format` setting, if the values are numbers with one unit, such as "74 kW"."""
+        if self.numbers is not None:
             return None
-        values = self.values[:_LISTS_SAMPLED]
-        for candidate in "|;,^ ":
-            split = [[part.strip() for part in value.split(candidate)] for value in values]
-            parts = [part for own in split for part in own]
-            if sum(len(own) > 1 for own in split) < max(2, 0.1 * len(values)):
-                continue
-            is_coded = sum(any(map(str.isdigit, part)) for part in parts) > 0.9 * len(parts)
-            is_prose = candidate in ", " and not is_coded and any(" " in value for value in values)
-            if not is_prose and (candidate == "|" or len(set(parts)) < 0.7 * len(parts)):
-                return candidate
-        return None
+        return infer_number_format({*self.values} - {*self.missing_markers, "NA"})
+
+    @cached_property
+    def amounts(self) -> F64 | None:
+        """Like `numbers`, but also for values with a unit, which only features can read."""
+        if self.number_format is None:
+            return self.numbers
+        return parse_numbers(remove_units(self.column, self.number_format)).values
+
+    @cached_property
+    def separator(self) -> str | None:
+        """The `separator` setting, if the values are strings that list IDs and need one."""
+        return infer_separator(self.values[:_LISTS_SAMPLED]) if self.amounts is None else None
 
     @cached_property
     def is_stringified_list(self) -> bool:
         """Whether the values are strings such as "['a', 'b']"."""
-        values = self.values[:200]
-        if (
-            self.is_typed_list
-            or not values
-            or not all(value.lstrip()[0] in "[(" for value in values)
-        ):
-            return False
-        parts = split_values(pa.array(values, pa.string()), None)
-        return parts is not None and parts.lists.values.to_pylist() != values
+        return not self.is_typed_list and are_bracketed_lists(self.values[:200], self.separator)
+
+    @property
+    def has_weighted_ids(self) -> bool:
+        """Whether the lists have entries such as "sports:0.7". Integers after a colon may be part of an ID."""
+        entries = [re.fullmatch(WEIGHTED_ID, entry) for row in self.lists for entry in row]
+        return all(entries) and any(entry and "." in entry[2] for entry in entries)
 
     @property
     def is_list(self) -> bool:
         return self.is_typed_list or self.is_stringified_list or self.separator is not None
-
-    @property
-    def list_separator(self) -> str | None:
-        """The `separator` setting with which training reads the lists."""
-        return None if self.is_stringified_list else self.separator
 
     @property
     def has_integer_lists(self) -> bool:
@@ -199,9 +196,7 @@ class ColumnProfile:
     def lists(self) -> list[list[str]]:
         """The first records' values as lists of strings. A single value is a list of one."""
         head = self.column.slice(0, _LISTS_SAMPLED)
-        parts = (
-            None if self.is_typed_list else split_values(as_strings(head)[0], self.list_separator)
-        )
+        parts = None if self.is_typed_list else split_values(as_strings(head)[0], self.separator)
         found = as_lists(head) if parts is None else parts.lists
         flat: list[Any] = as_strings(found.values)[0].to_numpy(zero_copy_only=False).tolist()
         edges = found.offsets.tolist()

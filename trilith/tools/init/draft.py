@@ -25,6 +25,7 @@ from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError
 from trilith.tools.init.features import (
     Feature,
     infer_feature,
+    infer_features,
     list_item_feature,
     time_of_week_features,
     uselessness_reason,
@@ -281,7 +282,12 @@ class _LabelDrafter(Drafter):
             elif name in exploded:
                 features.append(list_item_feature(name, column, is_item=False))
             else:
-                features.append(infer_feature(column, label.target, kinds.get(name)))
+                kind = kinds.get(name, "categorical" if name == options.item else None)
+                features += (
+                    [infer_feature(column, kind=kind)]
+                    if kind
+                    else infer_features(column, self._columns)
+                )
                 if features[-1].entry["kind"] == "numeric":
                     blanks.update(column.missing_markers)
                 if name not in kept and (auc := single_column_auc(column, label)) > 0.9:

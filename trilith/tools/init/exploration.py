@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pyarrow.types as pt
 
 from trilith.ingest.joiner.spec import POSITION
 from trilith.job.recipe.defaults import BY_EXAMPLE
@@ -49,10 +48,7 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
         reasons["model"] = "the bandit adds crosses of the context and the item"
         reasons["bandit"] = "explore, and learn the best items for each context"
         expiring = replace(item, entry=item.entry | {"ttl": _ITEM_TTL})
-        features = [
-            expiring if feature is item else _as_numeric(feature, draft, options)
-            for feature in features
-        ]
+        features = [expiring if feature is item else feature for feature in features]
     elif is_binary and sections["model"]["kind"] in BY_EXAMPLE:
         serve["uncertainty"] = True
         reasons["serve.uncertainty"] = "requests with `places` explore"
@@ -93,19 +89,6 @@ def _add_position_feature(draft: Draft, notes: list[str]) -> list[Feature]:
     entry = {"name": POSITION, "kind": "categorical", "in_requests": 0}
     position = Feature(entry, "logged by the server; corrects for position bias")
     return [*(feature for feature in kept if _column_name(feature) != POSITION), position]
-
-
-def _as_numeric(feature: Feature, draft: Draft, options: Options) -> Feature:
-    """Make a float column with few values numeric, because a bandit generalizes between nearby numbers."""
-    name, records = _column_name(feature), draft.sample.records
-    is_plain = feature.entry == {"name": name, "kind": "categorical"} and name not in options.kinds
-    if not is_plain or name not in records.schema.names or not pt.is_floating(records[name].type):
-        return feature
-    column = ColumnProfile(name, records[name])
-    # pandas stores integer IDs as floats if some are missing.
-    if column.is_id or not column.present.all():
-        return feature
-    return Feature({"name": name, "kind": "numeric"}, "floats")
 
 
 def _is_item_feature(feature: Feature, draft: Draft) -> bool:

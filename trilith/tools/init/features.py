@@ -11,35 +11,26 @@ import pyarrow.types as pt
 
 from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
-from trilith.tools.init.columns import (
-    ITEM_WORDS,
-    USER_WORDS,
-    effect_size,
-    normalized_ranks,
-    word_set,
-)
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, word_set
 from trilith.tools.init.event_time import DAY_US, HOUR_US
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from trilith.base.arrays import F64
     from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.event_time import TimeColumn
 
 KINDS = ("categorical", "numeric", "multi_valued", "text")
-_QUANTITIES = word_set(
-    "count counts cnt num n total sum age price cost amount days minutes seconds hours ms duration length "
-    "size distance score rate ratio views clicks visits quantity qty income balance weight height"
-)
-_CATEGORIES = word_set(
-    "type category cat class group country region city device os app channel brand"
-)
-_LAST_OF_IDS = _CATEGORIES | {"num", "i"}
-_HASHES = word_set("hash hashed gtin ean upc barcode isbn")
 _POSITIONS = word_set("position pos slot")
-# An integer column with at most this many values is treated as categorical.
+# Filters need an item's attribute to have one kind. Its integers are numbers if it has such a name or many values.
+MEASURES = word_set(
+    "year price cost rating ratings stars score runtime pages votes reviews discount stock grams width date time "
+    "min max timestamp at qty quantity preis prix precio prezzo prijs cena цена age count minutes duration weight"
+)
 _FEW = 24
-# Hashes of 48 or more bits are mostly larger than this, and quantities rarely are, whatever their name.
-_HUGE = 2**46
+# A numeric input is a float32, which confuses integers above the first limit, and is clipped near the second.
+_EXACT, _HUGE = 2**24, 2**46
 # Ends the reason for a kind that the data does not decide.
 UNSURE = "; a guess, which --kind overrides"
 
@@ -99,7 +90,7 @@ def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | Non
         or column.has_name_in(USER_WORDS | ITEM_WORDS)
     ):
         return None
-    numbers = column.numbers
+    numbers = column.amounts
     if numbers is None:
         return None if column.is_list or _is_prose(column) else "it is a row ID"
     numbers = numbers[~np.isnan(numbers)]
@@ -109,24 +100,50 @@ def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | Non
     return None
 
 
-def infer_feature(column: ColumnProfile, target: F64 | None, kind: str | None = None) -> Feature:
-    """Return the feature for a column. `target` holds the labels, and `kind` overrides the inferred kind."""
+def infer_features(
+    column: ColumnProfile, taken: Container[str], *, may_recur: bool = False
+) -> list[Feature]:
+    """Return a column's features. Integers may be IDs or quantities, so they are both, and training weighs them.
+
+    taken: The names in use. may_recur: Whether values that are unique in the sample may be IDs.
+    """
+    feature = infer_feature(column)
+    if _evident_kind(column) or "in_requests" in feature.entry or column.amounts is None:
+        return [feature]
+    ids, number = (infer_feature(column, kind=kind).entry for kind in ("categorical", "numeric"))
+    # Embeddings of values that hardly recur would only add noise.
+    if not may_recur and column.counts.mean() < 2 and np.nanmax(np.abs(column.amounts)) < _EXACT:
+        return [Feature(number, "integers that rarely recur")]
+    name = f"{ids['name']}_number"
+    while name in taken:
+        name += "_"
+    return [
+        Feature(ids, f"{len(column.values):,} values"),
+        Feature(number | {"name": name, "column": column.name}, "the same integers as quantities"),
+    ]
+
+
+def infer_feature(column: ColumnProfile, target: None = None, kind: str | None = None) -> Feature:
+    """Return one feature for a column. `kind` overrides the inferred kind."""
+    del target
     reason = "as given"
     if kind is None:
-        kind, reason = _infer_kind(column, target)
+        kind, reason = _evident_kind(column) or _guess_integer_kind(column)
     entry: dict[str, Any] = {"name": column.name, "kind": kind}
     if re.search(r"[{}@]", column.name) or len(column.name) > 100:
         entry |= {"name": "_".join(column.words)[:100] or "feature", "column": column.name}
-    numbers = column.numbers
-    if kind == "multi_valued":
-        separator = column.list_separator if column.is_list else " "
-        entry |= {} if separator is None else {"separator": separator}
+    numbers = column.amounts
+    if kind == "multi_valued" and not column.is_typed_list:
+        # A CSV file needs a separator even for quoted values, which a comma could split.
+        entry["separator"] = column.separator or ("|" if column.is_list else " ")
+        entry |= {"weights": column.name} if column.has_weighted_ids else {}
     elif kind == "vector":
         entry["size"] = max(map(len, column.lists))
-    elif kind == "numeric" and numbers is not None and _is_skewed(numbers[~np.isnan(numbers)]):
-        entry["transform"] = "signed_log1p"
-    elif kind == "categorical" and numbers is not None and column.has_name_in(_POSITIONS):
-        entry["in_requests"] = int(np.nanmin(numbers))
+    elif kind == "numeric" and numbers is not None:
+        entry |= {"number_format": column.number_format} if column.number_format else {}
+        entry |= {"transform": "signed_log1p"} if _is_skewed(numbers[~np.isnan(numbers)]) else {}
+    elif kind == "categorical" and column.numbers is not None and column.has_name_in(_POSITIONS):
+        entry["in_requests"] = int(np.nanmin(column.numbers))
         reason = "a position; requests score all candidates at the top"
     return Feature(entry, reason)
 
@@ -136,7 +153,7 @@ def list_item_feature(name: str, column: ColumnProfile, *, is_item: bool) -> Fea
     if is_item:
         return Feature({"name": name, "kind": "categorical"}, f"each item of {column.name}")
     is_number = _has_fractions(column) or (
-        column.name_has_any_word(_QUANTITIES)
+        column.name_has_any_word(MEASURES)
         and all(value.isdecimal() for row in column.lists for value in row)
     )
     entry = {"name": name, "kind": "numeric" if is_number else "categorical"}
@@ -156,16 +173,17 @@ def time_of_week_features(times: TimeColumn, target: F64 | None) -> list[Feature
     return found
 
 
-def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
+def _evident_kind(column: ColumnProfile) -> tuple[str, str] | None:
+    """Return a column's kind and the reason for it, or None for integers that may be IDs or quantities."""
     distinct = f"{len(column.values):,} values"
     typed, is_decided = kind_from_type(column.column)
     if column.is_list:
         sizes = set() if column.has_integer_lists else {len(row) for row in column.lists if row}
-        is_printed = len(sizes) == 1 and _has_fractions(column) and column.list_separator is None
+        is_printed = len(sizes) == 1 and _has_fractions(column) and column.is_stringified_list
         if is_printed or typed["kind"] == "vector":
             return "vector", "lists of numbers of one length"
         return "multi_valued", "lists"
-    numbers = column.numbers
+    numbers = column.amounts
     if numbers is None:
         if column.values and _is_prose(column):
             return "multi_valued", f"text, split into words (kind: text uses an encoder){UNSURE}"
@@ -174,58 +192,24 @@ def _infer_kind(column: ColumnProfile, target: F64 | None) -> tuple[str, str]:
     if not is_decided and (column.is_id or is_padded):
         return "categorical", f"IDs, {distinct}"
     given = numbers[~np.isnan(numbers)]
-    spread = f"from {given.min():g} to {given.max():g}"
     if (given % 1 != 0).any() or pt.is_duration(column.column.type):
-        return "numeric", f"numbers {spread}"
-    is_quantity = _has_quantity_name(column) and np.median(np.abs(np.unique(given))) < _HUGE
-    if not is_quantity and _are_hashes(column, given):
+        return "numeric", f"numbers from {given.min():g} to {given.max():g}"
+    if np.median(np.abs(np.unique(given))) > _HUGE:
         return "categorical", f"hashed IDs, {distinct}"
-    if is_quantity and len(column.values) > 2:
-        return "numeric", f"quantities {spread}"
-    if target is not None and _is_better_as_category(numbers, target):
-        return "categorical", f"integers that behave like IDs, {distinct}"
-    if (
-        len(column.values) <= _FEW
-        or column.name_has_any_word(_CATEGORIES)
-        or (pt.is_integer(column.column.type) and re.fullmatch(r"C\d+", column.name))  # Criteo's
-        or _are_irregular_integers(given)
-    ):
+    # A numeric feature would reject a level such as "5+", and adds nothing to a flag.
+    words = len(np.unique(column.codes[column.present & np.isnan(numbers)]))
+    if len(column.values) <= (_FEW if words > len(column.missing_markers) else 2):
         return "categorical", distinct + (UNSURE if typed["kind"] == "numeric" else "")
-    return "numeric", f"integers {spread}{UNSURE}"
+    return None
 
 
-def _has_quantity_name(column: ColumnProfile) -> bool:
-    # Criteo's counts are I1 to I13. In other names, "i" usually means the item.
-    if re.fullmatch(r"[Ii]_?\d+", column.name):
-        return True
-    return column.name_has_any_word(_QUANTITIES) and column.words[-1] not in _LAST_OF_IDS
-
-
-def _are_hashes(column: ColumnProfile, numbers: F64) -> bool:
-    """Return whether integers are spread evenly over 31 or more bits, unlike amounts and times."""
-    sizes = np.abs(np.unique(numbers))
-    low, median, high = np.quantile(sizes, [0.1, 0.5, 1])
-    return bool(median > max(5e8, high / 4) and low < high / 3) or column.name_has_any_word(_HASHES)
-
-
-def _are_irregular_integers(numbers: F64) -> bool:
-    """Return whether neighboring integers are far apart, or unrelated in their frequency."""
-    values, counts = np.unique(numbers, return_counts=True)
-    # For a smooth distribution, each term is chi-squared with a median of 0.45.
-    terms = np.diff(counts) ** 2 / (counts[1:] + counts[:-1])
-    is_sparse = values[0] >= 10_000 and np.median(np.diff(values)) > 10 and counts.mean() > 3
-    return bool(is_sparse or np.median(terms) > 2)
-
-
-def _is_better_as_category(numbers: F64, target: F64) -> bool:
-    """Return whether single integers explain the label far better than ranges of them do."""
-    known = np.isfinite(numbers + target)
-    values, codes = np.unique(numbers[known], return_inverse=True)
-    if len(values) < 8:
-        return False
-    bins = (normalized_ranks(numbers[known]) * np.clip(len(values) // 4, 3, 16)).astype(np.int64)
-    explained, z = effect_size(codes, target[known])
-    return z > 5 and explained > max(0.01, 2 * effect_size(bins, target[known])[0])
+def _guess_integer_kind(column: ColumnProfile) -> tuple[str, str]:
+    if column.name_has_any_word(MEASURES):
+        return "numeric", "quantities"
+    if len(column.values) > _FEW and np.nanmedian(np.abs(np.asarray(column.amounts))) < _EXACT:
+        return "numeric", f"integers{UNSURE}"
+    doubt = UNSURE if pt.is_floating(column.column.type) else ""
+    return "categorical", f"{len(column.values):,} values{doubt}"
 
 
 def _has_fractions(column: ColumnProfile) -> bool:

@@ -273,8 +273,8 @@ def _explode_section(shown: ColumnProfile, lists: Sequence[ColumnProfile]) -> di
             column.name: column.name
             for column in lists
             if column is not shown
-            and column.list_separator == shown.list_separator
+            and column.separator == shown.separator
             and _list_lengths_match(column, shown)
         }
-    separator = shown.list_separator or ("," if shown.is_stringified_list else None)
+    separator = shown.separator or ("," if shown.is_stringified_list else None)
     return {"columns": columns} | ({} if separator is None else {"separator": separator})
