@@ -243,7 +243,7 @@ def test_feature_kinds_are_inferred(tmp_path):
         "values": [[0.5] * min(1 + row % 50, 3) for row in range(N)],
         "genres": [np.arange(row % 5.0) for row in range(N)],
         "jpeg": [random(row).bytes(3) for row in range(N)],
-        "C7": random(10).integers(200, size=N),
+        "C7": 1_000 + random(10).integers(200, size=N),
         "no: {1..3}": random(9).choice(["a", "b"], N),
     }
     draft, facts = draft_from_columns(tmp_path, columns)
@@ -257,8 +257,8 @@ def test_feature_kinds_are_inferred(tmp_path):
         "jpeg",
     }
     assert kinds(draft) == {
-        **dict.fromkeys(["user", "shopId", "C7", "no_1_3", "n_visits", "height"], "categorical"),
-        **dict.fromkeys(["price", "n_visits_number", "height_number", "C7_number"], "numeric"),
+        **dict.fromkeys(["user", "shopId", "C7", "no_1_3", "n_visits"], "categorical"),
+        **dict.fromkeys(["price", "n_visits_number", "height", "C7_number"], "numeric"),
         **dict.fromkeys(["tags", "title", "genres"], "multi_valued"),
         "picture": "vector",
     }

@@ -51,14 +51,14 @@ def test_the_job_of_init_trains_on_every_record(seed, tmp_path, monkeypatch):
     with Path("log.csv").open("w", newline="") as file:
         writer = csv.writer(file)
         writer.writerow([*names, "label"])
-        for _ in range(400):
+        for _ in range(1_400):
             cells = [CELLS[n][0](rng.integers(60, size=rng.integers(1, 5)).tolist()) for n in names]
             writer.writerow([*(c if rng.random() > 0.05 else "" for c in cells), rng.integers(2)])
     features = json.loads(run("init", "log.csv", "--json").stdout)["job"]["features"]
     kinds = {n: [f["kind"] for f in features if f.get("column", f["name"]) == n] for n in names}
     assert kinds == {name: CELLS[name][1] for name in names}
     run("train", "job.yaml", "--json", "metrics.json")
-    assert json.loads(Path("metrics.json").read_text())["examples"] == 400
+    assert json.loads(Path("metrics.json").read_text())["examples"] == 1_400
 
 
 @pytest.mark.parametrize(

@@ -111,8 +111,9 @@ def infer_features(
     if _evident_kind(column) or "in_requests" in feature.entry or column.amounts is None:
         return [feature]
     ids, number = (infer_feature(column, kind=kind).entry for kind in ("categorical", "numeric"))
-    # Embeddings of values that hardly recur would only add noise.
-    if not may_recur and column.counts.mean() < 2 and np.nanmax(np.abs(column.amounts)) < _EXACT:
+    # Embeddings of rare values only add noise, and pair counts already tell numbers below 512 apart.
+    largest = np.nanmax(np.abs(column.amounts))
+    if not may_recur and largest < _EXACT and column.counts.mean() < (20 if largest < 512 else 2):
         return [Feature(number, "integers that rarely recur")]
     name = f"{ids['name']}_number"
     while name in taken:
