@@ -16,6 +16,7 @@ from trilith.ps.shard.handle import AligningShard
 from trilith.ps.stream import current_stream_stage, max_positions, parse_stage_partition
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.learning.alignment import Alignment, LeftBehindError
+from trilith.worker.lookahead import Lookahead
 from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
 
 # How long to wait for the stream before checking for other work, with and without batches in flight.
 _QUIET_S, _IDLE_S = 0.02, 0.25
+# How long the frozen check waits for the upcoming batches of a finite stream.
+_PEEK_S = 1.0
 
 
 class BatchLoop:
@@ -179,6 +182,10 @@ class BatchLoop:
             backlog.record_idle(self._stages.clock.monotonic_s())
             return is_over()
 
+        def peek(count: int) -> list[Ready]:
+            # The reader of an aligned worker may itself be waiting for the current batch to be trained on.
+            return ahead.peek(count, 0.0 if backlog.is_live or alignment else _PEEK_S)
+
         backlog = self._stages.backlog
         backlog.reset()
         is_history = current_stream_stage(dict.fromkeys(own.partitions, 0)) == "history"
@@ -200,6 +207,9 @@ class BatchLoop:
             # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
             stream.is_unchecked = number > 0 and not until
+            lookahead = None
+            if number == 0 and self._settings.metrics.checks_frozen and not is_loop:
+                lookahead = Lookahead(self.learners, client, stream.ledger.examples, peek)
             learner = self.learners.make_learner(client, own, alignment)
             try:
                 ready = self.learners.prepare_batches(batches, learner)
@@ -208,7 +218,9 @@ class BatchLoop:
                 with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
                     self._prefetcher = ahead
                     try:
-                        has_ended = self._train_prefetched(stream, ahead, learner, interruption)
+                        has_ended = self._train_prefetched(
+                            stream, ahead, learner, interruption, lookahead
+                        )
                     finally:
                         self._prefetcher = None
                         is_left.set()  # before the prefetcher waits for its thread
@@ -255,6 +267,7 @@ class BatchLoop:
         ahead: Prefetcher[Ready],
         learner: Learner,
         interruption: Callable[[], Interruption | None],
+        lookahead: Lookahead | None,
     ) -> bool:
         """Train on prefetched batches until they end (return True) or an interruption occurs."""
         in_flight = 0
@@ -271,7 +284,7 @@ class BatchLoop:
             if ready is not None:
                 # Fail before training on the batch if a group-by column is missing.
                 stream.ledger.group_keys(ready.prepared.records)
-                learner.enqueue(ready)
+                learner.enqueue(lookahead.attach_predictions(ready) if lookahead else ready)
                 in_flight += 1
                 if not learner.is_full:
                     continue

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.assembly.assemble import select_rows
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.labeling.outliers import clip_outliers
 from trilith.model.pipeline import Pipeline
+from trilith.ps.client import RoutingClient
+from trilith.ps.shard.shard import Shard
 from trilith.worker.learning.alignment import MAX_DRIFT_S, MAX_WAIT_S, AlignedLearner, Alignment
-from trilith.worker.learning.enrichment import EnrichingLearner
+from trilith.worker.learning.enrichment import EnrichingLearner, drop_examples
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import Grain, trains_per_example
 from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
@@ -23,10 +26,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
+    from trilith.base.arrays import F32, I64
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
-    from trilith.ps.client import RoutingClient
     from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.learning.learners import Learner, Ready
@@ -152,6 +155,48 @@ class LearnerFactory:
             counts = part.batch.example_counts(labels)
             total = total + (losses.sum(axis=0) if counts is None else counts @ losses)
         return float(np.exp(np.log(total.clip(1e-30)).mean()))
+
+    def predict_as_served(
+        self, client: RoutingClient, prepared: PreparedBatch, slates: I64, now_us: int
+    ) -> F32:
+        """Predict some slates of a batch from the stored weights and state alone. Other examples get NaN."""
+        seen, lookups = prepared.counted, LookupBuilder(self._layout.tables)
+        labels = require_labels(prepared.batch)
+        predictions = np.full_like(labels, np.nan)
+        rows = np.flatnonzero(np.isin(seen.groups, slates))
+        batch = replace(select_rows(seen.batch, rows), labels=None)
+        offsets = Examples.for_training(batch, seen.groups[rows]).slates
+        examples = Examples(batch, lookups, offsets, now_us=now_us)
+        Enrichment(self._settings.enrichers).run(examples, client.pull)
+        sample = predict_batch(self._model, client, lookups, examples.to_batch())
+        trained = np.arange(len(labels)) if seen.learned is None else seen.learned
+        is_sampled = np.isin(trained, rows)
+        predictions[is_sampled] = sample[np.searchsorted(rows, trained[is_sampled])]
+        return predictions
+
+    def predict_end_of_first_batch(
+        self, client: RoutingClient, prepared: PreparedBatch
+    ) -> F32 | None:
+        """Predict the last fifth of a new model's first batch, after training temporary shards on the rest.
+
+        A small file is one batch, and splitting that batch would change the model.
+        """
+        if not self._is_by_example or prepared.replayed:
+            return None
+        seen, scratch = prepared.counted, RoutingClient([*map(Shard, self._settings.shards)])
+        first = len(seen.groups) * 4 // 5
+        end = prepared, seen.groups[first:], int(seen.batch.event_ts_us[first])
+        untrained = self.predict_as_served(scratch, *end)
+        if not np.allclose(untrained, self.predict_as_served(client, *end), equal_nan=True):
+            return None  # the model has imported weights
+        learner: Learner = create_example_learner(
+            self._model, self._layout, scratch, 0, self._stages, specs=self._settings.shards
+        )
+        learner = EnrichingLearner(learner, scratch, self._layout, self._settings.enrichers)
+        start = drop_examples(prepared, seen.places[np.isin(seen.groups, seen.groups[first:])])
+        learner.enqueue(next(self.prepare_batches([start], learner)))
+        learner.train_next()
+        return self.predict_as_served(scratch, *end)
 
     def _build_steps(
         self, client: RoutingClient, own: Assignment, alignment: Alignment | None

@@ -232,5 +232,6 @@ def test_each_example_updates_pair_counts_and_stacking_once_over_all_passes(keys
         patch.object(StackingStage, "update", autospec=True, return_value={}) as update,
     ):
         model(pairs="auto", early_stopping=False, **keys).fit(clicks())
-    assert sum(call.args[1].batch.size for call in fill.call_args_list) == ROWS
+    counted = [call.args[1] for call in fill.call_args_list if call.args[1].ticks is not None]
+    assert sum(examples.batch.size for examples in counted) == ROWS
     assert sum(call.args[2].size for call in update.call_args_list) == ROWS

@@ -41,6 +41,7 @@ from trilith.ps.stream import Span
 from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.learning.learners import Ready
+from trilith.worker.learning.step import predict_batch
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.metrics.stages import StageTimer
@@ -135,6 +136,9 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
     is_stacked = get_stacking(model) is not None or CLICKS in model.dense_shapes()
     if is_stacked and (is_alone or duty == "shard"):
         warm_up_stacking()
+    if train.metrics.checks_frozen and duty != "shard":
+        batch = _synthetic_batch(layout, 0, heads)
+        predict_batch(model, RoutingClient(groups[-1]), LookupBuilder(layout.tables), batch)
     if plan.train.metrics.frozen_s is not None and is_alone:
         frozen = FrozenModel(plan.train.metrics.frozen_s, plan.make_model(), layout)
         frozen.reset(shards)

@@ -271,6 +271,8 @@ class Ledger:
             changed = unshrunk != at_training
             for own, shrunk in zip(per_label, changed.reshape(-1, len(per_label)).T, strict=True):
                 own.shrunk += int(np.count_nonzero(shrunk))
+            if batch.frozen is not None:
+                self._record_frozen_check(batch, labels, at_training, records.end)
             if observer is not None:
                 observer.observe(batch, unshrunk, learned.gradients)
             if self._on_scored is not None and batch.size:
@@ -383,6 +385,16 @@ class Ledger:
             self._metrics.add_frozen_predictions(
                 live[rows], frozen, labels[rows], batch.event_ts_us[rows], weights
             )
+
+    def _record_frozen_check(self, batch: Batch, labels: F32, live: F32, place: int) -> None:
+        """Score a batch's frozen predictions. Later ones weigh more, because the verdict is about the latest model."""
+        counts, age = batch.example_counts(labels), max(self.examples + batch.size, place)
+        weights = np.full(batch.size, float(age)) * (1 if counts is None else counts)
+        columns = np.atleast_3d(np.array([labels, batch.frozen, live]))
+        for at, own in enumerate(metrics_by_label(self.metrics).values() or [self.metrics]):
+            constant = np.full(batch.size, own.running.mean_label())
+            predictions, of_numbers = np.vstack([columns[1:, :, at], constant]), own.spec.of_numbers
+            own.frozen_sums.add(predictions, columns[0, :, at], weights, of_numbers=of_numbers)
 
     def _track_unusable_records(self, prepared: PreparedBatch, learned: BatchResult) -> None:
         records = prepared.records

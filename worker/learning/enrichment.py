@@ -83,7 +83,7 @@ class EnrichingLearner(ForwardingLearner):
             and len(keys.fids)
             and (found := keys.duplicate_mask(self._pull_state_rows)) is not None
         ):
-            prepared, are_stale = _drop_examples(prepared, keys.places[found]), True
+            prepared, are_stale = drop_examples(prepared, keys.places[found]), True
             prepared = replace(prepared, repeated=int(found.sum()))
             keys = keys.subset(np.flatnonzero(~found))
         updates = {} if keys is None else keys.state_updates()
@@ -220,11 +220,11 @@ def _drop_labels(prepared: PreparedBatch, dropped: I64, lost: I64) -> PreparedBa
     records = prepared.records
     rows = np.flatnonzero(np.isin(records.places, lost)).tolist()
     invalid_records = records.reject(dict.fromkeys(rows, NOT_SERVED)).invalid_records
-    kept = _drop_examples(prepared, np.append(dropped, lost))
+    kept = drop_examples(prepared, np.append(dropped, lost))
     return replace(kept, records=replace(kept.records, invalid_records=invalid_records))
 
 
-def _drop_examples(prepared: PreparedBatch, places: I64) -> PreparedBatch:
+def drop_examples(prepared: PreparedBatch, places: I64) -> PreparedBatch:
     """Remove the examples of the records at these stream positions. Replayed examples are kept."""
     records, batch = prepared.records, prepared.batch
     rows = np.flatnonzero(~np.isin(records.places, places))

@@ -1,9 +1,9 @@
-"""Measure the value of freshness by comparing the live model with a frozen copy on the same examples."""
+"""Compare the live model with a frozen one on the same examples, to value freshness and to check the verdict."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from trilith.worker.metrics.windows import EventTimeWindows
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import F32, F64, I64
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
 _FIRST = np.zeros(1, np.int64)
@@ -21,6 +21,8 @@ _FIRST = np.zeros(1, np.int64)
 _TOTAL_BINS, _WINDOW_BINS = 4_096, 256
 # This is more windows than a plot can resolve.
 _KEEP_WINDOWS = 500
+# With fewer examples, the margins of the frozen check mean little.
+_LEAST_CHECKED = 25
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,3 +110,43 @@ class FreshnessMetrics:
             total.load(sums)
         for own, windows in zip(self._windows, state["windows"], strict=True):
             own.load(windows)
+
+
+class FrozenCheck(NamedTuple):
+    """Mean log losses or squared errors on one sample, and the 95 % margins of their differences from `frozen_loss`."""
+
+    examples: int
+    frozen_loss: float
+    live_loss: float
+    constant_loss: float
+    live_margin: float
+    constant_margin: float
+
+
+class FrozenSums:
+    """The sums behind a FrozenCheck: its six fields before averaging, and the total weight."""
+
+    def __init__(self, saved: bytes | None = None) -> None:
+        self._sums = np.zeros(7) if saved is None else np.frombuffer(saved).reshape(7).copy()
+
+    def add(self, predictions: F64, labels: F32, weights: F64, *, of_numbers: bool) -> None:
+        """Add frozen, live and constant predictions, float64[3, n]. Skip examples with a NaN."""
+        good = np.isfinite(predictions + labels).all(axis=0) & (weights > 0)
+        errors, weights = np.abs(predictions - labels)[:, good], weights[good]
+        losses = weights * (errors**2 if of_numbers else -np.log((1 - errors).clip(1e-7)))
+        squares = np.square(losses[1:] - losses[0])
+        self._sums += [len(weights), *losses.sum(axis=1), *squares.sum(axis=1), weights.sum()]
+
+    def summary(self) -> FrozenCheck | None:
+        """Return the check, or None if it has too few examples."""
+        count, losses, squares, weight = np.split(self._sums, [1, 4, 6])
+        if count < _LEAST_CHECKED:
+            return None
+        means = np.append(losses, 1.96 * np.sqrt(squares)) / weight
+        return FrozenCheck(int(count[0]), *means.tolist())
+
+    def merge(self, other: FrozenSums) -> None:
+        self._sums += other._sums
+
+    def to_bytes(self) -> bytes:
+        return self._sums.tobytes()

@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.model.features.slates import SLATE_REACH
 from trilith.worker.errors import MetricsError
-from trilith.worker.metrics.freshness import FreshnessMetrics
+from trilith.worker.metrics.freshness import FreshnessMetrics, FrozenSums
 from trilith.worker.metrics.groups import GroupedSums, encode_group_keys
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.popularity import RULES, Popularity
@@ -45,7 +45,7 @@ class ProgressiveMetrics:
     outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
     absolute and Poisson errors instead. `retrieval` has the top-k metrics of a job that recommends.
     `served` counts the examples that were scored as served, and `shrunk` those that the floor changed.
-    `earnings` has the clicks and shown items of a closed loop. `running` and `repeats` detect inflated metrics.
+    `earnings` has the clicks and shown items of a closed loop. `running`, `repeats` and `frozen_sums` detect inflated metrics.
     `unchecked` counts the examples of recent extra passes without early stopping, whose effect is not measured.
     """
 
@@ -58,6 +58,7 @@ class ProgressiveMetrics:
     def clear(self) -> None:
         self.invalid = self.served = self.shrunk = self.unchecked = 0
         self.running, self.repeats = RunningRate(), DuplicateRowSketch()
+        self.frozen_sums = FrozenSums()
         self._at_training: EventTimeWindows | None = None
         self._total: Any = (
             NumberSums(1) if self.spec.of_numbers else ScoreSums(1, self.spec.total_bins)
@@ -325,6 +326,7 @@ class ProgressiveMetrics:
         self.unchecked += other.unchecked
         self.running.merge(other.running)
         self.repeats.merge(other.repeats)
+        self.frozen_sums.merge(other.frozen_sums)
         if other._at_training is not None and (own := self._ensure_training_windows()) is not None:
             own.merge(other._at_training)
         self._total.add_rows(other._total, _FIRST, _FIRST)
@@ -352,6 +354,7 @@ class ProgressiveMetrics:
             "total": self._total.to_dict(),
             "running": self.running.to_bytes(),
             "repeats": self.repeats.to_bytes(),
+            "frozen_sums": self.frozen_sums.to_bytes(),
             "windows": self._windows.to_dict() if self._windows is not None else None,
             "groups": {name: group.to_dict() for name, group in self._groups.items()},
             "ranking": None if self._ranking is None else self._ranking.to_dict(),
@@ -415,6 +418,7 @@ class ProgressiveMetrics:
             self.unchecked = int(state.get("unchecked", 0))
             self.running = RunningRate(state.get("running"))
             self.repeats = DuplicateRowSketch(state.get("repeats"))
+            self.frozen_sums = FrozenSums(state.get("frozen_sums"))
         if self._windows is not None:
             if difference := describe_changes("window_s", "lateness_s", "window_bins"):
                 resets.append(f"metrics by window ({difference})")

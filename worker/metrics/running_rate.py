@@ -37,6 +37,9 @@ class RunningRate:
         p, y, w = (array.astype(np.float64) for array in (predictions, labels, weights))
         add_running_rate(p, y, w, slates.astype(np.int64), int(binary), self._state, self._sums)
 
+    def mean_label(self) -> float:
+        return float(self._state[21] / (self._state[20] or 1))
+
     def losses(self) -> MeanLosses:
         n, weight, _, loss, own, squares = self._sums[:6].tolist()
         spread = math.sqrt(max(squares - (loss - own) ** 2 / (n + 1), 0.0))

@@ -100,6 +100,8 @@ class MetricsSpec:
     ranks_by_value: bool = False
     # Whether the job may set train.initial_bias, so that advice may name it.
     takes_initial_bias: bool = True
+    # Whether frozen predictions check the verdict (worker.lookahead). They need no event times.
+    checks_frozen: bool = False
 
     window_s: Duration | None = key(
         "Length of the event-time windows that get their own metrics. null: no windows.",
@@ -150,8 +152,8 @@ class MetricsSpec:
     )
     frozen_s: Duration | None = key(
         "Age in event time of a frozen copy of the model, which predicts a sample of the examples to "
-        "measure the value of freshness. null: no frozen copy. It is also disabled without event "
-        "times, on a cluster, and above 2 million rows.",
+        "measure the value of freshness. The copy is disabled without event times, on a cluster, and "
+        "above 2 million rows. null: no copy, and no frozen check of the verdict.",
         "1d",
         name="frozen",
         default=3_600.0,
@@ -176,6 +178,7 @@ class MetricsSpec:
         found = asdict(self)
         # Only the verdict reads these, from the job's own spec.
         del found["expects_repeats"], found["ranks_by_value"], found["takes_initial_bias"]
+        del found["checks_frozen"]
         # Leave out defaults that older releases do not know.
         for name, default in (
             *(("of_numbers", False), ("heads", ()), ("shown", None)),

@@ -32,6 +32,13 @@ _LEAST_REQUESTS = 100
 _SORTED, _IN_BLOCKS = 0.95, 0.5
 _OFTEN_SHRUNK = 0.1  # a healthy model may lose to the base rate at its start
 _OFTEN_REPEATED = 0.25  # a deep model can overfit within a fraction of its second pass
+# Freshness may explain this share of a model's gain without further evidence.
+_FRESH_SHARE = 0.5
+_NEIGHBORS = (
+    "Likely cause: neighboring rows reveal each other's labels, or the data drifts quickly. Name the "
+    "request ID (train.metrics.impression), shuffle grouped rows (source.shuffle), or state when labels "
+    "arrive (label.delay)."
+)
 OVERFITTED = (
     "it trained on the same rows again, and no held-out rows checked these passes; use `passes` with "
     "early stopping on enough new rows, or test the model on new rows"
@@ -110,11 +117,36 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     if is_known and (gain if is_good else -gain) <= margin:
         return Verdict(None, f"No clear gain over {baseline}: {compared}.{notes}")
     if is_good:
-        return Verdict(True, f"Better than {baseline}: {compared}.{notes}")
+        return _check_frozen(metrics, gain, f"{baseline}: {compared}.{notes}")
     rate = total.click_rate or 0.0
     guess = f"{100 * rate:.3g} %" if total.errors is None else f"{rate:.4g}"
     text = f"WORSE THAN {baseline.upper()}, which always predicts {guess}: {compared}."
     return Verdict(False, text + notes)
+
+
+def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> Verdict:
+    """Confirm a progressive gain, unless the frozen model loses it. `comparison` describes that gain."""
+    total, better = metrics.totals(), f"Better than {comparison}"
+    if (check := metrics.frozen_sums.summary()) is None:
+        return Verdict(True, better)
+    kept, lost = check.constant_loss - check.frozen_loss, check.frozen_loss - check.live_loss
+    disagrees = lost > max(check.live_margin, _FRESH_SHARE * max(gain, kept + lost))
+    is_worse = kept < -check.constant_margin
+    if not (disagrees or is_worse):
+        return Verdict(True, better)
+    losses = _loss_comparison(total, (check.frozen_loss, check.constant_loss))
+    evidence = f"{losses} for a constant, on {check.examples:,} later examples. {_NEIGHBORS}"
+    if kept > check.constant_margin:
+        return Verdict(True, f"{better} A frozen model loses most of that gain: {evidence}")
+    if disagrees and is_worse:
+        return Verdict(False, f"THE METRICS ARE UNRELIABLE: a frozen model has {evidence}")
+    return Verdict(None, f"No clear gain once frozen, so the metrics may be unreliable: {evidence}")
+
+
+def frozen_check_results(metrics: ProgressiveMetrics) -> dict[str, float] | None:
+    """Return the frozen check as JSON-compatible values, or None if the job has none."""
+    check = metrics.frozen_sums.summary()
+    return None if check is None else check._asdict()
 
 
 def unreliable_reason(metrics: ProgressiveMetrics) -> str | None:
@@ -303,6 +335,7 @@ def per_label_quality(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
         found[name] = {
             "verdict": verdict.text,
             "verdict_good": verdict.good,
+            "frozen_check": frozen_check_results(own),
             **own.totals().to_dict(),
         }
     return found

@@ -161,6 +161,13 @@ class PreparedBatch:
         return np.append(starts, -1 - np.arange(self.replayed))
 
     @property
+    def counted(self) -> CountedExamples:
+        """The examples in whole slates, as stateful features see them. Replayed examples have no slate."""
+        if self.seen is not None:
+            return self.seen
+        return CountedExamples(self.batch, self.records.slate_starts, self.records.places)
+
+    @property
     def without_replayed(self) -> PreparedBatch:
         """A view of the batch without its replayed examples."""
         if not self.replayed and self.counts is None:

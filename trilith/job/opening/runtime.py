@@ -72,6 +72,7 @@ def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSectio
             frozen_s=train.metrics.frozen_s
             if timed and not all(numbers for _, numbers in heads)
             else None,
+            checks_frozen=train.metrics.frozen_s is not None,
             of_numbers=loss.of_numbers,
             top_k=train.metrics.ndcg_at if task.item else None,
             ranks_by_value=resolve_value(job) is not None,

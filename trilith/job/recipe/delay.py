@@ -46,7 +46,8 @@ def with_delay(train: TrainSection, *, is_live: bool) -> TrainSection:
     if train.delay is None or is_live:
         return replace(train, delay=None)
     # Weights that are an hour old at the label's arrival may be newer than those that served.
-    return replace(train, metrics=replace(train.metrics, frozen_s=None), waiting=WaitingFolder())
+    metrics = replace(train.metrics, frozen_s=None, checks_frozen=False)
+    return replace(train, metrics=metrics, waiting=WaitingFolder())
 
 
 def check_delay_folder(plan: JobConfig, job: LoadedJob) -> None:

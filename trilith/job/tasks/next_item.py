@@ -215,4 +215,6 @@ class NextItem(Task):
         return RecommenderLearners
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
-        return replace(spec, impressions=False, frozen_s=None, has_labels=False)
+        return replace(
+            spec, impressions=False, frozen_s=None, checks_frozen=False, has_labels=False
+        )

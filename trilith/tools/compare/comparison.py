@@ -59,7 +59,7 @@ def training_only_plan(plan: Plan) -> Plan:
         standbys=0,
         quarantine=None,
         waiting=None if plan.train.delay is None else WaitingFolder(),
-        metrics=replace(plan.train.metrics, frozen_s=None),
+        metrics=replace(plan.train.metrics, frozen_s=None, checks_frozen=False),
     )
     return replace(
         plan, train=train, store=None, admin=None, guard=None, events=None, open_join=None

@@ -8,6 +8,7 @@ from trilith.worker.metrics.loop_diagnosis import diagnose_closed_loop
 from trilith.worker.metrics.verdict import (
     assess_job_quality,
     describe_freshness,
+    frozen_check_results,
     per_label_quality,
     recent_metrics,
     served_predictions_note,
@@ -66,6 +67,7 @@ def run_results(
         "windows": _per_window_metrics(windows, metrics),
         "freshness": None if freshness is None else freshness.to_dict(),
         "freshness_verdict": describe_freshness(freshness),
+        "frozen_check": frozen_check_results(metrics),
         "latest_half": None if latest is None else latest.to_dict(),
         "groups": {
             column: {value: found.to_dict() for value, found in metrics.groups(column).items()}
@@ -73,7 +75,7 @@ def run_results(
         },
     }
     if not metrics.spec.has_labels:
-        del found["freshness"], found["freshness_verdict"]
+        del found["freshness"], found["freshness_verdict"], found["frozen_check"]
     if retrieval is not None and (half := retrieval.second_half_summary()) is not None:
         found["latest_half"] = (found["latest_half"] or {}) | half.to_dict(coverage=False)
     if metrics.served:
