@@ -14,10 +14,8 @@ from typer.testing import CliRunner
 from tests.e2e.jobs import write_job
 from trilith.cli.app import app
 from trilith.job import load_job
-from trilith.job.data_notes import ids
-from trilith.job.data_notes.preview import DataPreview, first_records
-from trilith.job.planner import resolve_plan
-from trilith.model.features import Categorical, FeatureSpec
+from trilith.job.data_notes.notes import check_values
+from trilith.job.planner import resolve_job_config, resolve_plan
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -101,9 +99,7 @@ def id_notes(folder: Path, users: list[Any], **changes: Any) -> str:
     }
     job = load_job(write_job(folder, **settings | changes))
     plan = resolve_plan(job)
-    return "\n".join(
-        ids.check_ids(DataPreview(job, plan.examples, [*first_records(plan.source)], plan.source))
-    )
+    return "\n".join(plan.data_notes(plan.source))
 
 
 USERS = [f"u{at % 50}" for at in range(100)]
@@ -203,13 +199,15 @@ def test_a_job_trains_only_on_the_current_files_of_a_delta_table(tmp_path: Path)
     assert json.loads(metrics.read_text())["examples"] == len(rows)
 
 
-def test_a_problem_of_many_columns_is_explained_three_times() -> None:
+def test_a_problem_of_many_columns_is_explained_three_times(tmp_path: Path) -> None:
     names = [f"c{at}" for at in range(50)]
-    features = (Categorical(name, name, slot) for slot, name in enumerate(names, 1))
-    sample = ids.IdSample(FeatureSpec(tuple(features)))
-    sample.add(pa.record_batch({name: [*range(30), *[-1] * 9] for name in names}))
-    sample.add(pa.record_batch({name: [-1] for name in names} | {"c0": ["-1"], "c49": [" a"]}))
-    *placeholders, spaces = sample.warnings()
+    features = [{"name": name, "kind": "categorical"} for name in names]
+    spec = resolve_job_config(load_job(write_job(tmp_path, features=features))).examples
+    chunks = [
+        pa.record_batch({name: [*range(30), *[-1] * 9] for name in names}),
+        pa.record_batch({name: [-1] for name in names} | {"c0": ["-1"], "c49": [" a"]}),
+    ]
+    *placeholders, spaces = check_values(spec, chunks)
     assert ["'-1' in 10 of 40" in note for note in placeholders] == [True] * 3
     assert placeholders[-1].endswith(f"the same problem: {', '.join(names[3:])}")
     assert spaces.startswith("c49 has spaces")

@@ -56,7 +56,7 @@ def test_a_feature_that_reads_the_label_is_reported(
 
 
 def test_a_leaking_feature_is_reported_but_a_predictive_one_is_not(tmp_path: Path) -> None:
-    note = "determines the label in all samples"
+    note = "may leak the label"
     for column, is_reported in (("paid", True), ("price", False), ("weekend", False)):
         for kind in ("numeric", "bucketised"):
             buckets = {"buckets": "log2"} if kind == "bucketised" else {}

@@ -188,7 +188,7 @@ def init(
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
     from trilith.tools.init.draft import add_pair_counts, draft_job
-    from trilith.tools.init.drafter import Options
+    from trilith.tools.init.drafter import Options, add_training_warnings
     from trilith.tools.init.errors import InitError
     from trilith.tools.init.exploration import add_exploration
     from trilith.tools.init.sample import FormatOptions
@@ -264,7 +264,7 @@ def init(
                 "--item or --catalog"
             )
         write_output(output, text)
-    notes = list(draft.notes)
+        notes = list(draft.notes) if online else add_training_warnings(draft, job)
     store = job_text.store_path(name)
     if (output.parent / store).exists():
         notes.append(f"the job will resume from {store}; to train a new model, give another --name")

@@ -288,7 +288,7 @@ def test_leaking_features_are_excluded_and_strong_features_are_kept(tmp_path):
     draft, _ = draft_from_columns(tmp_path, LEAKS | HONEST, label="clicked")
     assert {entry.column for entry in draft.left_out if entry.is_leak} == set(LEAKS)
     assert set(kinds(draft)) == {"user", "price", "read_time_number", *HONEST}
-    assert any(note.startswith("affinity alone predicts") for note in draft.notes)
+    assert any(note.startswith("affinity may leak") for note in draft.notes)
 
 
 def test_rating_and_its_thresholded_label_are_detected_as_leaks(tmp_path):

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.base.clock import SystemClock
-from trilith.ingest.errors import CutShortError, SourceError, UnusableDataError
+from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.ingest.sources.parts import in_file_order
-from trilith.ingest.stream.events import ContentAddressedSource
-from trilith.job.data_notes.ids import IdSample
-from trilith.job.data_notes.label_leakage import LeakageDetector
+from trilith.ingest.stream.events import BEYOND, ContentAddressedSource, count_records
+from trilith.job.data_notes.notes import check_values, merge_warnings
 from trilith.job.model_spec import source_columns
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
@@ -31,6 +30,8 @@ from trilith.worker.stream.reader import StreamReader
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    import pyarrow as pa
+
     from trilith.base.arrays import F64, U64
     from trilith.ingest.stream.events import Source
     from trilith.job.plan import Plan
@@ -45,8 +46,6 @@ _PARTITIONS_OF_A_KIND, _MOST_KINDS = 3, 8
 _SAMPLES, _LEAST_SAMPLES = 12, 3
 # A job with more columns than this takes fewer samples, in proportion.
 _MANY_COLUMNS = 100
-# An offset beyond the end of any partition.
-_BEYOND = 1 << 40
 _DIGITS = re.compile(r"\d+")
 _US = 1_000_000
 
@@ -140,26 +139,25 @@ def partitions_to_sample(names: Sequence[str], most: int = _PARTITIONS_OF_A_KIND
     return chosen
 
 
-def sample_spans(length: int | None, count: int) -> list[tuple[int, int]]:
-    """Return evenly spaced offset ranges to sample from a partition of `length` records (None if unbounded)."""
+def sample_spans(
+    length: int | None, count: int, size: int = SAMPLE_RECORDS
+) -> list[tuple[int, int]]:
+    """Return `count` evenly spaced ranges of `size` offsets in a partition of `length` records (None if unbounded)."""
     if length is None:
-        return [(0, SAMPLE_RECORDS)]
-    if length <= count * SAMPLE_RECORDS:
-        begins = range(0, length, SAMPLE_RECORDS)
+        return [(0, size)]
+    if length <= count * size:
+        begins = range(0, length, size)
     else:
-        begins = np.linspace(0, length - SAMPLE_RECORDS, count).astype(int).tolist()
-    return [(begin, min(begin + SAMPLE_RECORDS, length)) for begin in begins]
+        begins = np.linspace(0, length - size, count).astype(int).tolist()
+    return [(begin, min(begin + size, length)) for begin in begins]
 
 
 def _partition_length(source: Source, partition: str) -> int | None:
     """Return a partition's record count, or None if unbounded. Raises SourceError if it is damaged."""
     if isinstance(source, ContentAddressedSource):
         return source.count_records(partition)
-    try:
-        next(iter(source.read(partition, _BEYOND)), None)
-    except CutShortError as error:
-        return error.records
-    return None
+    length = count_records(lambda at: iter(source.read(partition, at)))
+    return None if length == BEYOND else length
 
 
 def _read_sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:
@@ -186,8 +184,6 @@ class _SampleTotals:
         self._times: list[int] = []
         self._rejection_counts: Counter[tuple[str, str | None]] = Counter()
         self._columns = _ColumnStats(plan.examples.features)
-        self._ids = IdSample(plan.examples.features)
-        self._leakage_detector = LeakageDetector(plan.examples.features.layout)
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
         explode = self._plan.examples.explode
@@ -202,7 +198,6 @@ class _SampleTotals:
                 raw = raw.reject(reasons, delay.format_times(raw.columns, reasons))
             examples = raw if explode is None else explode_records(raw, explode)
             self._columns.add(examples)
-            self._ids.add(examples.columns)
             for prepared in prepare_batches([raw], self._plan.examples, SystemClock()):
                 self._add_batch(prepared)
 
@@ -218,8 +213,6 @@ class _SampleTotals:
             self._has_events |= bool(np.isnan(batch.impressions[:, CLICK]).any())
         if batch.labels is not None:
             first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
-            if not self._plan.examples.label.loss.of_numbers:
-                self._leakage_detector.add(replace(batch, labels=first))
             given = first[~np.isnan(first)]
             self._labeled_count += len(given)
             self._label_sum += float(given.sum(dtype=np.float64))
@@ -258,21 +251,14 @@ class _SampleTotals:
 
     def _collect_warnings(self) -> list[str]:
         notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
-        reported = [note.split()[:3] for note in notes]
-        notes += [note for note in self._ids.warnings() if note.split()[:3] not in reported]
-        notes += map(nondeterminism_warning, self._columns.unsteady)
-        for name in self._leakage_detector.leaking_features():
-            if not any(note.startswith(f"feature {name} reads ") for note in notes):
-                notes.append(
-                    f"feature {name} determines the label in all samples, so it may be leaking the "
-                    "label; remove it unless its value is known at request time"
-                )
-        return notes
+        notes = merge_warnings(notes, check_values(self._plan.examples, self._columns.chunks))
+        return [*notes, *map(nondeterminism_warning, self._columns.unsteady)]
 
 
 class _ColumnStats:
     def __init__(self, features: FeatureSpec) -> None:
         self._features = features
+        self.chunks: list[pa.RecordBatch] = []
         # Computed columns whose function is not deterministic.
         self.unsteady: dict[str, None] = {}
         self._examples = 0
@@ -287,6 +273,7 @@ class _ColumnStats:
             )
             self.unsteady.update(dict.fromkeys(found_out))
         columns, _ = self._features.with_computed_columns(records.columns)
+        self.chunks.append(columns)
         times = records.event_ts_us
         self._examples += columns.num_rows
         extracted = self._features.extract(columns, times)

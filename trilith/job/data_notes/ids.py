@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.base.formatting import limit_similar
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL
-from trilith.model.columns.values import SHOWN_CHARS, as_strings, unify_types
-from trilith.model.errors import FeatureError
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.values import SHOWN_CHARS, as_strings
 from trilith.model.features import History, MultiValued, ValueFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
@@ -24,15 +22,11 @@ from trilith.ps.state.names import MOST_NAME_BYTES
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from trilith.base.arrays import I64
-    from trilith.job.data_notes.preview import DataPreview
+    from trilith.base.arrays import I64, Bool
+    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
 
-# The number of records per partition that are checked before training. Within these limits, the sample
-# has a fixed size in bytes, so that wide records do not delay the start.
-_FEWEST_RECORDS, _MOST_RECORDS = 500, 10_000
-_SAMPLE_BYTES = 4 << 20
 _PLACEHOLDERS = frozenset(text.casefold() for text in (*PLACEHOLDERS, *USUAL))
 # Placeholders that can also be ordinary categories. They are reported only if unusually frequent.
 _SUSPECTS = re.compile(
@@ -56,16 +50,42 @@ _SHAPING = re.compile("(?<=[^\x00-\x7f])[\u200c\u200d](?=.)")
 _HOW = "a `computed` column can normalize them"
 
 
-def check_ids(poll: DataPreview) -> Iterator[str]:
-    """Yield warnings about suspicious IDs in the first records, such as placeholders or stray spaces."""
-    sample, explode = IdSample(poll.examples.features), poll.examples.explode
-    for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
-        fitting = _SAMPLE_BYTES * len(records) // max(records.nbytes, 1)
-        first = records.slice(0, min(max(fitting, _FEWEST_RECORDS), _MOST_RECORDS))
-        yield from check_rounded_ids(poll.examples.features, first)
-        with suppress(FeatureError):  # Training reports a missing column.
-            sample.add(first if explode is None else explode.explode(first).columns)
-    yield from sample.warnings()
+def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[tuple[str, str]]:
+    """Yield each column with suspicious IDs, such as placeholders or stray spaces, and the warning about it."""
+    features = spec.features.features
+    owners = {feature.by for feature in features if isinstance(feature, History)}
+    owners |= {feature.attribute_of for feature in features if feature.attribute_of}
+    owned = {column for feature in features if feature.name in owners for column in feature.columns}
+    readers = {
+        feature.column: feature
+        for feature in features
+        if isinstance(feature, ValueFeature)
+        and not (isinstance(feature, MultiValued) and feature.truncate and feature.separator == " ")
+    }
+    rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), spec.features.missing)
+    counted = {name: _count_ids(own, rows) for name, own in readers.items() if name in rows}
+    # One search covers all columns, because Arrow compiles the pattern for each call.
+    is_odd = _odd_mask(pa.chunked_array([values for values, _ in counted.values()], pa.string()))
+    for column, (values, counts) in counted.items():
+        odd = values.filter(is_odd[: len(values)]).to_pylist()
+        is_odd = is_odd[len(values) :]
+        notes = [*_check_lookalike_ids(column, odd)]
+        if readers[column].name == spec.features.recommended:
+            lengths = pc.call_function("binary_length", [values])
+            if (longest := int(np.asarray(lengths).max(initial=0))) > MOST_NAME_BYTES:
+                notes.append(
+                    f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
+                    "so give them shorter IDs"
+                )
+        is_unusual = any(map(_is_placeholder, odd)) or _dominant_id_index(counts) is not None
+        found = find_placeholders(values, counts, is_owner=column in owned) if is_unusual else {}
+        if worst := sorted(found, key=lambda text: -found[text])[:5]:
+            notes.append(
+                f"{column} seems to have placeholders: {', '.join(map(_quote_truncated, worst))} in "
+                f"{sum(found[text] for text in worst):,} of {counts.sum():,} sampled values; "
+                + _placeholder_advice(worst, spec, rows)
+            )
+        yield from ((column, note) for note in notes)
 
 
 def check_rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> Iterator[str]:
@@ -78,78 +98,49 @@ def check_rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> 
                 yield f"{name} has floats too large to be exact IDs; read it as integers or strings"
 
 
-class IdSample:
-    """A sample of each column's IDs as the features read them, without missing values."""
+def find_placeholders(values: Column, counts: I64, *, is_owner: bool) -> dict[str, int]:
+    """Return the counts of the placeholders among distinct strings, which occur `counts` times.
 
-    def __init__(self, spec: FeatureSpec) -> None:
-        self._spec = spec
-        self._features = {
-            feature.column: feature
-            for feature in spec.features
-            if isinstance(feature, ValueFeature)
-            and not (
-                isinstance(feature, MultiValued) and feature.truncate and feature.separator == " "
-            )
-        }
-        self._values: dict[str, list[Column]] = {}
+    is_owner: Whether the IDs have histories or attributes, so that any ID with far too many records counts.
+    """
+    odd = {values[at].as_py(): int(counts[at]) for at in np.flatnonzero(_odd_mask(values)).tolist()}
+    found = {text: count for text, count in odd.items() if _is_placeholder(text)}
+    if (at := _dominant_id_index(counts)) is not None:
+        text = values[at].as_py()
+        if is_owner or _SUSPECTS.fullmatch(text.lower()):
+            found[text] = int(counts[at])
+    return found
 
-    def add(self, examples: pa.RecordBatch) -> None:
-        rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), self._spec.missing)
-        for column, feature in self._features.items():
-            if column in rows:
-                fids, values = feature.fids_and_values(rows)
-                present = take_rows(values, np.flatnonzero(~is_missing(fids)))
-                if not pa.types.is_integer(present.type):
-                    present = as_strings(present)[0]
-                self._values.setdefault(column, []).append(present)
 
-    def warnings(self) -> Iterator[str]:
-        """Yield one warning per problem found in the IDs. The first three words identify the problem."""
-        features = self._spec.features
-        owners = {feature.by for feature in features if isinstance(feature, History)}
-        owners |= {feature.attribute_of for feature in features if feature.attribute_of}
-        owned = {
-            column for feature in features if feature.name in owners for column in feature.columns
-        }
-        notes = [
-            (column, note)
-            for column in self._values
-            for note in self._check_column(column, is_owner=column in owned)
-        ]
-        for (_, note), omitted in limit_similar(
-            notes, lambda entry: tuple(entry[1].removeprefix(entry[0]).split()[:2])
-        ):
-            others = ", ".join(column for column, _ in omitted)
-            yield f"{note}. These columns have the same problem: {others}" if others else note
+def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows) -> str:
+    """Advise `missing` only if it is safe: it applies to every column, including labels and numbers."""
+    markers = pa.array(texts, pa.string())
+    is_shared = not np.isnan(parse_numbers(markers).values).all() or any(
+        pc.is_in(markers, as_strings(rows.column("label", name))[0]).true_count
+        for name in spec.label.columns
+        if name in rows
+    )
+    if is_shared:
+        return "if they stand for no ID, remove them from the data or with a `computed` column"
+    return (
+        "list those that stand for no ID under `missing` in the job file, along with the data's other "
+        "markers, such as NULL or NA, because the list replaces the default"
+    )
 
-    def _check_column(self, column: str, *, is_owner: bool) -> Iterator[str]:
-        sampled = pa.concat_arrays(unify_types(self._values[column]))
-        counted: Any = pc.call_function("value_counts", [sampled])
-        values = counted.field("values").cast(pa.string())
-        counts = counted.field("counts").to_numpy()
-        # Filter in Arrow first, because most IDs are ordinary. Integers always are.
-        is_odd = np.zeros(len(values), np.bool_)
-        if not pa.types.is_integer(sampled.type):
-            is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
-        odd = dict(zip(values.filter(is_odd).to_pylist(), counts[is_odd].tolist(), strict=True))
-        yield from _check_lookalike_ids(column, odd)
-        longest = int(np.asarray(pc.call_function("binary_length", [values])).max(initial=0))
-        if longest > MOST_NAME_BYTES and self._features[column].name == self._spec.recommended:
-            yield (
-                f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
-                "so give them shorter IDs"
-            )
-        found = {text: count for text, count in odd.items() if _is_placeholder(text)}
-        if (at := _dominant_id_index(counts)) is not None:
-            text = values[at].as_py()
-            if is_owner or _SUSPECTS.fullmatch(text.lower()):
-                found[text] = int(counts[at])
-        if worst := sorted(found, key=lambda text: -found[text])[:5]:
-            yield (
-                f"{column} seems to have placeholders: {', '.join(map(_quote_truncated, worst))} in "
-                f"{sum(found[text] for text in worst):,} of {counts.sum():,} sampled values; list "
-                "those that stand for no ID under `missing` in the job file"
-            )
+
+def _count_ids(feature: ValueFeature, rows: InputRows) -> tuple[Any, I64]:
+    """Return the distinct IDs that a feature reads, as strings and without missing values, and their counts."""
+    fids, values = feature.fids_and_values(rows)
+    present = take_rows(values, np.flatnonzero(~is_missing(fids)))
+    if not pa.types.is_integer(present.type):
+        present = as_strings(present)[0]
+    counted: Any = pc.call_function("value_counts", [present])
+    return counted.field("values").cast(pa.string()), counted.field("counts").to_numpy()
+
+
+def _odd_mask(values: Any) -> Bool:
+    """Return which IDs match _ODD. Searching in Arrow is fast, and most IDs are ordinary."""
+    return np.asarray(pc.match_substring_regex(values.cast(pa.string()), _ODD, ignore_case=True))
 
 
 def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[str]:

@@ -1,81 +1,118 @@
-"""Detect label leakage: features that determine the label in all samples."""
+"""Detect label leakage by a column's effect on the label, whatever its name."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, U64
-    from trilith.model.batch import Batch
-    from trilith.model.features import FeatureLayout
+    from trilith.base.arrays import F64, I64
 
-# Fewer examples, in total or of either label, are inconclusive.
-_LEAST_EXAMPLES, _LEAST_OF_A_LABEL = 500, 25
-# A feature with more IDs, such as a user ID, may seem to determine the label because each ID is rare.
-_MOST_IDS = 50
+# The shares of the label's variance from which a column is suspicious, and from which it is a copy with a
+# few errors. Honest features, such as yesterday's price, explain much more of a numeric label.
+_BINARY_SHARES, _NUMERIC_SHARES = (0.8, 0.93), (0.9, 0.99)
+# A column with more values, such as a user ID, is not taken for a recoded label.
+MOST_VALUES = 50
+# Evidence must be less likely than this to arise by chance.
+_CHANCE = 1e-5
 
 
-class LeakageDetector:
-    """Finds features whose value always implies the same binary label."""
+class Leak(NamedTuple):
+    """A column's effect on the label. It is not certain if an honest feature, such as in_stock, may have it."""
 
-    def __init__(self, layout: FeatureLayout) -> None:
-        self._numbers = layout.numbers
-        # The label seen for each feature and ID. A feature is dropped on a conflict, or if it has too many
-        # IDs.
-        self._ids: dict[str, dict[int, float]] = {field.name: {} for field in layout.fields}
-        # The range of values for each numeric feature and label.
-        self._ranges: dict[str, dict[float, tuple[float, float]]] = {
-            name: {} for name in layout.dense_slices if name not in layout.vectors
-        }
-        self._counts = {0.0: 0, 1.0: 0}
+    reason: str
+    is_certain: bool = False
 
-    def add(self, batch: Batch) -> None:
-        if batch.labels is None:
-            return
-        usable = np.flatnonzero(np.isin(batch.labels, list(self._counts)))
-        if not usable.size:
-            return
-        labels = batch.labels[usable]
-        for label in self._counts:
-            self._counts[label] += int(np.count_nonzero(labels == label))
-        for name in list(self._ids):
-            column = batch.columns[name]
-            if column.offsets is not None or not self._add_ids(name, column.fids[usable], labels):
-                del self._ids[name]
-        for name in list(self._ranges):
-            if not self._add_numbers(name, batch.dense[usable, self._numbers.index(name)], labels):
-                del self._ranges[name]
+    def warning(self, column: str) -> str:
+        return f"{column} may leak the label: {self.reason}; if it is unknown at request time, leave it out"
 
-    def leaking_features(self) -> list[str]:
-        """Return the features that determine the label in all examples so far."""
-        if (
-            sum(self._counts.values()) < _LEAST_EXAMPLES
-            or min(self._counts.values()) < _LEAST_OF_A_LABEL
-        ):
-            return []
-        return [*self._ids, *self._ranges]
 
-    def _add_ids(self, name: str, fids: U64, labels: F32) -> bool:
-        """Record a feature's IDs and labels, and return whether every ID has always had the same label."""
-        known = self._ids[name]
-        pairs = np.unique(np.stack([fids, labels.astype(np.uint64)]), axis=1)
-        for fid, label in pairs.T.tolist() if pairs.shape[1] <= 2 * _MOST_IDS else ():
-            if known.setdefault(fid, label) != label:
-                return False
-        return pairs.shape[1] <= 2 * _MOST_IDS and len(known) <= _MOST_IDS
+def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
+    """Return how a column gives away the labels, or None. `values` are numbers or codes of IDs; NaN is missing."""
+    values, labels = values[~np.isnan(labels)], labels[~np.isnan(labels)]
+    if not len(labels) or not np.ptp(labels):
+        return None
+    codes, is_positive = sorted_codes(values), labels > labels.min()
+    is_binary = not np.ptp(labels[is_positive])
+    leak = _one_sided_leak(np.bincount(codes, is_positive), np.bincount(codes, ~is_positive))
+    if not is_binary:
+        leak = leak and Leak(f"some of its values tell whether the label is {labels.min():g}")
+        labels = normalized_ranks(labels)  # a few outliers may have nearly all of the variance
+    share = explained_share(codes, labels, is_ordered=is_number)
+    suspicious, copied = _BINARY_SHARES if is_binary else _NUMERIC_SHARES
+    if share < suspicious or (leak is not None and leak.is_certain):
+        return leak
+    if share >= copied and (is_number or codes.max() <= MOST_VALUES):
+        return Leak("it determines the label", is_certain=True)
+    return Leak(f"it explains {share:.0%} of the label's variance")
 
-    def _add_numbers(self, name: str, numbers: F32, labels: F32) -> bool:
-        """Record a numeric feature's values, and return whether one threshold still separates the two labels."""
-        known = self._ranges[name]
-        values = np.nan_to_num(numbers, nan=-np.inf)
-        for label in self._counts:
-            own = values[labels == label]
-            if own.size:
-                least, most = known.get(label, (np.inf, -np.inf))
-                known[label] = min(least, float(own.min())), max(most, float(own.max()))
-        if len(known) < 2:
-            return True
-        (low, high), (other_low, other_high) = known[0.0], known[1.0]
-        return high < other_low or other_high < low
+
+def explained_share(codes: I64, labels: F64, *, is_ordered: bool) -> float:
+    """Return the share of the labels' variance that the codes explain, by their means or by their order."""
+    counts, centered = np.bincount(codes), labels - labels.mean()
+    size, groups, total = len(codes), np.count_nonzero(counts), float(np.square(centered).sum())
+    # The share is unreliable if only a few labels differ from the others.
+    if groups < 2 or min((centered > 0).sum(), (centered < 0).sum()) < 5:
+        return 0.0
+    sums, shares = np.bincount(codes, centered), [0.0]
+    # Rare values fit any labels, so the values must recur, and the share is adjusted for their number.
+    if size >= 4 * groups and (groups <= MOST_VALUES or not is_ordered):
+        within = total - (sums**2 / np.maximum(counts, 1)).sum()
+        shares.append(1 - within / (size - groups) / (total / (size - 1)))
+    if is_ordered:
+        below = counts.cumsum()
+        splits = sums.cumsum() ** 2 * size / np.maximum(below * (size - below), 1)
+        shares.append(splits.max() / total)
+        if np.ptp(labels[centered > 0]):
+            shares.append(np.corrcoef((below - counts / 2)[codes], labels)[0, 1] ** 2)
+    return float(max(shares))
+
+
+def normalized_ranks(values: F64 | I64) -> F64:
+    """Return each value's rank from 0 to 1. Ties share their mean rank, and NaN ranks lowest."""
+    codes = sorted_codes(values)
+    counts = np.bincount(codes)
+    ranks: F64 = ((np.cumsum(counts) - counts / 2) / len(values))[codes]
+    return ranks
+
+
+def sorted_codes(values: F64 | I64) -> I64:
+    """Number the distinct values from 1 in ascending order. NaN gets 0."""
+    return np.where(np.isnan(values), 0, np.unique(values, return_inverse=True)[1] + 1)
+
+
+def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
+    """Detect values that occur in only one class. The arguments count each value, the missing one first."""
+
+    def is_pure(own: I64, other: I64, chosen: slice | I64, coverage: float) -> bool:
+        count, outside = own[chosen].sum(), other[chosen].sum()
+        rate = own.sum() / (own.sum() + other.sum())
+        return bool(
+            count >= coverage * own.sum()
+            and outside <= 0.01 * count * (1 - rate)
+            and rate**count < _CHANCE
+        )
+
+    def all_but_default(counts: I64) -> I64:
+        """Return the values that are neither missing nor a class's most common one, such as 0 or "none"."""
+        return np.delete(np.arange(len(counts)), [0, int(counts[1:].argmax()) + 1])
+
+    if len(positives) < 2:
+        return None
+    present = slice(1, None)
+    if any(is_pure(positives, negatives, at, 0.02) for at in (present, all_but_default(negatives))):
+        return Leak("it is set only for positives", is_certain=True)
+    # A condition such as "out of stock" may rule out positives honestly, so this needs nearly all negatives.
+    if is_pure(negatives, positives, present, 0.9):
+        return Leak("it is set only for negatives", is_certain=True)
+    if any(is_pure(negatives, positives, at, 0.02) for at in (present, all_but_default(positives))):
+        return Leak("some of its values rule out a positive label")
+    # Among several values, one is often pure for honest reasons, so it must cover more of its class.
+    for own, other, effect in (
+        (positives, negatives, "implies"),
+        (negatives, positives, "rules out"),
+    ):
+        if is_pure(own, other, np.argmax(own / (other + 1), keepdims=True), 0.2):
+            return Leak(f"one of its values {effect} a positive label")
+    return None

@@ -1,4 +1,4 @@
-"""Warn about features that read the label, and about delays that depend on it."""
+"""Warn about features that read or give away the label, and about delays that depend on it."""
 
 from __future__ import annotations
 
@@ -15,13 +15,20 @@ from trilith.job.schema.document import ErrorLocations
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
+from trilith.model.features import ValueFeature
+from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    import pyarrow as pa
+
     from trilith.job.data_notes.preview import DataPreview
     from trilith.model.assembly.assemble import ExampleSpec
+
+# Fewer examples are inconclusive.
+_LEAST_EXAMPLES = 500
 
 
 def check_label_leaks(poll: DataPreview) -> Iterator[str]:
@@ -38,6 +45,36 @@ def check_label_leaks(poll: DataPreview) -> Iterator[str]:
                         f"feature {feature.name} reads {by_way}, {reported[label]}, which is unknown at "
                         "request time: leave it out"
                     )
+
+
+def check_label_effects(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[tuple[str, str]]:
+    """Yield each column of single IDs or numbers that gives away a label, and the warning about it."""
+    # A model on a table has no preview, so it does not need these modules.
+    from trilith.job.data_notes.label_leakage import find_leak
+    from trilith.model.recommender.events import EventWeights
+
+    rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), spec.features.missing)
+    rows.encodings = spec.encodings
+    if rows.size < _LEAST_EXAMPLES or isinstance(spec.label, EventWeights):
+        return
+    labels = spec.label.extract(rows).astype(np.float64).reshape(rows.size, -1)
+    labels[list(rows.rejections)] = np.nan
+    unchecked = {*rows.names} - {*_label_columns(spec)}
+    for feature in spec.features.features:
+        for column in unchecked.intersection(feature.columns[:1]):
+            if feature.reads == "number":
+                values = rows.numeric_column(feature.name, column).values
+            elif isinstance(feature, ValueFeature) and not feature.has_many:
+                fids, _ = feature.fids_and_values(rows)
+                values = np.where(is_missing(fids), np.nan, fids.astype(np.uint32))
+            else:
+                continue
+            leaks = (
+                find_leak(values, own, is_number=feature.reads == "number") for own in labels.T
+            )
+            if leak := next(filter(None, leaks), None):
+                unchecked.remove(column)
+                yield column, leak.warning(column)
 
 
 def check_feed_label(poll: DataPreview) -> Iterator[str]:

@@ -2,23 +2,67 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from trilith.base.formatting import limit_similar
+from trilith.ingest.arrow import concat_batches
 from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join_reason
 from trilith.job.recipe.pooling import is_unstable_sum_pooling, unstable_sum_warning
 from trilith.job.schema.join import JoinSection
 from trilith.job.tasks import task_of
+from trilith.model.errors import FeatureError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    import pyarrow as pa
 
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
 
 _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
+# The number of records per partition whose values are checked before training. Within these limits, the
+# sample has a fixed size in bytes, so that wide records do not delay the start.
+_FEWEST_RECORDS, _MOST_RECORDS = 500, 10_000
+_SAMPLE_BYTES = 4 << 20
+
+
+def check_values(spec: ExampleSpec, chunks: Sequence[pa.RecordBatch]) -> Iterator[str]:
+    """Yield warnings about the IDs and leaks in sampled examples, with one for a problem of many columns."""
+    if not chunks:
+        return
+    examples = concat_batches(chunks)
+    notes: list[tuple[str, str]] = []
+    for check in (ids.check_ids, labels.check_label_effects):
+        with suppress(FeatureError):  # Training reports a missing column.
+            notes += check(spec, examples)
+    for (_, note), omitted in limit_similar(
+        notes, lambda entry: tuple(entry[1].removeprefix(entry[0]).split()[:2])
+    ):
+        others = ", ".join(column for column, _ in omitted)
+        yield f"{note}. These columns have the same problem: {others}" if others else note
+
+
+def merge_warnings(notes: Sequence[str], more: Iterable[str]) -> list[str]:
+    """Add the warnings about another sample, except those that differ only after a colon or a quote."""
+    reported = {re.split("[:']", note)[0] for note in notes}
+    return [*notes, *(note for note in more if re.split("[:']", note)[0] not in reported)]
+
+
+def _check_first_values(poll: DataPreview) -> Iterator[str]:
+    chunks, explode = [], poll.examples.explode
+    for records in poll.first_chunks():
+        fitting = _SAMPLE_BYTES * len(records) // max(records.nbytes, 1)
+        first = records.slice(0, min(max(fitting, _FEWEST_RECORDS), _MOST_RECORDS))
+        yield from ids.check_rounded_ids(poll.examples.features, first)
+        with suppress(FeatureError):  # Training reports a missing column.
+            chunks.append(first if explode is None else explode.explode(first).columns)
+    yield from check_values(poll.examples, chunks)
 
 
 def _check_renamed_columns(poll: DataPreview) -> Iterable[str]:
@@ -54,12 +98,9 @@ def _check_numeric_only_model(poll: DataPreview) -> Iterator[str]:
         and features.dense
         and not (features.fid_features or is_tuned)
     ):
-        column = features.dense[0].columns[0]
         yield (
             "all features are numeric, so the model is updated once for each batch and learns slowly: "
-            "add a feature with IDs, such as "
-            f"{{name: sign, kind: bucketised, column: {column}, boundaries: [0]}}, or set "
-            "train.batch_size: 16"
+            "add a feature with IDs, such as a bucketised number, or set train.batch_size: 16"
         )
 
 
@@ -73,12 +114,12 @@ def _check_sum_pooling(poll: DataPreview) -> Iterator[str]:
 # Each check yields warnings that name the setting to fix.
 _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     _check_renamed_columns,  # first, so that the reader does not log the same warning again
-    order.check_time_order,
     times.check_timestamps,
+    order.check_time_order,
     labels.check_label_leaks,
     labels.check_feed_label,
     labels.check_label_delays,
-    ids.check_ids,
+    _check_first_values,
     texts.check_list_separators,
     repeats.check_duplicate_events,
     shared_users.check_user_overlap,

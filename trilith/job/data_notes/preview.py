@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class DataPreview:
     """A job and a sample of its data: `heads` holds the first records of up to three partitions.
 
@@ -35,22 +36,26 @@ class DataPreview:
     workers: int = 1
 
     def first_chunks(self) -> Iterator[pa.RecordBatch]:
-        """Yield the first full chunk of each previewed partition, unless the source is sorted or live."""
+        """Return the sample that all checks share: the first chunk of each previewed partition."""
+        return iter(self._chunks)
+
+    @cached_property
+    def _chunks(self) -> list[pa.RecordBatch]:
+        return [self._extend(head).columns for head in self.heads]
+
+    def _extend(self, head: EventChunk) -> EventChunk:
         section = self.job.settings.source
-        # Sorting would read the whole file, and a live source may block.
+        # The head of a sorted file is a full chunk already, and a live source may block.
         is_plain = isinstance(section, FilesSource) and not (section.order_by or section.follow)
         if not is_plain or self.source is None:
-            return
-        for head in self.heads:
-            chunks = self.source.read(in_file_order(head.span.partition), 0)
-            try:
-                first = next(iter(chunks), None)
-            except SourceError:  # Training meets the error again and reports it.
-                return
-            finally:
-                close_stream(chunks)
-            if first is not None:
-                yield first.columns
+            return head
+        chunks = self.source.read(in_file_order(head.span.partition), 0)
+        try:
+            return next(iter(chunks), head)
+        except SourceError:  # Training meets the error again and reports it.
+            return head
+        finally:
+            close_stream(chunks)
 
 
 def first_records(source: Source) -> Iterator[EventChunk]:

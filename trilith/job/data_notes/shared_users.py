@@ -44,7 +44,7 @@ def _users_and_times(poll: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
     """Yield the users and times of each previewed partition's first events."""
     features, event_time = poll.examples.features, poll.examples.event_time
     feature = {feature.name: feature for feature in features.fid_features}[user]
-    for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
+    for records in poll.first_chunks():
         times_us = np.zeros(records.num_rows, np.int64)
         rows = InputRows(records, times_us, features.missing)
         with suppress(FeatureError):  # Training reports a missing column.

@@ -1,134 +1,146 @@
-"""Warn about implausible or unparsable timestamps, and suggest a unit or format."""
+"""Guess the format of timestamps, and warn if a job reads them in another way."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
-from itertools import product
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
 
-from trilith.ingest.arrow import filter_rows
 from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.times import AUTO, EXCEL
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    import pyarrow as pa
+    from collections.abc import Iterable, Mapping
 
     from trilith.base.arrays import I64
     from trilith.job.data_notes.preview import DataPreview
+    from trilith.model.columns.arrow import Column
 
 _YEAR_US = 31_556_952_000_000
-# Few logs predate the oldest MovieLens ratings, and none is from the future.
-_FIRST_LIKELY_US, _LAST_LIKELY_US = 25 * _YEAR_US, 62 * _YEAR_US
-# Candidate formats, most likely first. The _SMALL units never override a unit that the job sets.
-_WRITTEN = ("%Y%m%d%H%M", "%Y%m%d%H", "%y%m%d%H%M%S", "%y%m%d%H%M", "%y%m%d%H", "%y%m%d")
-_LARGE, _SMALL = ("s", "ms", "us", "ns"), (EXCEL, "d", "min")
-_DAYS = (
-    *(
-        "%d/%m/%Y",
-        "%m/%d/%Y",
-        "%d.%m.%Y",
-        "%d-%m-%Y",
-        "%m-%d-%Y",
-        "%d/%m/%y",
-        "%m/%d/%y",
-        "%d.%m.%y",
-    ),
-    *("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d, %Y", "%b %d %Y"),
+# Numbers count as times only from 1990 to 2050. A reading before 2032 is preferred, because 2024031409 is
+# more likely an hour in 2024 than a second in 2034.
+EARLIEST_US, _LIKELY_US, _LATEST_US = 20 * _YEAR_US, 62 * _YEAR_US, 80 * _YEAR_US
+# The patterns of dates that are written as integers, by their number of digits.
+DIGIT_PATTERNS = {
+    6: ("%y%m%d",),
+    8: ("%y%m%d%H",),
+    10: ("%Y%m%d%H", "%y%m%d%H%M"),
+    12: ("%Y%m%d%H%M", "%y%m%d%H%M%S"),
+}
+_DAYS = ("%d/%m/", "%m/%d/", "%d-%m-", "%m-%d-", "%d.%m.")
+_DATES = (
+    *(day + year for year in ("%Y", "%y") for day in _DAYS),
+    *("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d, %Y", "%b %d %Y", "%B %d, %Y", "%d %B %Y"),
 )
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p", ", %H:%M:%S")
+DATE_PATTERNS = (*(date + clock for date in _DATES for clock in _CLOCKS), "%d/%b/%Y:%H:%M:%S %z")
+# Swapping the day and the month makes the days of one month span about 30 times as long.
+_STRETCHED = 10
 
 
-def check_timestamps(poll: DataPreview) -> Iterator[str]:
-    """Yield a warning if timestamps are implausible or cannot be parsed."""
+def read_times(column: Column, spec: EventTimeSpec) -> I64:
+    """Return a column's times in microseconds since 1970, with -1 for the invalid ones."""
+    rows = InputRows(pa.record_batch({spec.column: column}), np.empty(0, np.int64))
+    times = spec.extract(rows).copy()
+    times[list(rows.rejections)] = -1
+    return times
+
+
+def guess_formats(values: Column, formats: Iterable[str], *, are_numbers: bool) -> list[str]:
+    """Return the format that best fits values, of which none is missing, or several if they are ambiguous.
+
+    formats: Units and strptime patterns, of which the earlier ones are preferred.
+    """
+    probes = take_rows(values, np.arange(0, len(values), len(values) // 20 + 1))
+    readings: dict[str, I64] = {}
+    for form in formats:
+        spec = EventTimeSpec("time", form)
+        if (read_times(probes, spec) >= 0).mean() >= 0.5:
+            times = read_times(values, spec)
+            if (times >= 0).mean() >= 0.9:
+                readings[form] = times[times >= 0]
+                if form == AUTO and not are_numbers:
+                    break
+    if not are_numbers:
+        return _best_patterns(readings)
+    return [
+        form
+        for end_us in (_LIKELY_US, _LATEST_US)
+        for form, times in readings.items()
+        # A unit that is inferred from the digits is rarely plausible by chance, so it needs only a majority.
+        if ((times >= EARLIEST_US) & (times < end_us)).mean() > (0.5 if form == AUTO else 0.9)
+    ][:1]
+
+
+def _best_patterns(readings: Mapping[str, I64]) -> list[str]:
+    """Choose among readings of dates such as 01/02/2024: by valid values, then by order, then by span."""
+    fits = {form: (len(us), bool((np.diff(us) >= 0).all())) for form, us in readings.items()}
+    best = {form: us for form, us in readings.items() if fits[form] == max(fits.values())}
+    distinct: dict[bytes, str] = {}
+    for form, times in best.items():
+        dates = times.astype("M8[us]")
+        is_monthly = (dates == dates.astype("M8[M]")).all()
+        if is_monthly or np.ptp(times) <= _STRETCHED * min(np.ptp(us) for us in best.values()):
+            distinct.setdefault(times.tobytes(), form)
+    return [*distinct.values()]
+
+
+def check_timestamps(poll: DataPreview) -> Iterable[str]:
+    """Return a warning if timestamps are implausible or cannot be parsed."""
     spec = poll.examples.event_time
     if poll.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
-        return
-    for head in poll.heads:
-        note = _timestamp_warning(spec, head.columns)
-        if note is not None:
-            yield note
-            return
+        return ()
+    return [*filter(None, (_timestamp_warning(spec, chunk) for chunk in poll.first_chunks()))][:1]
 
 
-def _timestamp_warning(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
-    numbers = parse_numbers(_as_input_rows(columns).scalar_column("event_time", spec.column))
-    columns = filter_rows(columns, ~numbers.missing_mask)
-    if not columns.num_rows:
-        return None
-    values, times = numbers.values[~numbers.missing_mask], _parse_times(spec, columns)
+def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | None:
+    column = InputRows(records, np.empty(0, np.int64)).scalar_column("event_time", spec.column)
+    times = read_times(column, spec)
     # A few bad timestamps do not indicate a wrong setting.
-    if len(times) == len(values) and _are_plausible(np.sort(times)[len(times) // 2 :][:1], 1):
+    if ((times >= EARLIEST_US) & (times < _LIKELY_US)).sum() >= len(times) / 2:
         return None
-    found = f"{spec.column} holds {format_scalar(columns[spec.column][0])}"
-    if np.isnan(values).any():
-        if len(times):
+    numbers = parse_numbers(column)
+    present = np.flatnonzero(~numbers.missing_mask)
+    if not len(present):
+        return None
+    column, times = take_rows(column, present), times[present]
+    is_read = (times >= 0).mean() >= 0.5
+    read = (
+        f"read as {_format_time(times[times >= 0][0])}"
+        if is_read
+        else "which is not read as a time"
+    )
+    problem = f"{spec.column} holds {format_scalar(column[0])}, {read}"
+    instead = "" if spec.format == AUTO else "; remove the present unit or format"
+    if np.isnan(numbers.values[present]).mean() > 0.5:
+        if is_read:
             return None
-        fitting = _matching_formats(spec, columns, map("".join, product(_DAYS, _CLOCKS)))
-        way = (
-            " or ".join(f'"{time_format}"' for time_format in fitting[:2])
-            or "a matching strptime pattern"
+        patterns = " or ".join(
+            f'"{form}"' for form in guess_formats(column, DATE_PATTERNS, are_numbers=False)
         )
-        return f"{found}, which is not read as a time: set event_time.format: {way}"
-    written = [
-        time_format
-        for time_format in _WRITTEN
-        if values.min() >= 10 ** (_pattern_digit_count(time_format) - 1)
-    ]
-    others = (*written, *_LARGE, *(_SMALL if spec.format == AUTO else ()))
-    fitting = _matching_formats(spec, columns, others)
-    read = f"read as {_format_time(times[0])}" if len(times) else "which is not read as a time"
-    if fitting:
-        key = f'format: "{fitting[0]}"' if "%" in fitting[0] else f"unit: {fitting[0]}"
-        other = _parse_times(replace(spec, format=fitting[0]), columns)[0]
-        return f"{found}, {read}; with event_time.{key} it is {_format_time(other)}"
-    if spec.format != AUTO or not len(times):
+        return f"{problem}: set event_time.format: {patterns or 'a matching strptime pattern'}{instead}"
+    digits = len(f"{np.nanmedian(numbers.values):.0f}")
+    formats = [spec.format, *DIGIT_PATTERNS.get(digits, ()), "s", "ms", "us", "ns"]
+    if spec.format == AUTO:  # small numbers with a given unit count from the start of the log
+        formats += [EXCEL, "d", "min"]
+    form = next(iter(guess_formats(column, formats, are_numbers=True)), None)
+    if form is None and spec.format == AUTO and is_read:
+        return (
+            f"{problem}: set event_time.unit to the unit that it counts since 1970, or to s if it "
+            "counts seconds from another starting point"
+        )
+    if form is None or form == spec.format:
         return None
-    return (
-        f"{found}, {read}: set event_time.unit to the unit that it counts since 1970, or to s if it "
-        "counts seconds from another starting point"
-    )
-
-
-def _matching_formats(
-    spec: EventTimeSpec, columns: pa.RecordBatch, formats: Iterable[str]
-) -> Sequence[str]:
-    return [
-        time_format
-        for time_format in formats
-        if _are_plausible(
-            _parse_times(replace(spec, format=time_format), columns), columns.num_rows
-        )
-    ]
-
-
-def _are_plausible(times: I64, count: int) -> bool:
-    """Return whether there are `count` times and all of them are plausible."""
-    return len(times) == count and bool(
-        ((times >= _FIRST_LIKELY_US) & (times < _LAST_LIKELY_US)).all()
-    )
-
-
-def _parse_times(spec: EventTimeSpec, columns: pa.RecordBatch) -> I64:
-    rows = _as_input_rows(columns)
-    times = spec.extract(rows)
-    return np.delete(times, list(rows.rejections))
-
-
-def _as_input_rows(columns: pa.RecordBatch) -> InputRows:
-    return InputRows(columns, np.empty(0, np.int64))
-
-
-def _pattern_digit_count(pattern: str) -> int:
-    """Return the number of digits in a pattern: two per directive, and four for %Y."""
-    return len(pattern) + 2 * pattern.count("%Y")
+    key = f'format: "{form}"' if "%" in form else f"unit: {form}"
+    other = read_times(column, replace(spec, format=form))[0]
+    return f"{problem}; with event_time.{key} it is {_format_time(other)}{instead}"
 
 
 def _format_time(time_us: int) -> str:

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.sources.item_rows import DRAFT_VALUES
+from trilith.job.data_notes.times import DATE_PATTERNS
 from trilith.model.columns.dates import date_seconds
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.availability import AVAILABLE_WORDS, UNAVAILABLE_WORDS
 from trilith.tools.init.columns import word_set
-from trilith.tools.init.event_time import DATE_PATTERNS
 from trilith.tools.init.features import MEASURES, Feature, infer_feature
 
 if TYPE_CHECKING:

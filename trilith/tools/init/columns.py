@@ -243,15 +243,6 @@ def find_column(columns: Mapping[str, ColumnProfile], name: str, option: str) ->
     )
 
 
-def normalized_ranks(values: F64) -> F64:
-    """Return each value's rank from 0 to 1. Ties share their mean rank, and NaN ranks lowest."""
-    _, codes, counts = np.unique(
-        np.nan_to_num(values, nan=-np.inf), return_inverse=True, return_counts=True
-    )
-    found: F64 = ((np.cumsum(counts) - counts / 2) / len(values))[codes]
-    return found
-
-
 def effect_size(groups: I64, target: F64) -> tuple[float, float]:
     """Measure how well group means predict a target, with a one-way analysis of variance.
 

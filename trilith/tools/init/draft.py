@@ -10,7 +10,6 @@ import numpy as np
 
 from trilith.base.formatting import limit_reasons
 from trilith.job.recipe.intercept import intercept_feature
-from trilith.model.columns.missing import USUAL
 from trilith.model.loss import LOSSES
 from trilith.tools.init.catalog import CatalogDrafter
 from trilith.tools.init.columns import (
@@ -37,7 +36,7 @@ from trilith.tools.init.label import (
     has_outcome_name,
     infer_label,
 )
-from trilith.tools.init.leaks import detect_leak, single_column_auc
+from trilith.tools.init.leaks import detect_leak
 from trilith.tools.init.log_and_catalog import draft_with_catalog, find_tables
 from trilith.tools.init.pairs import select_feature_crosses
 from trilith.tools.init.recommender import ROLES, RecommenderDrafter, best_column_by_name
@@ -263,6 +262,7 @@ class _LabelDrafter(Drafter):
             raise InitError(f"{label.column.name} is the label, so it cannot be a feature")
         dropped = {self._find_column(name, "--drop") for name in options.drop}
         exploded = {source: name for name, source in label.explode.get("columns", {}).items()}
+        classes = {*label.column.values} if label.column.numbers is None else set()
         features, blanks = [], set[str]()
         for name, column in sorted(
             self._columns.items(), key=lambda pair: _user_first_sort_key(pair[1])
@@ -279,6 +279,13 @@ class _LabelDrafter(Drafter):
                 self._excluded.append(ExcludedColumn(name, "as given"))
             elif name not in kept and (left_out := self._exclusion_reason(column, time)):
                 self._excluded.append(left_out)
+            elif (
+                name not in kinds
+                and column.numbers is not None
+                and classes & {*column.missing_markers}
+            ):
+                entry = infer_feature(column, None, "categorical").entry
+                features.append(Feature(entry, "its marker of a missing number is also a label"))
             elif name in exploded:
                 features.append(list_item_feature(name, column, is_item=False))
             else:
@@ -290,18 +297,11 @@ class _LabelDrafter(Drafter):
                 )
                 if features[-1].entry["kind"] == "numeric":
                     blanks.update(column.missing_markers)
-                if name not in kept and (auc := single_column_auc(column, label)) > 0.9:
-                    self._notes.append(
-                        f"{name} alone predicts the label very well ({auc:.2f}); if it is unknown at "
-                        f"request time, give --drop {name}"
-                    )
         if not features:
             excluded = (f"{entry.column}: {entry.reason}" for entry in self._excluded)
             reasons = "".join(f"; {reason}" for reason in limit_reasons(excluded))
             raise InitError(f"no column is usable as a feature{reasons}. Give --keep COLUMN")
-        if blanks:
-            self._sections["missing"] = [*sorted(blanks), *USUAL]
-            self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
+        self._set_missing(blanks)
         clocks = [] if time is None else time_of_week_features(time, label.target)
         features += [feature for feature in clocks if feature.entry["name"] not in self._columns]
         if intercept := intercept_feature([feature.entry for feature in features]):
@@ -316,10 +316,10 @@ class _LabelDrafter(Drafter):
             return ExcludedColumn(name, "explode uses this name for the shown item")
         useless = uselessness_reason(column, is_complete=self._sample.is_complete)
         # A row ID may follow the label too, but "row ID" is the better explanation.
-        if (useless is None or not column.present.all()) and (
-            leak := detect_leak(column, self._label)
-        ):
-            return ExcludedColumn(name, leak, is_leak=True)
+        may_leak = useless is None or not column.present.all()
+        leak = detect_leak(column, self._label) if may_leak else None
+        if leak is not None and leak.is_certain:
+            return ExcludedColumn(name, leak.reason, is_leak=True)
         if times is not None and len(column.values) > 1:
             if time is not None and (times.us > time.us)[times.us >= 0].mean() > 0.9:
                 return ExcludedColumn(name, "it is a time after the event", is_leak=True)
@@ -332,6 +332,8 @@ class _LabelDrafter(Drafter):
             if not self._label.explode and self._label.is_binary:
                 self._train.setdefault("metrics", {}).setdefault("impression", name)
             return ExcludedColumn(name, "it identifies a slate")
+        if leak is not None:
+            self._notes.append(f"{leak.warning(name)} with --drop {name}")
         return None
 
     def _add_model(self, features: Sequence[Feature], *, is_timed: bool) -> None:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base.errors import SpecError
+from trilith.ingest.errors import SourceError
+from trilith.job.data_notes.notes import collect_data_warnings, merge_warnings
+from trilith.model.columns.missing import USUAL
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.event_time import (
@@ -22,6 +26,7 @@ from trilith.tools.init.sample import FormatOptions
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.features import Feature
@@ -126,6 +131,24 @@ class Draft:
     data: str | None = None
 
 
+def add_training_warnings(draft: Draft, job: LoadedJob) -> list[str]:
+    """Return a draft's notes, followed by the other warnings that `train` will give for its job."""
+    from trilith.job.planner import resolve_plan  # Model drafts features, but needs no plan
+
+    is_sorted = "order_by" in draft.sections["source"]
+    if is_sorted and not draft.sample.is_complete:  # sorting would load the whole file
+        source = job.settings.source.model_copy(update={"order_by": None})  # type: ignore[union-attr]
+        job = replace(job, settings=job.settings.model_copy(update={"source": source}))
+    try:
+        plan = resolve_plan(job)
+    except (SourceError, SpecError) as error:
+        return [*draft.notes, f"training will fail: {error}"]
+    warnings = [*plan.warnings, *collect_data_warnings(job, plan.examples, plan.source)]
+    return merge_warnings(
+        draft.notes, (note for note in warnings if not (is_sorted and "source.order_by" in note))
+    )
+
+
 class Drafter:
     """Collects a job's sections, with their reasons and notes. A subclass adds the features and the model."""
 
@@ -202,6 +225,15 @@ class Drafter:
             self._train["metrics"] = {"window": f"{days}d"}
         self._set_max_unusable(1 - len(time.valid_times_us) / len(time.us), "event time")
         return time
+
+    def _set_missing(self, markers: set[str]) -> None:
+        """List the markers of missing values, along with the default ones, which the list replaces."""
+        if not markers:
+            return
+        if any(own.numbers is not None and "NA" in own.values for own in self._columns.values()):
+            markers = markers | {"NA"}
+        self._sections["missing"] = [*sorted(markers), *USUAL]
+        self._reasons["missing"] = f"numeric columns use {', '.join(sorted(markers))}"
 
     def _set_max_unusable(self, share: float, what: str) -> None:
         if share > 0.01:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.types as pt
 
+from trilith.job.data_notes.times import (
+    DATE_PATTERNS,
+    DIGIT_PATTERNS,
+    EARLIEST_US,
+    guess_formats,
+    read_times,
+)
 from trilith.model.assembly.event_time import EventTimeSpec
-from trilith.model.features.rows import InputRows
+from trilith.model.columns.arrow import take_rows
 from trilith.tools.init.columns import word_set
 from trilith.tools.init.errors import InitError
 
@@ -20,15 +24,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import I64
-    from trilith.model.columns.arrow import Column
     from trilith.tools.init.columns import ColumnProfile
 
 HOUR_US = 3_600_000_000
 DAY_US = 24 * HOUR_US
-# Numbers count as times only if they fall between these years.
-_EARLIEST_US, _LATEST_US = (
-    int(datetime(year, 1, 1, tzinfo=UTC).timestamp()) * 1_000_000 for year in (1990, 2050)
-)
 _STAMPS = word_set("timestamp ts datetime")
 _TIMES = _STAMPS | word_set("time date at hour day dt t when epoch unix known start created")
 _EVENTS = _STAMPS | word_set("event shown impression request served")
@@ -38,15 +37,7 @@ _OTHER_TIMES = word_set(
     "expires expiry last first known label labeled attributed conversion converted end ended updated "
     "resolved closed"
 )
-_CLOCKS = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
-_DAYS = ("%d/%m/", "%m/%d/", "%d-%m-", "%m-%d-", "%d.%m.")
-_DATES = (
-    *(day + year for year in ("%Y", "%y") for day in _DAYS),
-    *("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d, %Y", "%B %d, %Y", "%d %B %Y"),
-)
-DATE_PATTERNS = (*(date + clock for date in _DATES for clock in _CLOCKS), "%d/%b/%Y:%H:%M:%S %z")
 _DATE_START = re.compile(r"\s*(\d\d?[-/. ]|[A-Za-z]{3,9} \d)")
-_DIGIT_PATTERNS = {8: "%y%m%d%H", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +61,7 @@ class TimeColumn:
     @property
     def has_calendar_dates(self) -> bool:
         """Whether the values are dates, as opposed to seconds since the log began."""
-        return bool(np.median(self.valid_times_us) >= _EARLIEST_US)
+        return bool(np.median(self.valid_times_us) >= EARLIEST_US)
 
     @property
     def span_us(self) -> int:
@@ -102,34 +93,15 @@ def parse_times(
     """
     if not column.values or column.is_typed_list:
         return None
-    found = []
-    head = pa.array(column.values[:20], pa.string())
-    for form in [given] if given else _candidate_formats(column, is_certain=is_certain):
-        if not pt.is_temporal(column.column.type) and (_parse_times(head, form) >= 0).mean() < 0.5:
-            continue
-        times = TimeColumn(column, form, _parse_times(column.column, form))
-        if len(times.valid_times_us) < 0.9 * column.present.sum():
-            continue
-        is_plausible = _EARLIEST_US <= np.median(times.valid_times_us) < _LATEST_US
-        if given or form == "s" or column.numbers is None or is_plausible:
-            found.append(times)
-            if column.numbers is not None or form == "auto":
-                break
-    if not found:
+    formats = [given] if given else _candidate_formats(column, is_certain=is_certain)
+    values = take_rows(column.column, np.flatnonzero(column.present))
+    best = guess_formats(values, formats, are_numbers=column.numbers is not None and not given)
+    if not best and "s" in formats:  # seconds since the log began need not be plausible dates
+        best = guess_formats(values, ["s"], are_numbers=False)
+    if not best:
         return None
-    # 01/02/2024 is ambiguous, unless only one reading fits all values or puts the records in order.
-    found.sort(
-        key=lambda candidate: (-len(candidate.valid_times_us), candidate.ordered_fraction < 1)
-    )
-    best = found[0]
-    for other in found[1:]:
-        is_as_good = (len(other.valid_times_us), other.ordered_fraction < 1) == (
-            len(best.valid_times_us),
-            best.ordered_fraction < 1,
-        )
-        if is_as_good and (other.us != best.us).any():
-            return TimeColumn(column, best.format, best.us, other.format)
-    return best
+    times = read_times(column.column, EventTimeSpec("time", best[0]))
+    return TimeColumn(column, best[0], times, *best[1:2])
 
 
 def choose_event_time(candidates: Sequence[TimeColumn]) -> TimeColumn | None:
@@ -191,9 +163,7 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     is_narrow = low > 1e8 and high < 1.5 * low and (is_rising or len(column.values) > 20)
     if not is_named and (column.is_id or not is_narrow):
         return []
-    pattern = _DIGIT_PATTERNS.get(len(column.values[0]))
-    formats = [pattern, "auto"] if pattern and len(column.values[0]) > 8 else ["auto"]
-    formats += [pattern] if pattern else []
+    formats = ["auto", *DIGIT_PATTERNS.get(len(column.values[0]), ())]
     # Other names, such as response_time, may be those of durations.
     is_date = is_stamp or column.name_has_any_word(word_set("date at")) or is_rising
     is_date |= {*column.words} <= _TIMES | _EVENTS
@@ -202,10 +172,3 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     if is_stamp or (column.words == ("time",) and is_rising):
         formats.append("s")
     return formats
-
-
-def _parse_times(column: Column, form: str) -> I64:
-    rows = InputRows(pa.RecordBatch.from_arrays([column], names=["time"]), np.empty(0, np.int64))
-    times = EventTimeSpec("time", form).extract(rows).copy()
-    times[list(rows.rejections)] = -1
-    return times

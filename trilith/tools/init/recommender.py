@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
+from trilith.job.data_notes.label_leakage import normalized_ranks
 from trilith.job.recipe.row_order import are_items_sorted
-from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute, is_negated_flag
 from trilith.tools.init.columns import (
@@ -19,7 +19,6 @@ from trilith.tools.init.columns import (
     ColumnProfile,
     effect_size,
     find_column,
-    normalized_ranks,
     word_set,
 )
 from trilith.tools.init.drafter import RECOMMENDER, Drafter, ExcludedColumn
@@ -359,9 +358,7 @@ class RecommenderDrafter(Drafter):
                 # In a log, a price such as "on request" would cost the event.
                 numbers = parse_numbers(pa.array(column.values, pa.string())).values
                 blanks.update(column.values[at] for at in np.flatnonzero(np.isnan(numbers))[:20])
-        if blanks:
-            self._sections["missing"] = [*sorted(blanks), *USUAL]
-            self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
+        self._set_missing(blanks)
         return features
 
     def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:

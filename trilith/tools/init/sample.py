@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from pydantic import TypeAdapter
 
-from trilith.ingest.arrow import concat_batches, decode_columns
+from trilith.ingest.arrow import concat_batches, decode_columns, filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_partition_values
 from trilith.ingest.sources.file_source import natural_key
@@ -21,8 +19,8 @@ from trilith.ingest.sources.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.sources.unrelated_files import DataFileFinder
-from trilith.ingest.stream.events import BEYOND, DEFAULT_CHUNK_ROWS, close_stream, count_records
-from trilith.job.data_notes.data_facts import partitions_to_sample
+from trilith.ingest.stream.events import close_stream, count_records
+from trilith.job.data_notes.data_facts import SAMPLE_RECORDS, partitions_to_sample, sample_spans
 from trilith.job.opening.file import FORMATS, all_columns_reader, detect_format
 from trilith.job.opening.reader import make_reader
 from trilith.job.schema.sources import SourceSection
@@ -45,9 +43,9 @@ if TYPE_CHECKING:
 # Limits on the values that are kept, and on those that are parsed to reach further into a text file.
 _KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
 _KEPT_RECORDS, _FILES = 130_000, 12
-# Many short runs of records represent a sorted file. Beyond the parsed records, a text file gives a few more
-# runs, each of which needs a scan, unless the files have more bytes than this.
-_RUN_RECORDS, _LATE_RUNS, _SCANNED_BYTES = 1_024, 3, 1 << 30
+# Many short runs of records represent a sorted file. A file that is too long to parse gives a few long runs,
+# because each may need a scan. Text files with more bytes than this are sampled only from their beginning.
+_LONG_RUNS, _SCANNED_BYTES = 6, 1 << 30
 _SIGNATURES = {b"PAR1": "parquet", b"ARRO": "arrow", b"\xff\xff\xff\xff": "arrow"}
 
 
@@ -91,9 +89,7 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
         reads: list[Read] = [
             partial(source.read, partition) for partition in partitions_to_sample(parts, _FILES)
         ]
-        return _read_sample(
-            {"format": "parquet"}, reads, len(parts), len(names), can_seek=False, can_scan=True
-        )
+        return _read_sample({"format": "parquet"}, reads, len(parts), len(names), can_count=True)
     files = _data_files(path)
     by_name = {file.partition: file for file in files}
     chosen = [
@@ -115,11 +111,9 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     if others := [file.partition for file in chosen if file not in alike]:
         notes.append(f"files with other columns are not sampled: {', '.join(others)}")
     reads = [partial(reader.read, file) for file in alike]
-    can_seek = settings["format"] == "parquet"
-    can_scan = sum(file.filesystem.size(file.path) or 0 for file in alike) <= _SCANNED_BYTES
-    sample = _read_sample(
-        settings, reads, len(files), len(wanted), can_seek=can_seek, can_scan=can_scan
-    )
+    size = sum(file.filesystem.size(file.path) or 0 for file in alike)
+    can_count = settings["format"] == "parquet" or size <= _SCANNED_BYTES
+    sample = _read_sample(settings, reads, len(files), len(wanted), can_count=can_count)
     if settings["format"] in ("csv", "tsv"):
         sample = _normalize_separators(sample, first, section.delimiter)
     suffix = PurePosixPath(first.path).suffix
@@ -172,101 +166,53 @@ def infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, An
 
 
 def _read_sample(
-    source: dict[str, Any],
-    reads: Sequence[Read],
-    files: int,
-    width: int,
-    *,
-    can_seek: bool,
-    can_scan: bool,
+    source: dict[str, Any], reads: Sequence[Read], files: int, width: int, *, can_count: bool
 ) -> Sample:
     kept = min(_KEPT_RECORDS, _KEPT_VALUES // width) // max(1, len(reads))
     parsed = _PARSED_VALUES // width // max(1, len(reads))
     chunks: list[tuple[int, EventChunk]] = []
-    is_complete, failures = len(reads) == files, []
+    failures: dict[int, SourceError] = {}
+    is_complete = len(reads) == files
     for number, read in enumerate(reads):
-        own: list[EventChunk] = []
         try:
-            is_complete &= (
-                _sample_by_seeking(read, kept, own)
-                if can_seek
-                else _sample_by_scanning(read, kept, parsed, own)
-            )
-            if can_scan and not can_seek and own and own[-1].span.end >= parsed:
-                _add_late_runs(read, kept, own)
+            length = count_records(read, default=parsed) if can_count else parsed
         except SourceError as error:
-            failures.append(error)
-        chunks += [(number, chunk) for chunk in own]
+            failures[number] = error
+            length = error.offset
+        runs = _LONG_RUNS if length > parsed else max(_LONG_RUNS, kept // SAMPLE_RECORDS)
+        spans = sample_spans(length, runs, -(-kept // runs))
+        is_complete &= length <= kept
+        try:
+            for nearby in [[span] for span in spans] if length > parsed else [spans or [(0, 1)]]:
+                chunks.extend((number, chunk) for chunk in _read_spans(read, nearby))
+        except SourceError as error:
+            failures[number] = error
     rejected = Counter(record.reason for _, chunk in chunks for record in chunk.rejected)
     notes = [
-        *map(str, failures),
+        *map(str, failures.values()),
         *(f"{count:,} sampled records are invalid: {why}" for why, count in rejected.items()),
     ]
     chunks = [pair for pair in chunks if pair[1].columns.num_rows]
     if not chunks:
         if failures:
-            raise failures[0]
+            raise failures[min(failures)]
         raise InitError("; ".join(["the data has no valid records", *notes]))
     file_of = np.concatenate([np.full(chunk.columns.num_rows, at) for at, chunk in chunks])
     records = concat_batches([chunk.columns for _, chunk in chunks])
     return Sample(source, records, file_of, is_complete, notes)
 
 
-def _sample_by_seeking(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
-    """Add evenly spaced chunks of a file that stores its length. Return whether they are all of it."""
-    length = count_records(read, default=0)
-    if length <= 8 * kept:
-        return _sample_by_scanning(read, kept, BEYOND, chunks)
-    count = max(2, kept // DEFAULT_CHUNK_ROWS)
-    for begin in np.linspace(0, max(0, length - DEFAULT_CHUNK_ROWS), count).astype(int).tolist():
-        stream = read(begin)
-        with suppress(StopIteration):
-            chunks.append(next(stream))
-        close_stream(stream)
-    return False
-
-
-def _sample_by_scanning(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
-    """Add evenly spaced runs of a file's first `parsed` records, and the last. Return whether that is all of it."""
-    stream, stride, last = read(0), 1, None
+def _read_spans(read: Read, spans: Sequence[tuple[int, int]]) -> Iterator[EventChunk]:
+    """Yield the records in ascending ranges of offsets, in one pass over a file."""
+    edges, stream = np.ravel(spans), read(spans[0][0])
     try:
-        for at, last in enumerate(run for chunk in stream for run in _split_runs(chunk)):
-            if at % stride == 0:
-                chunks.append(last)
-                if len(chunks) > 4 and sum(run.columns.num_rows for run in chunks) > kept:
-                    del chunks[1::2]
-                    stride *= 2
-            if last.span.end >= parsed:
-                return False
+        for chunk in stream:
+            is_inside = edges.searchsorted(chunk.offsets, "right") % 2 == 1
+            yield replace(chunk, columns=filter_rows(decode_columns(chunk.columns), is_inside))
+            if chunk.span.end >= edges[-1]:
+                return
     finally:
         close_stream(stream)
-        if last is not None and chunks[-1] is not last:
-            chunks.append(last)
-    return stride == 1
-
-
-def _split_runs(chunk: EventChunk) -> Iterator[EventChunk]:
-    """Yield copies of a chunk's rows in short runs. The first has its rejected records."""
-    rows = decode_columns(chunk.columns)
-    for begin in range(0, rows.num_rows or 1, _RUN_RECORDS):
-        own = np.arange(begin, min(begin + _RUN_RECORDS, rows.num_rows))
-        yield replace(chunk, columns=rows.take(own), rejected=() if begin else chunk.rejected)
-
-
-def _add_late_runs(read: Read, kept: int, chunks: list[EventChunk]) -> None:
-    """Replace a share of the runs from a file's beginning with runs from the rest of it."""
-    parsed, length = chunks[-1].span.end, count_records(read, default=0)
-    if length > parsed:
-        size = min(
-            DEFAULT_CHUNK_ROWS,
-            max(1, kept * (length - parsed) // length // _LATE_RUNS),
-            (length - parsed) // _LATE_RUNS or 1,
-        )
-        chunks[:] = chunks[:: length // parsed]
-        for end in np.linspace(parsed, length, _LATE_RUNS + 1)[1:].astype(int).tolist():
-            stream = read(end - size)
-            chunks += [replace(run, columns=run.columns[:size]) for run in islice(stream, 1)]
-            close_stream(stream)
 
 
 def _normalize_separators(sample: Sample, file: DataFile, delimiter: str) -> Sample:

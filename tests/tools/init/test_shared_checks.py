@@ -1,0 +1,121 @@
+"""`init` and `train` find the same problems in the data, and their advice is safe to follow."""
+
+from __future__ import annotations
+
+import gzip
+import json
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from pyarrow import csv
+from typer.testing import CliRunner
+
+from tests.tools.init.test_draft import BASE, N, Y, draft_from_columns, kinds, random
+from trilith.cli.app import app
+from trilith.job import load_job
+from trilith.job.data_notes.label_leakage import find_leak
+from trilith.job.data_notes.times import DATE_PATTERNS, guess_formats
+from trilith.job.planner import resolve_plan
+from trilith.tools.init.sample import FormatOptions, sample_data
+
+pytestmark = pytest.mark.system
+
+SOME = random(20).random(N) < 0.4
+WORDS = random(21).choice(["a", "b", "c"], N)
+
+
+def notes_and_warnings(folder, columns, *options):
+    """Return the notes of `init`, and the warnings of `train` for its job."""
+    log, job = folder / "log.csv", folder / "job.yaml"
+    csv.write_csv(pa.table(BASE | columns), log)
+    command = ["init", str(log), "--label", "clicked", "-o", str(job), "--json", *options]
+    result = CliRunner().invoke(app, command)
+    assert result.exit_code == 0, result.output
+    plan = resolve_plan(load_job(job), only_trains=True)
+    return json.loads(result.stdout)["notes"], [*plan.warnings, *plan.data_notes(plan.source)]
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_train_gives_no_warning_that_init_did_not_give(tmp_path, step):
+    columns = {
+        "ts": BASE["ts"][::step],
+        "user": np.where(SOME, "guest", BASE["user"]),
+        "shop": np.where(SOME, "a\u200b", WORDS),
+        "hidden": SOME & (Y == 0),
+        "copy": Y,
+    }
+    notes, warnings = notes_and_warnings(tmp_path, columns, "--keep", "copy")
+    assert {warning.split()[0] for warning in warnings} == {*columns} - {"ts"}
+    assert all(sum(note.startswith(warning) for note in notes) == 1 for warning in warnings)
+
+
+@pytest.mark.parametrize(
+    ("placeholder", "negative", "is_safe"),
+    [("0", "0", False), ("-1", "-1", False), ("unknown", "unknown", False), ("guest", "0", True)],
+)
+def test_missing_is_not_advised_for_a_value_of_the_label(tmp_path, placeholder, negative, is_safe):
+    columns = {"user": np.where(SOME, placeholder, BASE["user"])}
+    columns["clicked"] = np.where(Y, "yes" if negative.isalpha() else "1", negative)
+    _, [warning] = notes_and_warnings(tmp_path, columns)
+    assert ("under `missing`" in warning) == is_safe
+
+
+def test_markers_of_missing_numbers_cost_no_records(tmp_path):
+    price = np.where(SOME, random(22).choice(["?", "NA"], N), BASE["price"].astype(str))
+    assert draft_from_columns(tmp_path, {"price": price})[1].usable == N
+    columns = {"price": np.where(SOME, "none", price), "clicked": np.where(Y, "click", "none")}
+    _, facts = draft_from_columns(tmp_path, columns)
+    assert (facts.usable, facts.positives) == (N, Y.sum())
+
+
+def test_one_sided_columns_are_reported_whatever_their_name(tmp_path):
+    certain = {"a": ~(SOME & (Y == 1)), "not_clicked": SOME & (Y == 0)}
+    suspicious = {
+        "b": SOME & (Y == 0),
+        "c": np.where(SOME & (Y == 1), "d", WORDS),
+        "d": np.where(SOME & (Y == 0), "d", WORDS),
+        "e": [f"s{code}" for code in 2 * random(23).integers(40, size=N) + Y],
+    }
+    draft, facts = draft_from_columns(tmp_path, certain | suspicious, label="clicked")
+    assert {entry.column for entry in draft.left_out if entry.is_leak} == {*certain}
+    for notes in (draft.notes, facts.notes):
+        assert {note.split()[0] for note in notes if "may leak" in note} == {*suspicious}
+
+
+def test_leaks_of_a_numeric_label_are_reported(tmp_path):
+    price = BASE["price"]
+    columns = {"clicked": None, "a": np.exp(price / 9), "b": price + random(24).normal(0, 3, N)}
+    draft, facts = draft_from_columns(tmp_path, columns, label="price")
+    assert {*kinds(draft)} == {"user", "b"}
+    assert [note.split()[0] for note in facts.notes] == ["b"]
+
+
+def test_unrelated_columns_are_not_reported():
+    rng = random(25)
+    for _ in range(300):
+        values = rng.zipf(rng.uniform(1.1, 4), N).astype(float)
+        for labels in (1.0 * (rng.random(N) < rng.random()), rng.pareto(0.5, N)):
+            assert find_leak(values, labels, is_number=rng.random() < 0.5) is None
+
+
+@pytest.mark.parametrize(
+    ("written", "formats"),
+    [
+        ("5/{}/2026", ["%m/%d/%Y"]),
+        ("{}/5/2026", ["%d/%m/%Y"]),
+        ("0{}-11-26 10:30", ["%d-%m-%y %H:%M"]),
+        ("{}/1/2026", ["%d/%m/%Y", "%m/%d/%Y"]),  # the first days of months are as likely
+    ],
+)
+def test_the_span_of_dates_tells_the_day_from_the_month(written, formats):
+    dates = pa.array([written.format(day) for day in random(26).integers(2, 10, 50)])
+    assert guess_formats(dates, DATE_PATTERNS, are_numbers=False) == formats
+
+
+def test_a_truncated_file_is_sampled_up_to_the_damage(tmp_path):
+    data = gzip.compress(b"a,b\n" + b"".join(b"%d,1\n" % number for number in range(60_000)))
+    (tmp_path / "log.csv.gz").write_bytes(data[:-1_000])
+    sample = sample_data(str(tmp_path / "log.csv.gz"), FormatOptions())
+    assert len(sample.records) > 50_000
+    assert len(sample.notes) == 1
