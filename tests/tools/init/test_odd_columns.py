@@ -10,8 +10,8 @@ import pytest
 
 import trilith
 from tests.cli.test_init import run
+from trilith.model.columns.formatted_numbers import infer_number_format, remove_units
 from trilith.model.columns.numbers import parse_numbers
-from trilith.model.columns.units import infer_number_format, remove_units
 from trilith.model.features import MultiValued
 from trilith.model.features.rows import InputRows
 

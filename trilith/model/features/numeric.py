@@ -9,10 +9,13 @@ import numpy as np
 
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
-from trilith.model.columns.formatted_numbers import ambiguous_number_mask
+from trilith.model.columns.formatted_numbers import (
+    NUMBER_FORMAT,
+    ambiguous_number_mask,
+    remove_units,
+)
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.time_patterns import compile_time_pattern
-from trilith.model.columns.units import NUMBER_FORMAT, remove_units
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
     DEFAULT_TABLE,

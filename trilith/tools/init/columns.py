@@ -15,10 +15,10 @@ import pyarrow.types as pt
 from trilith.job.data_notes.texts import are_bracketed_lists, infer_separator
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
+from trilith.model.columns.formatted_numbers import infer_number_format, remove_units
 from trilith.model.columns.list_parsing import WEIGHTED_ID, split_values
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
-from trilith.model.columns.units import infer_number_format, remove_units
 from trilith.model.columns.values import as_strings
 from trilith.tools.init.errors import InitError
 
