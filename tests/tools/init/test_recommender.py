@@ -77,6 +77,16 @@ def test_anonymous_id_column_identifies_guests_if_user_ids_are_missing(tmp_path)
     assert (draft.sections["model"]["guest"], draft.notes) == ("anonymousId", [])
 
 
+@pytest.mark.parametrize(
+    ("marker", "role"), [("NA", "guest"), ("undefined", "guest"), ("0", "user")]
+)
+def test_a_placeholder_does_not_join_all_guests_into_one_user(tmp_path, marker, role):
+    users = [str(user) if user % 2 else marker for user in USERS]
+    sections = draft_from_columns(tmp_path, {"user": users, "session_id": USERS}).sections
+    assert (sections["model"][role], sections["model"]["repeats"]) == ("session_id", False)
+    assert (marker in sections.get("missing", ())) == (role == "guest")
+
+
 def test_event_types_get_weights(tmp_path):
     draft = draft_from_columns(tmp_path, {"event_type": TYPES})
     usual = {"view": 1, "addToCart": 3, "purchase": 5, "remove_from_cart": 0, "zoom": 1}

@@ -16,6 +16,7 @@ import pyarrow.types as pt
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.units import remove_units
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.pair_counts import MOST_PAIRS
 
@@ -56,6 +57,8 @@ def select_feature_crosses(
         if entry["kind"] == "categorical":
             groups[name] = column.dictionary_encode("encode").indices.to_numpy().astype(np.int64)
             continue
+        if entry.get("number_format"):
+            column = remove_units(column, entry["number_format"])
         numbers = parse_numbers(column).values
         edges = entry.get("boundaries") or _bucket_boundaries(numbers)
         groups[name] = np.searchsorted([*edges, np.inf], numbers, "right")  # NaN is last

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
+from trilith.job.data_notes.ids import find_placeholders
 from trilith.job.data_notes.label_leakage import normalized_ranks
 from trilith.job.recipe.row_order import are_items_sorted
 from trilith.model.columns.numbers import parse_numbers
@@ -51,6 +52,7 @@ ROLES = {
     ),
 }
 _GUEST_WORDS = word_set("anonymous anonymousid anon guest cookie pseudo visitor")
+_SESSION_WORDS = word_set("session sessionid sid visit")
 ID_ENDINGS = ID_WORDS | word_set("no nr number idx")
 _NAME_ENDINGS = word_set("name title description url session")
 _EVENT_WORDS = word_set("event action behavior behaviour interaction activity")
@@ -76,10 +78,13 @@ _RETURNS = 0.03
 class RecommenderDrafter(Drafter):
     """Drafts a job of the model kind `recommender`."""
 
+    _placeholders: frozenset[str] = frozenset()
+
     def build_draft(self, *, are_named: bool) -> Draft:
         """Return the draft. Raises NoIdsError or InitError. `are_named` is false for columns such as c1."""
         self._check_options()
         user, item = self._find_user_and_item(are_named=are_named)
+        user = self._without_placeholders(user, item)
         self._times = {
             k: times for k, times in self._times.items() if times.column not in (user, item)
         }
@@ -112,6 +117,21 @@ class RecommenderDrafter(Drafter):
         is_given = self._options.wants_recommender
         self._reasons["model"] = "as given" if is_given else "the log has no label"
         return self._build_draft(time, features, label=None, item=item.name)
+
+    def _without_placeholders(self, user: ColumnProfile, item: ColumnProfile) -> ColumnProfile:
+        """Return the user's column with placeholders such as NA as missing values, or else the session's."""
+        markers = {*find_placeholders(pa.array(user.values), user.counts, is_owner=False)}
+        if not markers or len(markers) == len(user.values):
+            return user
+        ids = pa.array([None if value in markers else value for value in user.values])
+        known = ColumnProfile(user.name, ids.take(pa.array(user.codes, mask=~user.present)))
+        # `missing` applies to every column, so a marker such as 0 would also erase items and prices.
+        if np.isfinite(parse_numbers(pa.array([*markers])).values).any():
+            is_given = self._options.user or self._options.guest
+            return user if is_given else self._find_guest_column(known, [user, item]) or user
+        self._placeholders = frozenset(markers)
+        self._columns = {**self._columns, user.name: known}
+        return known
 
     def _order_without_times(self, user: ColumnProfile, item: ColumnProfile) -> None:
         """Use the order of the file as time, unless it is sorted, perhaps by a column that the job does not read."""
@@ -225,7 +245,7 @@ class RecommenderDrafter(Drafter):
             for column in self._unused_columns(used)
             if (column.present & ~user.present).mean() > 0.01
         ]
-        return best_column_by_name(list(filter(may_be_id, free)), [_GUEST_WORDS])
+        return best_column_by_name(list(filter(may_be_id, free)), [_GUEST_WORDS, _SESSION_WORDS])
 
     def _unused_columns(self, used: Collection[ColumnProfile]) -> list[ColumnProfile]:
         """Return the columns that are neither used nor dropped."""
@@ -358,7 +378,11 @@ class RecommenderDrafter(Drafter):
                 # In a log, a price such as "on request" would cost the event.
                 numbers = parse_numbers(pa.array(column.values, pa.string())).values
                 blanks.update(column.values[at] for at in np.flatnonzero(np.isnan(numbers))[:20])
-        self._set_missing(blanks)
+        self._set_missing(blanks | self._placeholders)
+        if self._placeholders:
+            self._reasons["missing"] = (
+                f"no user is called {' or '.join(sorted(self._placeholders))}"
+            )
         return features
 
     def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
@@ -408,7 +432,7 @@ class RecommenderDrafter(Drafter):
 
 
 def id_feature(column: ColumnProfile, role: str) -> Feature:
-    entry = infer_feature(column, target=None, kind="categorical").entry
+    entry = infer_feature(column, kind="categorical").entry
     entry.pop("in_requests", None)
     return Feature(entry, f"the {role}, {len(column.values):,} values")
 
