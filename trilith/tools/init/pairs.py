@@ -15,8 +15,8 @@ import pyarrow.types as pt
 
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.model.columns.arrow import to_simplest_type
+from trilith.model.columns.formatted_numbers import remove_units
 from trilith.model.columns.numbers import parse_numbers
-from trilith.model.columns.units import remove_units
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.pair_counts import MOST_PAIRS
 
