@@ -79,6 +79,7 @@ class ModelRecipe(Struct, frozen=True):
     inferred_slates, ignores_order: What the order of the first records showed (job.recipe.row_order).
     shuffles: Whether sorted files may be shuffled by default. Stores of earlier releases keep the file order.
     rates_vectors: Whether a feed matches its context with item vectors. An older store's click model has no such inputs.
+    compresses_numbers: Whether a feed takes logarithms of numeric attributes. An older store was trained without them.
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
     batches_if_wide: Whether such a DeepFM trains per batch by default if its examples have many IDs.
     """
@@ -97,6 +98,7 @@ class ModelRecipe(Struct, frozen=True):
     rates_vectors: bool = False
     fast_layers: bool = False
     batches_if_wide: bool = False
+    compresses_numbers: bool = False
 
 
 @dataclass(frozen=True, slots=True)

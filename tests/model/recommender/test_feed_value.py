@@ -2,6 +2,7 @@
 
 import pickle
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -48,6 +49,47 @@ def test_amount_in_any_unit_follows_a_chain_of_conditions(loss, unit):
     assert slate.values == pytest.approx(
         heads["click"] * heads["buy"] * heads["price"] / unit, rel=1e-4
     )
+
+
+def shop(unit):
+    """Return a feed that has sold cheap items in heavy-tailed quantities, and has not yet shown items 100 to 102."""
+    rng = np.random.default_rng(6)
+    prices = unit * np.append(rng.lognormal(1.5, 0.5, 100), [3, 10, 100])
+    items = rng.integers(0, 100, SIZE)
+    revenue = prices[items] * rng.lognormal(-0.5, 1, SIZE)  # the mean quantity is 1
+    label = {"column": "revenue", "loss": "poisson", "given": "click"}
+    model = feed({"revenue": 1}, label, features={"price": "numeric"}, repeats=True)
+    model.fit(LOG | {"item": items, "price": prices[items], "revenue": revenue})
+    listed = [{"user": None, "item": item, "price": prices[item]} for item in (100, 101, 102)]
+    return model.partial_fit([record | {"click": None} for record in listed])
+
+
+def revenue_of_new_items(model):
+    slate = model.recommend({"user": "new"}, 103, request_id="r")
+    return slate.heads["revenue"][[slate.items.index(item) for item in ("100", "101", "102")]]
+
+
+@pytest.mark.parametrize("unit", [1, 1_000])
+def test_revenue_of_a_new_item_is_proportional_to_its_price(unit):
+    assert revenue_of_new_items(shop(unit)) / unit == pytest.approx([3, 10, 100], rel=0.4)
+
+
+def test_stored_feed_keeps_its_plain_numbers(monkeypatch, tmp_path):
+    replace = msgspec.structs.replace
+
+    def replace_as_before(struct, **changes):
+        changes.pop("compresses_numbers", None)
+        return replace(struct, **changes)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(msgspec.structs, "replace", replace_as_before)
+        model = shop(1)
+        model.save(tmp_path / "model")
+        pickled = pickle.dumps(model)
+        before = revenue_of_new_items(model)
+    assert before[-1] > 1_000
+    for opened in (trilith.load(tmp_path / "model"), pickle.loads(pickled)):  # noqa: S301
+        assert revenue_of_new_items(opened) == pytest.approx(before)
 
 
 def test_label_without_a_condition_is_predicted_per_impression():

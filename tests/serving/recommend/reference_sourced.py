@@ -357,7 +357,7 @@ class Affinities:
     def write_features(self, requests, listed, proposed, out):
         pull, rates = (proposed, len(out) - len(self.state.numbers))
         if self.state.numbers:
-            out[rates:] = self.stored_numbers(listed.distinct, pull)[:, listed.places]
+            out[rates:] = 4 * np.arcsinh(self.stored_numbers(listed.items, pull))
         if rates:
             values = self.ref_stored_values(listed, pull)
             rows = self.ref_input_row_keys(values, requests.feed.contexts[listed.requests])

@@ -63,6 +63,7 @@ def with_item_attributes(features: FeatureSpec, recipe: ModelRecipe) -> FeatureL
         selection=features.selection,
         contexts=contexts,
         rates_vectors=recipe.rates_vectors,
+        compresses_numbers=recipe.compresses_numbers,
     )
 
 

@@ -64,6 +64,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
         ignores_order=Decision(False) if groups else decide_ignores_order(given, features),
         shuffles=shuffles,
         rates_vectors=rates_vectors,
+        compresses_numbers=given.stored is None or given.stored.compresses_numbers,
         batches_if_wide=given.stored is None or given.stored.batches_if_wide,
         fast_layers=Defaults(given.job).has_fast_layers(given.stored),
     )

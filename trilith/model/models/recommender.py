@@ -210,6 +210,7 @@ class RecommenderModel(CandidatesSection, ModelOptions):
             context_lists=lists,
             rates_vectors=layout.rates_vectors and bool(contexts),
             numbers=tuple(numbers),
+            compresses_numbers=layout.compresses_numbers,
             click_name=self.click_name,
             further_labels=self.further_labels,
         )

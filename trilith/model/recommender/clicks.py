@@ -17,8 +17,9 @@ from trilith.model.model import DenseShape
 from trilith.model.recommender.candidates import ClickInput
 from trilith.model.recommender.exposure import position_bias_weights
 from trilith.model.recommender.kernels.feed import POSITION, write_inputs
+from trilith.model.recommender.regression import FeedRegression
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, add_terms_to_logits, pack_examples
+from trilith.ps.optimizers.stacking import add_terms_to_logits, pack_examples
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -64,7 +65,9 @@ class ClickModel:
         )
 
     def dense_shape(self) -> DenseShape:
-        optimizer = StackedRegression(len(self.names), tuple(self._columns.tolist()), _STUMPS)
+        linear = tuple(self._columns.tolist())
+        numbers = tuple(at for at in linear if self.names[at].startswith("feed: value of "))
+        optimizer = FeedRegression(len(linear), linear, _STUMPS, numbers=numbers)
         parts = (("", terms.INPUTS), *((name, 1) for name in self.names), ("stumps\t", _STUMPS))
         return DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
 

@@ -56,6 +56,9 @@ if TYPE_CHECKING:
     from trilith.model.recommender.tables import RecommenderState
 
 _HALF_LIVES = ("10m", "2h", "1d", "14d", "ever")
+# The factor of a number's logarithm. A regression shrinks the weights of inputs that vary little, and without the
+# factor it would nearly ignore a number that was a logarithm already.
+_NUMBER_FACTOR = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,7 +316,8 @@ class Affinities(FeedSource):
         pull, rates, outcomes = proposed, len(out) - len(self.state.numbers), listed.outcomes
         assert outcomes is not None  # noqa: S101  # a feed reads them
         if self.state.numbers:
-            out[rates:] = self.stored_numbers(listed.distinct, pull).take(listed.places, axis=1)
+            numbers = self.compress_numbers(self.stored_numbers(listed.distinct, pull))
+            out[rates:] = numbers.take(listed.places, axis=1)
         if rates:
             groups = self.candidate_groups(requests, listed, pull)
             rows = as_float64(pull({OUTCOMES: groups.keys[out.shape[1] :]})[OUTCOMES])
@@ -322,6 +326,14 @@ class Affinities(FeedSource):
             write_click_lifts(*counts, outcomes.overall_ctr, np.empty(len(lifts)), lifts)
             out[:rates] = groups.means(np.log(lifts))[1:]
         return SourceSupport(np.zeros(len(listed.items), np.float32))
+
+    def compress_numbers(self, numbers: F32) -> F32:
+        """Return numeric attributes as inputs for log odds or a log amount. Zero and negative numbers are valid.
+
+        With a plain price, predictions would grow exponentially up to the regression's bound on inputs, and all
+        prices above that bound would look alike.
+        """
+        return _NUMBER_FACTOR * np.arcsinh(numbers) if self.state.compresses_numbers else numbers
 
     def stored_numbers(self, items: I64, pull: Pull) -> F32:
         """Return the numeric attributes of some identities as float32[any, n], with NaN for missing ones."""

@@ -25,11 +25,12 @@ from trilith.model.recommender.label_sums import (
     read_user_sums,
     user_tags,
 )
+from trilith.model.recommender.regression import FeedRegression
 from trilith.model.recommender.requests import matching_key_indices
 from trilith.model.recommender.tables import PROMISING, as_float64, pack_entries
 from trilith.ps.messages import StateUpdate
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, add_terms_to_logits, pack_examples
+from trilith.ps.optimizers.stacking import add_terms_to_logits, pack_examples
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -152,9 +153,10 @@ class LabelModel:
     def dense_shapes(self) -> dict[str, DenseShape]:
         parts = (("", terms.INPUTS), *((name, 1) for name in self._names), ("stumps\t", _STUMPS))
         linear, shapes = tuple(self._columns.tolist()), {}
+        numbers = tuple(at for at in linear if self._names[at].startswith("value of "))
         for label in self.labels:
-            optimizer = StackedRegression(
-                len(linear), linear, _STUMPS, label.spec.loss.link, is_eager=True
+            optimizer = FeedRegression(
+                len(linear), linear, _STUMPS, label.spec.loss.link, is_eager=True, numbers=numbers
             )
             shapes[_variable_name(label)] = DenseShape(
                 optimizer.shape, parts=(parts, None), optimizer=optimizer
@@ -293,7 +295,10 @@ class LabelModel:
         shared = pairs.groups.means(scale.lifts(sums.shared).take(sums.places))
         means = np.concatenate([shared, groups.means(scale.lifts(sums.of_users))]).T.copy()
         extra = () if pairs.extra is None else (pairs.extra[:, 1 + at : 2 + at],)
-        inputs = np.column_stack([means, np.log(counts), pairs.numbers.T, *extra])
+        numbers = pairs.numbers
+        if self.labels[at].spec.loss.link != "identity":
+            numbers = self.affinities.compress_numbers(numbers)
+        inputs = np.column_stack([means, np.log(counts), numbers.T, *extra])
         logits = means @ self._weights + scale.offsets(counts)
         return np.ascontiguousarray(inputs, np.float32), logits.astype(np.float32)
 

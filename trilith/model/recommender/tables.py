@@ -163,6 +163,7 @@ class RecommenderState:
     context_lists: Its other context features, described like attributes (model.recommender.contexts).
     rates_vectors: Whether it counts clicks by the buckets of the items' vectors.
     click_name, further_labels: If it has several labels, the name of the first, and the others.
+    compresses_numbers: Whether its regressions get about the logarithms of the numeric attributes.
     """
 
     user_slot: int
@@ -181,6 +182,7 @@ class RecommenderState:
     rates_vectors: bool = False
     click_name: str = ""
     further_labels: tuple[FurtherLabel, ...] = ()
+    compresses_numbers: bool = False
 
     @property
     def history_width(self) -> int:

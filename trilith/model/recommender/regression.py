@@ -1,0 +1,31 @@
+"""The stacked regression of a feed, whose items may lack some numeric attributes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from trilith.ps.optimizers.kernels.quantiles import MISSING
+from trilith.ps.optimizers.kernels.stacking import INPUTS, LARGEST_INPUT, MEAN
+from trilith.ps.optimizers.stacking import StackedRegression
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+
+
+@dataclass(frozen=True, slots=True)
+class FeedRegression(StackedRegression):
+    """Centers the inputs `numbers` on their first known values.
+
+    A missing input counts as the running mean, which would otherwise start at 0. A few early items without a
+    price would then look free, and flatten the effect of the price for thousands of examples.
+    """
+
+    numbers: tuple[int, ...] = ()
+
+    def merge(self, weights: F32, state: F32, samples: F32) -> None:
+        for at in self.numbers:
+            values = samples[1 + INPUTS + at]
+            if not weights[INPUTS + at, MEAN] and len(known := values[values != MISSING]):
+                weights[INPUTS + at, MEAN] = known.clip(-LARGEST_INPUT, LARGEST_INPUT).mean()
+        StackedRegression.merge(self, weights, state, samples)
