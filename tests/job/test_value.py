@@ -53,6 +53,24 @@ def test_a_label_counts_only_if_all_its_conditions_are_positive():
 
 
 @pytest.mark.parametrize(
+    ("click", "cart", "revenue", "ignored"),
+    [
+        (1, 1, 9, []),
+        (0, 0, 0, []),
+        (0, None, None, []),
+        (0, 1, 0, ["cart"]),
+        (1, None, 9, ["revenue"]),
+        (0, 1, 9, ["cart", "revenue"]),
+    ],
+)
+def test_positives_without_their_condition_are_reported(click, cart, revenue, ignored):
+    log = {"click": [1, click], "cart": [1, cart], "revenue": [9, revenue]}
+    rows = InputRows(pa.record_batch(log), np.zeros(2, np.int64))
+    spec_of(FUNNEL).examples.label.extract(rows)
+    assert sorted(note.split()[1] for note in rows.notes) == ignored
+
+
+@pytest.mark.parametrize(
     ("labels", "serve", "message"),
     [
         ([CLICK, CART | {"given": "clik"}], {}, "clik, which is not a binary label.*click"),

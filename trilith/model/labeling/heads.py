@@ -183,7 +183,8 @@ class HeadLabels(Target):
             view = rows.isolated_view()
             found[:, at] = self._labels[at].extract(view)
             if conditions:
-                found[found[:, conditions[0]] != 1, at] = np.nan
+                is_unmet = found[:, conditions[0]] != 1
+                drop_unmet_labels(rows, self.loss.heads[at], found[:, at], is_unmet)
             for row, rejection in view.rejections.items():
                 if rejection.is_missing or np.isnan(found[row, at]):
                     found[row, at] = np.nan
@@ -192,6 +193,16 @@ class HeadLabels(Target):
         without: Bool = np.isnan(found).sum(axis=1) == len(self._labels)
         rows.reject(without, "label", self._labels[0].column, "is missing, as are all others")
         return found
+
+
+def drop_unmet_labels(rows: InputRows, name: str, labels: F32, is_unmet: Bool) -> None:
+    """Set `labels` to NaN in place if their condition is not met, and warn if any of those were positive."""
+    if (labels[is_unmet] > 0).any():
+        rows.notes.add(
+            f"label {name} has positive values that are ignored, because their `given` condition is not "
+            "met; remove `given` if predictions should include them"
+        )
+    labels[is_unmet] = np.nan
 
 
 def _stack_columns(arrays: Sequence[F32]) -> F32:
