@@ -57,6 +57,20 @@ def test_an_earlier_store_keeps_its_layers_optimizer_and_batches(use):
         stored = describe_model(resumed.shards)
 
 
+def test_delayed_labels_select_adagrad_only_for_a_new_model():
+    prompt, late = plan_of(model=DEEPFM), plan_of(model=DEEPFM, label=CLICK | {"delay": "1d"})
+    assert layers_of(late) == ([64, 64], {"adagrad"})
+    optimizer = next(own.optimizer for own in late.shards[0].dense if "mlp." in own.name)
+    assert optimizer.learning_rate * optimizer.decay**0.5 == pytest.approx(0.001)
+    stored = describe_model(late.shards)
+    assert layers_of(prompt.with_stored_model(TrainedModel(stored))) == layers_of(late)
+    stored = describe_model(prompt.shards)
+    recipe = json.loads(stored.recipe)
+    del recipe["settling_layers"]
+    earlier = TrainedModel(replace(stored, recipe=json.dumps(recipe)))
+    assert layers_of(late.with_stored_model(earlier)) == NARROW
+
+
 def test_stating_the_default_widths_keeps_the_fingerprint():
     stated = plan_of(model=DEEPFM | {"hidden": [64, 64]})
     assert stated.shards[0].model == plan_of(model=DEEPFM).shards[0].model

@@ -81,6 +81,7 @@ class ModelRecipe(Struct, frozen=True):
     rates_vectors: Whether a feed matches its context with item vectors. An older store's click model has no such inputs.
     compresses_numbers: Whether a feed takes logarithms of numeric attributes. An older store was trained without them.
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
+    settling_layers: Whether the layers of such a DeepFM use AdaGrad instead, because its labels are delayed.
     batches_if_wide: Whether such a DeepFM trains per batch by default if its examples have many IDs.
     """
 
@@ -97,6 +98,7 @@ class ModelRecipe(Struct, frozen=True):
     shuffles: bool = False
     rates_vectors: bool = False
     fast_layers: bool = False
+    settling_layers: bool = False
     batches_if_wide: bool = False
     compresses_numbers: bool = False
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import LEGACY_VERSION, NO_FLOOR, Decision, ModelRecipe
 from trilith.job.recipe.negatives import resolve_negative_sampling
+from trilith.job.schema.compatibility import has_traits
 from trilith.job.tasks import task_of
 from trilith.model.features.statistic import VIEW
 from trilith.model.labeling.heads import HeadsLoss
@@ -49,6 +50,9 @@ _DECAY = 1e-4
 # See ModelRecipe.fast_layers. With Adam's usual momentum, the layers lag behind a positive rate that changes hourly.
 _FAST_WIDTHS = (64, 64)
 _FAST_OPTIMIZER = Adam(learning_rate=0.004, beta1=0.5, beta2=0.99)
+# See ModelRecipe.settling_layers. Narrow layers need twice the rate of wide ones to learn as quickly.
+# The steps settle at rate * sqrt(decay) = 0.001, which is Adam's usual rate, so the layers still follow a drift.
+_SETTLING_OPTIMIZER = AdaGrad(learning_rate=0.02, initial_accumulator=1e-8, decay=0.0025)
 # The prefix of the variables of DeepFM's layers.
 _LAYERS = "mlp."
 # The smallest default batch.
@@ -103,7 +107,7 @@ class Defaults:
         return is_new if given is None else given
 
     def _with_decay(self, default: Optimizer) -> Optimizer:
-        if isinstance(default, AdaGrad) and self._keeps_adapting:
+        if isinstance(default, AdaGrad) and not default.decay and self._keeps_adapting:
             decay = self._presets.decay
             return replace(default, decay=_DECAY if decay is None else decay)
         return default
@@ -157,6 +161,12 @@ class Defaults:
         # Adam's steps do not shrink, which would limit the precision of a regression.
         must_shrink = self.loss != LOGISTIC or not self._keeps_adapting
         return self._presets.fast_layers and not must_shrink
+
+    def has_settling_layers(self, stored: ModelRecipe | None) -> bool:
+        """Return the recipe's `settling_layers`. Late labels keep batches small, so the steps must shrink instead."""
+        if stored is not None:
+            return stored.settling_layers
+        return has_traits(self.job.document, "label delay")
 
     def with_layer_widths(self, options: ModelOptions) -> ModelOptions:
         """Return a model's options with the default widths of its recipe."""
@@ -270,7 +280,7 @@ class Defaults:
             return FtrlProximal(alpha=0.1) if self._model_options.is_linear else AdaGrad()
         is_fast = self.recipe.fast_layers and isinstance(self._model_options, DeepFmModel)
         if is_fast and variable.startswith(_LAYERS):
-            return _FAST_OPTIMIZER
+            return _SETTLING_OPTIMIZER if self.recipe.settling_layers else _FAST_OPTIMIZER
         if variable.rpartition(".")[2] != LINEAR:
             # Layer gradients are small batch means, so a larger accumulator would slow training.
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)

@@ -66,6 +66,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
         rates_vectors=rates_vectors,
         compresses_numbers=given.stored is None or given.stored.compresses_numbers,
         batches_if_wide=given.stored is None or given.stored.batches_if_wide,
+        settling_layers=Defaults(given.job).has_settling_layers(given.stored),
         fast_layers=Defaults(given.job).has_fast_layers(given.stored),
     )
     return recipe, features
