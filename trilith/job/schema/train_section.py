@@ -60,7 +60,8 @@ class TrainSection:
     keep_adapting: bool | None = key(
         "Whether step sizes stop shrinking as the model ages. It sets the default `variance_floor` of "
         "kalman, and the `decay` of default adagrad optimizers. If false, a new deepfm uses adagrad instead "
-        "of adam. null: true, except in stores of earlier releases.",
+        "of adam, and its layers default to [256, 128] instead of [64, 64]. null: true, except in stores of "
+        "earlier releases.",
         True,
         default=None,
     )
