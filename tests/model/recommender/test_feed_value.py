@@ -9,6 +9,8 @@ import pytest
 import yaml
 
 import trilith
+from trilith.model.columns.packed import pack_column, packed_column_name
+from trilith.model.features.rows import InputRows
 from trilith.model.recommender.label_sums import AddUserLabels, read_user_sums
 
 pytestmark = pytest.mark.system
@@ -59,7 +61,7 @@ def shop(unit):
     revenue = prices[items] * rng.lognormal(-0.5, 1, SIZE)  # the mean quantity is 1
     label = {"column": "revenue", "loss": "poisson", "given": "click"}
     model = feed({"revenue": 1}, label, features={"price": "numeric"}, repeats=True)
-    model.fit(LOG | {"item": items, "price": prices[items], "revenue": revenue})
+    model.fit(LOG | {"item": items, "price": prices[items], "revenue": CLICK * revenue})
     listed = [{"user": None, "item": item, "price": prices[item]} for item in (100, 101, 102)]
     return model.partial_fit([record | {"click": None} for record in listed])
 
@@ -92,6 +94,21 @@ def test_stored_feed_keeps_its_plain_numbers(monkeypatch, tmp_path):
         assert revenue_of_new_items(opened) == pytest.approx(before)
 
 
+def test_new_feed_does_not_take_the_logged_prices_of_an_older_feed_for_logarithms():
+    model = feed(None, BOUGHT, features={"price": "numeric"}).fit(LOG | {"price": 1.0 + ITEM})
+    reader = model._require_engine("test").spec.examples.impressions
+    column = packed_column_name(("feed: next event", "feed: value of price"))
+    records = pa.record_batch({column: pack_column(np.float32([[-2, 150]]))})
+    values = reader.extract(InputRows(records, np.zeros(1, np.int64)), np.float32(0))
+    assert -2 in values
+    assert 150 not in values
+
+
+def test_purchase_without_a_click_is_reported():
+    with pytest.warns(trilith.DataWarning, match="label buy has positive values that are ignored"):
+        feed(None, BOUGHT).fit({"user": [1, 2], "item": [1, 2], "click": [1, 0], "buy": [0, 1]})
+
+
 def test_label_without_a_condition_is_predicted_per_impression():
     slate = best(feed({"buy": 1}, "buy").fit(LOG))
     assert parities(slate) == {1}
@@ -112,12 +129,12 @@ def test_weights_change_without_retraining(tmp_path):
 
 def test_clicks_rank_while_only_the_costs_are_known():
     model = feed({"buy": 1, "hide": -1}, BOUGHT, {"column": "hide", "given": "click"})
-    model.fit(LOG | {"buy": pa.nulls(SIZE, pa.int8()), "hide": np.arange(SIZE) % 4 == 0})
+    model.fit(LOG | {"buy": pa.nulls(SIZE, pa.int8()), "hide": CLICK & (np.arange(SIZE) % 4 == 0)})
     assert parities(best(model)) == {0}
 
 
 def test_one_absurd_amount_does_not_decide_the_ranking():
-    watch = np.where(IS_ODD, 90.0, 5)
+    watch = CLICK * np.where(IS_ODD, 90.0, 5)
     watch[np.flatnonzero(CLICK & ~IS_ODD)[300]] = 1e11
     model = feed({"watch": 1}, {"column": "watch", "loss": "poisson", "given": "click"})
     assert parities(best(model.fit(LOG | {"watch": watch}))) == {1}
@@ -129,7 +146,7 @@ def test_an_absurd_first_amount_does_not_spoil_the_means(loss, first):
     model = feed({"watch": 1}, {"column": "watch", "loss": loss, "given": "click"})
     for amount in first:
         model.partial_fit([{"user": 0, "item": 0, "click": True, "watch": float(amount)}])
-    slate = best(model.partial_fit(LOG | {"watch": np.where(IS_ODD, 90.0, 5)}))
+    slate = best(model.partial_fit(LOG | {"watch": CLICK * np.where(IS_ODD, 90.0, 5)}))
     assert slate.heads["watch"] == pytest.approx(90, rel=0.15)
 
 
@@ -148,7 +165,7 @@ def test_a_login_moves_the_sums_of_a_guest_once():
 
 def test_users_get_the_kind_of_item_that_they_buy():
     users = np.arange(SIZE) % 100
-    log = LOG | {"user": users, "kind": ITEM % 2, "buy": users % 2 == ITEM % 2}
+    log = LOG | {"user": users, "kind": ITEM % 2, "buy": CLICK & (users % 2 == ITEM % 2)}
     model = feed({"buy": 1}, BOUGHT, features={"kind": "categorical"}, repeats=True).fit(log)
     assert [parities(best(model, user)) for user in (0, 1)] == [{0}, {1}]
 

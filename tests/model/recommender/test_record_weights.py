@@ -20,7 +20,7 @@ def test_predictions_follow_the_weighted_rates_in_any_unit(keys):
         "request_id": rows // 8,
         "item": rows % 8,
         "click": click,
-        "like": like,
+        "like": click & like,
     }
     labels = ["click", {"column": "like", "given": "click"}]
     weights = np.where(click, 1, 4) * np.where(like, 4, 1) * 1e-9

@@ -31,7 +31,8 @@ def parity_log(label, size=4_000):
     items, a, b = np.arange(size) % 8, users % 2, users // 2 % 2
     log = {"user": users, "request_id": users, "item": items, "a": a, "b": b}
     log |= {"click": rng.random(size) < 0.6, "like": rng.random(size) < 0.5}
-    return log | {label: rng.random(size) < np.where((a + b + items) % 2, 0.1, 0.8)}
+    log[label] = rng.random(size) < np.where((a + b + items) % 2, 0.1, 0.8)
+    return log | {"like": log["click"] & log["like"]}
 
 
 def slates(model, k=3, **request):

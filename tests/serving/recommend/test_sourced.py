@@ -82,6 +82,7 @@ def trained_model(job, random):
         context, is_shown = random_context(random), random.random() < 0.6
         for item in (ITEMS * random.random(3) ** 3).astype(int).tolist():
             labels = {name: int(random.random() < 0.4) for name in ("click", "like", "spent")}
+            labels["like"] *= labels["click"]
             action = pick(random, ["view", "view", "view", "buy", "hide"])
             records.append(
                 context | {"item": item, "action": action} | (labels if is_shown else {})

@@ -265,7 +265,10 @@ class Affinities(FeedSource):
             among = f" by {context}" if context else ""
             for name in ("the item", *names) if context else names:
                 yield ClickInput(f"click rate of {name}{among}", 0.3)
-        yield from (ClickInput(f"value of {attribute.name}") for attribute in self.state.numbers)
+        # Logged inputs are matched by name, and another feed on the same stream may use the other scale.
+        scale = " on a log scale" if self.state.compresses_numbers else ""
+        for attribute in self.state.numbers:
+            yield ClickInput(f"value of {attribute.name}{scale}")
 
     def example_groups(self, batch: Batch, items: U64, rows: I64) -> Groups:
         """Return the groups of some of a batch's examples, given the items of all."""

@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilith.model.labeling.heads import drop_unmet_labels
 from trilith.model.recommender.logged import FINAL_LABEL
 
 if TYPE_CHECKING:
@@ -50,7 +51,8 @@ def read_further_labels(rows: InputRows, clicks: F32, labels: Sequence[FurtherLa
             column[is_final & np.isnan(column)] = 0
             column[~is_final & np.asarray(final.is_valid())] = np.nan
         applies = is_impression & (values[:, label.conditions] == 1).all(axis=1)
-        column[~applies] = np.nan
+        column[~is_impression] = np.nan
+        drop_unmet_labels(rows, label.name, column, ~applies)
         if label.spec.column not in rows.names and applies.any():
             rows.notes.add(
                 f"some impressions have no column {label.spec.column}, so they do not train that label"
