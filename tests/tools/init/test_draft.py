@@ -19,6 +19,7 @@ from trilith.tools.init.columns import ColumnProfile
 from trilith.tools.init.draft import add_pair_counts, draft_job
 from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError, NoLabelError
+from trilith.tools.init.event_time import parse_times
 
 pytestmark = pytest.mark.system
 
@@ -381,3 +382,23 @@ def test_profile_of_floats_equals_that_of_their_strings(largest):
     typed, written = ColumnProfile("x", floats), ColumnProfile("x", as_strings(floats)[0])
     assert typed.values == written.values
     assert typed.codes.tolist() == written.codes.tolist()
+
+
+@pytest.mark.parametrize("form", ["{}-{:02}-{:02} {}:00", "{}/{}/{} {}:00:00", "{}-{}-{}T{}:00Z"])
+def test_times_without_leading_zeros_are_read(form):
+    hours = np.datetime64("2024-01-01T00") + 13 * np.arange(N)
+    cells = [form.format(*hour.timetuple()) for hour in hours.tolist()]
+    times = parse_times(ColumnProfile("when", pa.array(cells)))
+    assert times.us.tolist() == hours.astype("M8[us]").astype(int).tolist()
+
+
+@pytest.mark.parametrize("other", ["24.2.1", "C137"])
+def test_codes_that_are_mostly_numbers_are_not_times(tmp_path, other):
+    codes = [str(row % 7) if row % 19 else other for row in range(N)]
+    draft, _ = draft_from_columns(tmp_path, {"ts": None, "version": codes})
+    assert kinds(draft)["version"] == "categorical"
+
+
+def test_a_leak_with_a_unit_is_left_out(tmp_path):
+    fees = [f"{fee:.2f} kr" for fee in 100 * Y + random(3).uniform(1, 50, N)]
+    assert "fee" not in kinds(draft_from_columns(tmp_path, {"fee": fees})[0])

@@ -37,6 +37,8 @@ def draft_from_columns(folder, columns, **options):
         ("Member_number", "itemDescription", []),
         ("order_id", "product_id", ["product_name"]),
         ("listener", "track", ["artist"]),
+        ("customer_unique_id", "productExternalId", ["customer_group_id"]),
+        ("user_id_hashed", "item_ref", ["ref"]),
     ],
 )
 def test_the_user_and_the_item_are_found_by_name(tmp_path, user, item, others):

@@ -72,7 +72,11 @@ _DATE = r"^\d{4}-\d\d-\d\d"
 _NUMBER = r"^\d+\.?\d*(?:[eE][+]?\d+)?$"
 # Rewrite rules from common spellings to ISO 8601.
 _SPELLINGS = (
-    (r"^(\d{4})/(\d\d)/(\d\d)", r"\1-\2-\3"),
+    (r"^(\d{4})/(\d\d?)/(\d\d?)", r"\1-\2-\3"),
+    # Spreadsheets drop the leading zero of the month, the day and the hour.
+    (r"^(\d{4})-(\d-)", r"\1-0\2"),
+    (r"^(\d{4}-\d\d)-(\d(?:[ T]|$))", r"\1-0\2"),
+    (r"^(\d{4}-\d\d-\d\d)[ T](\d:)", r"\1 0\2"),
     (r"(:\d\d),(\d+)", r"\1.\2"),
     (r"^(\d{4}-.*:[\d.]+) (Z|[+-]\d\d)", r"\1\2"),
     (r"^(\d{4}-.*:[\d.]+) ?(?:UTC|GMT)$", r"\1Z"),

@@ -17,6 +17,7 @@ from trilith.job.data_notes.times import (
 )
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import take_rows
+from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import word_set
 from trilith.tools.init.errors import InitError
 
@@ -95,7 +96,11 @@ def parse_times(
         return None
     formats = [given] if given else _candidate_formats(column, is_certain=is_certain)
     values = take_rows(column.column, np.flatnonzero(column.present))
-    best = guess_formats(values, formats, are_numbers=column.numbers is not None and not given)
+    are_numbers = column.numbers is not None
+    if not (are_numbers or is_certain or column.name_has_any_word(_STAMPS)):
+        # Any number parses as a time, so codes and versions that are mostly numbers must give plausible dates.
+        are_numbers = bool(np.isfinite(parse_numbers(values[:1_000]).values).mean() > 0.5)
+    best = guess_formats(values, formats, are_numbers=are_numbers and not given)
     if not best and "s" in formats:  # seconds since the log began need not be plausible dates
         best = guess_formats(values, ["s"], are_numbers=False)
     if not best:

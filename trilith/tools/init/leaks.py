@@ -48,7 +48,7 @@ def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
         return outcome
     if label.target is None:
         return _detect_slate_leak(column, label)
-    leak = find_leak(_values(column), label.target, is_number=column.numbers is not None)
+    leak = find_leak(_values(column), label.target, is_number=column.amounts is not None)
     if leak is not None and leak.is_certain:
         is_entity = column.has_name_in(USER_WORDS | ITEM_WORDS) and len(column.values) > 2
         return leak._replace(is_certain=not (is_entity and column.present.all()))
@@ -66,10 +66,10 @@ def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
 
 def _single_column_auc(column: ColumnProfile, label: Label) -> float:
     """Return how well a numeric column alone ranks the labels, from 0.5 to 1. This is AUC if they are binary."""
-    if label.target is None or column.numbers is None:
+    if label.target is None or column.amounts is None:
         return 0.5
     known = ~np.isnan(label.target)
-    numbers, target = normalized_ranks(column.numbers[known]), label.target[known]
+    numbers, target = normalized_ranks(column.amounts[known]), label.target[known]
     if not (len(target) and numbers.std() and target.std()):
         return 0.5
     if label.is_binary:
@@ -81,9 +81,9 @@ def _values(column: ColumnProfile) -> F64:
     """Return a column's numbers or the codes of its IDs, with NaN for a missing value. All lists are one ID."""
     if column.is_typed_list:
         return np.where(np.diff(as_lists(column.column).offsets), 1, np.nan)
-    if column.numbers is None:
+    if column.amounts is None:
         return np.where(column.present, column.codes, np.nan)
-    return column.numbers
+    return column.amounts
 
 
 def _is_derived_from_label(column: ColumnProfile, raw: ColumnProfile) -> bool:

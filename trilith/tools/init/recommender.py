@@ -11,6 +11,7 @@ import pyarrow as pa
 from trilith.job.data_notes.ids import find_placeholders
 from trilith.job.data_notes.label_leakage import normalized_ranks
 from trilith.job.recipe.row_order import are_items_sorted
+from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute, is_negated_flag
 from trilith.tools.init.columns import (
@@ -55,6 +56,8 @@ _GUEST_WORDS = word_set("anonymous anonymousid anon guest cookie pseudo visitor"
 _SESSION_WORDS = word_set("session sessionid sid visit")
 ID_ENDINGS = ID_WORDS | word_set("no nr number idx")
 _NAME_ENDINGS = word_set("name title description url session")
+# These words do not change what a column identifies, unlike "group" in user_group_id.
+_QUALIFIERS = word_set("unique hashed external internal global ref")
 _EVENT_WORDS = word_set("event action behavior behaviour interaction activity")
 # The first group with a word of an event type gives its weight. Words also match with the endings of _ENDING.
 _WEIGHTS = (
@@ -124,7 +127,7 @@ class RecommenderDrafter(Drafter):
         if not markers or len(markers) == len(user.values):
             return user
         ids = pa.array([None if value in markers else value for value in user.values])
-        known = ColumnProfile(user.name, ids.take(pa.array(user.codes, mask=~user.present)))
+        known = ColumnProfile(user.name, take_rows(ids, user.codes))
         # `missing` applies to every column, so a marker such as 0 would also erase items and prices.
         if np.isfinite(parse_numbers(pa.array([*markers])).values).any():
             is_given = self._options.user or self._options.guest
@@ -451,7 +454,8 @@ def best_column_by_name(
     """Return the column with a name such as product, product_id or product_name, preferring IDs to names."""
 
     def matches_name(column: ColumnProfile, words: frozenset[str]) -> bool:
-        last, own = column.english_words[-1], column.english_words
+        own = [word for word in column.english_words if word not in _QUALIFIERS] or column.words
+        last = own[-1]
         while own[-1] not in words and len(own) > 1 and own[-1] in ID_ENDINGS | _NAME_ENDINGS:
             own = own[:-1]
         return own[-1] in words and (len(own) == 1 or last in ID_ENDINGS or column.numbers is None)
