@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
+from trilith.base.jit.compilation import is_compiling
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.deletions import NO_DELETIONS
@@ -44,8 +45,8 @@ if TYPE_CHECKING:
 
 # How long to wait for the stream before checking for other work, with and without batches in flight.
 _QUIET_S, _IDLE_S = 0.02, 0.25
-# How long the frozen check waits for the upcoming batches of a finite stream.
-_PEEK_S = 1.0
+# The frozen check waits this long for upcoming batches. A source that takes longer is blocked, as a pipe may be.
+_BLOCKED_S = 5.0
 
 
 class BatchLoop:
@@ -182,10 +183,6 @@ class BatchLoop:
             backlog.record_idle(self._stages.clock.monotonic_s())
             return is_over()
 
-        def peek(count: int) -> list[Ready]:
-            # The reader of an aligned worker may itself be waiting for the current batch to be trained on.
-            return ahead.peek(count, 0.0 if backlog.is_live or alignment else _PEEK_S)
-
         backlog = self._stages.backlog
         backlog.reset()
         is_history = current_stream_stage(dict.fromkeys(own.partitions, 0)) == "history"
@@ -208,8 +205,8 @@ class BatchLoop:
             stream.ledger.validating = number == 0
             stream.is_unchecked = number > 0 and not until
             lookahead = None
-            if number == 0 and self._settings.metrics.checks_frozen and not is_loop:
-                lookahead = Lookahead(self.learners, client, stream.ledger.examples, peek)
+            if number == 0 and self._settings.metrics.checks_frozen and (is_history or not is_loop):
+                lookahead = Lookahead(self.learners, client, stream.ledger.examples)
             learner = self.learners.make_learner(client, own, alignment)
             try:
                 ready = self.learners.prepare_batches(batches, learner)
@@ -270,21 +267,34 @@ class BatchLoop:
         lookahead: Lookahead | None,
     ) -> bool:
         """Train on prefetched batches until they end (return True) or an interruption occurs."""
-        in_flight = 0
+        in_flight, assignment = 0, stream.assignment
+        # The reader of an aligned worker may itself be waiting for the next batch to be trained on.
+        may_wait = len(assignment.partitions) >= assignment.partitions_in_job
+        held, held_s = None, 0.0  # a batch whose frozen check waits for the next ones
         while (reason := interruption()) is None:
             try:
                 wait_s = 0.0 if learner.has_next else _QUIET_S if in_flight else _IDLE_S
-                ready = None if learner.is_full else self._read_next_batch(ahead, wait_s)
+                ready = None if learner.is_full else held or self._read_next_batch(ahead, wait_s)
             except StopIteration:
                 _drain_learner(stream, learner)
                 return True
             except Exception:
                 _drain_learner(stream, learner)
                 raise
+            if ready is not None and lookahead is not None:
+                count = lookahead.batches_needed(ready.prepared) or 0
+                may_wait &= not self._stages.backlog.is_live and held_s < _BLOCKED_S
+                upcoming, timed_out = ahead.peek(count, _QUIET_S if may_wait else 0.0)
+                if timed_out and may_wait:
+                    held, held_s = ready, 0.0 if is_compiling() else held_s + _QUIET_S
+                    self._stages.at = "read"
+                    continue
+                held, held_s = None, 0.0
+                ready = lookahead.attach_predictions(ready, upcoming)
             if ready is not None:
                 # Fail before training on the batch if a group-by column is missing.
                 stream.ledger.group_keys(ready.prepared.records)
-                learner.enqueue(lookahead.attach_predictions(ready) if lookahead else ready)
+                learner.enqueue(ready)
                 in_flight += 1
                 if not learner.is_full:
                     continue

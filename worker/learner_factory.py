@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import I64
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
@@ -156,47 +157,45 @@ class LearnerFactory:
             total = total + (losses.sum(axis=0) if counts is None else counts @ losses)
         return float(np.exp(np.log(total.clip(1e-30)).mean()))
 
-    def predict_as_served(
+    def predict_slates(
         self, client: RoutingClient, prepared: PreparedBatch, slates: I64, now_us: int
-    ) -> F32:
-        """Predict some slates of a batch from the stored weights and state alone. Other examples get NaN."""
+    ) -> dict[int, list[float]]:
+        """Predict some slates of a batch as serving would, in the form of PreparedBatch.frozen."""
         seen, lookups = prepared.counted, LookupBuilder(self._layout.tables)
-        labels = require_labels(prepared.batch)
-        predictions = np.full_like(labels, np.nan)
         rows = np.flatnonzero(np.isin(seen.groups, slates))
         batch = replace(select_rows(seen.batch, rows), labels=None)
         offsets = Examples.for_training(batch, seen.groups[rows]).slates
         examples = Examples(batch, lookups, offsets, now_us=now_us)
         Enrichment(self._settings.enrichers).run(examples, client.pull)
         sample = predict_batch(self._model, client, lookups, examples.to_batch())
-        trained = np.arange(len(labels)) if seen.learned is None else seen.learned
-        is_sampled = np.isin(trained, rows)
-        predictions[is_sampled] = sample[np.searchsorted(rows, trained[is_sampled])]
-        return predictions
+        by_row = dict(zip(rows.tolist(), sample.reshape(len(rows), -1).tolist(), strict=True))
+        keys = prepared.example_keys()
+        trained = range(len(keys)) if seen.learned is None else seen.learned.tolist()
+        return {key: by_row[row] for key, row in zip(keys, trained, strict=False) if row in by_row}
 
     def predict_end_of_first_batch(
         self, client: RoutingClient, prepared: PreparedBatch
-    ) -> F32 | None:
+    ) -> dict[int, list[float]]:
         """Predict the last fifth of a new model's first batch, after training temporary shards on the rest.
 
         A small file is one batch, and splitting that batch would change the model.
         """
-        if not self._is_by_example or prepared.replayed:
-            return None
+        if not self._is_by_example or prepared.replayed or not len(prepared.counted.groups):
+            return {}
         seen, scratch = prepared.counted, RoutingClient([*map(Shard, self._settings.shards)])
         first = len(seen.groups) * 4 // 5
-        end = prepared, seen.groups[first:], int(seen.batch.event_ts_us[first])
-        untrained = self.predict_as_served(scratch, *end)
-        if not np.allclose(untrained, self.predict_as_served(client, *end), equal_nan=True):
-            return None  # the model has imported weights
+        slates, now_us = seen.groups[first:], int(seen.batch.event_ts_us[first])
+        predict = partial(self.predict_slates, prepared=prepared, slates=slates, now_us=now_us)
+        if predict(scratch) != predict(client):
+            return {}  # the model has imported weights
         learner: Learner = create_example_learner(
             self._model, self._layout, scratch, 0, self._stages, specs=self._settings.shards
         )
         learner = EnrichingLearner(learner, scratch, self._layout, self._settings.enrichers)
-        start = drop_examples(prepared, seen.places[np.isin(seen.groups, seen.groups[first:])])
+        start = drop_examples(prepared, seen.places[np.isin(seen.groups, slates)])
         learner.enqueue(next(self.prepare_batches([start], learner)))
         learner.train_next()
-        return self.predict_as_served(scratch, *end)
+        return predict(scratch)
 
     def _build_steps(
         self, client: RoutingClient, own: Assignment, alignment: Alignment | None

@@ -1,18 +1,15 @@
 """Predict a sample of the upcoming batches, as a frozen copy would serve them (docs/design/models.md#frozen-check)."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.ps.client import RoutingClient
 from trilith.worker.learner_factory import LearnerFactory
 from trilith.worker.learning.learners import Ready
-
-if TYPE_CHECKING:
-    from trilith.base.arrays import F32
+from trilith.worker.stream.preparation import PreparedBatch
 
 # A check looks ahead by this share of the model's age, which is the last fifth of a stream that ends there.
 _AHEAD_SHARE = 0.25
@@ -28,54 +25,53 @@ class Lookahead:
     """Schedules the frozen predictions of one learner. It never modifies a shard, and is not thread-safe.
 
     age: The number of examples that the model has trained on, as far as the worker knows.
-    peek: Returns up to a given number of the batches after the current one.
     """
 
-    def __init__(
-        self,
-        learners: LearnerFactory,
-        client: RoutingClient,
-        age: int,
-        peek: Callable[[int], Sequence[Ready]],
-    ) -> None:
-        self._learners, self._peek = learners, peek
+    def __init__(self, learners: LearnerFactory, client: RoutingClient, age: int) -> None:
+        self._learners, self._age = learners, age
         self._client = RoutingClient(client.shards)  # the learner's may be used by a second thread
-        self._age = age
-        # The predictions for upcoming batches, by their place in the stream.
-        self._predictions: dict[int, F32] = {}
 
-    def attach_predictions(self, ready: Ready) -> Ready:
-        """Return the next batch to train on with its frozen predictions, after making any that are due."""
-        prepared, size = ready.prepared, ready.prepared.batch.size
+    def batches_needed(self, prepared: PreparedBatch) -> int | None:
+        """Return how many batches after this one a check needs to see, or None if no check is due."""
+        age, size = max(self._age, prepared.records.begin), prepared.batch.size
+        if not age and size > _LEAST_AGE:
+            return 2
+        if age < _LEAST_AGE or _checks_until(age) == _checks_until(age + size):
+            return None
+        return 2 * age // size + 1 if age <= _MOST_AHEAD else _MOST_AHEAD // size
+
+    def attach_predictions(self, ready: Ready, upcoming: Sequence[Ready]) -> Ready:
+        """Return the next batch, with the predictions of its check if one is due. `upcoming` follows that batch."""
+        prepared, needed = ready.prepared, self.batches_needed(ready.prepared)
         age = max(self._age, prepared.records.begin)
-        self._age = age + size
-        if not age and size > _LEAST_AGE and len(self._peek(2)) < 2:
-            frozen = self._learners.predict_end_of_first_batch(self._client, prepared)
-        else:
-            if age >= _LEAST_AGE and _checks_until(age) < _checks_until(self._age):
-                self._predict_ahead(ready, age)
-            frozen = self._predictions.pop(prepared.records.begin, None) if size else None
-        if frozen is None:
+        self._age = age + prepared.batch.size
+        # An early check is skipped if the stream is three times as long, because later checks would outweigh it.
+        if needed is None or (age <= _MOST_AHEAD and len(upcoming) == needed):
             return ready
-        batch = replace(prepared.batch, frozen=frozen)
-        return ready._replace(prepared=replace(prepared, batch=batch))
+        if age:
+            frozen = self._predict_sample(prepared, upcoming, age)
+        else:
+            frozen = self._learners.predict_end_of_first_batch(self._client, prepared)
+        return ready._replace(prepared=replace(prepared, frozen=frozen))
 
-    def _predict_ahead(self, ready: Ready, age: int) -> None:
-        current, random = ready.prepared.batch, np.random.default_rng(age)
-        if age <= _MOST_AHEAD and len(self._peek(far := 2 * age // current.size + 1)) == far:
-            return  # the stream is over three times as long, so later checks would outweigh this one
-        upcoming = [ready, *self._peek(int(min(_AHEAD_SHARE * age, _MOST_AHEAD)) // current.size)]
-        batches = [each.prepared for each in upcoming]
-        batches = [each for each in batches if each.batch.size and len(each.counted.groups)]
-        batches = batches[1:] or batches  # the first one has neighbors that were already trained on
-        chosen = random.permutation(len(batches))[: 1 if current.size >= _SAMPLE_EXAMPLES else 2]
+    def _predict_sample(
+        self, current: PreparedBatch, upcoming: Sequence[Ready], age: int
+    ) -> dict[int, list[float]]:
+        size, now_us = current.batch.size, int(current.batch.event_ts_us.min())
+        # The current batch is the last resort, because its neighbors were just trained on.
+        batches = [each.prepared for each in upcoming[: int(_AHEAD_SHARE * age) // size]] or [
+            current
+        ]
+        count = 1 if size >= _SAMPLE_EXAMPLES else 2
+        chosen = np.random.default_rng(age).permutation(len(batches))[:count]
+        predictions: dict[int, list[float]] = {}
         for prepared in (batches[at] for at in chosen):
-            share = _SAMPLE_EXAMPLES / len(chosen) / prepared.batch.size
-            slates = np.unique(prepared.counted.groups)
-            slates = random.permutation(slates)[: 1 + int(share * len(slates))]
-            self._predictions[prepared.records.begin] = self._learners.predict_as_served(
-                self._client, prepared, slates, int(current.event_ts_us.min())
-            )
+            slates = np.random.default_rng(age).permutation(np.unique(prepared.counted.groups))
+            if prepared.batch.size and len(slates):
+                share = _SAMPLE_EXAMPLES / len(chosen) / prepared.batch.size
+                sample = slates[: 1 + int(share * len(slates))]
+                predictions |= self._learners.predict_slates(self._client, prepared, sample, now_us)
+        return predictions
 
 
 def _checks_until(age: int) -> int:

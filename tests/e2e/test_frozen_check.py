@@ -1,15 +1,21 @@
 """The verdict says "Better" only if the model also predicts later records without training on their neighbors."""
 
+import itertools
 import threading
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
+from tests.e2e.jobs import write_job
 from tests.e2e.test_label_delay import plan_of
 from trilith import Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ingest.stream.prefetch import Prefetcher
+from trilith.job import load_job
+from trilith.job.planner import resolve_plan
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.verdict import assess_job_quality
 
@@ -31,6 +37,20 @@ def visits(rows, *, users_return):
         "spent": rate + random.normal(0, 0.2, rows),
     }
     return pa.table(columns)
+
+
+def train(plan, stop_after=None):
+    """Return the metrics of a run, which is interrupted after some examples."""
+    stop, sizes = threading.Event(), []
+
+    def count(records, batch, probabilities):
+        sizes.append(batch.size)
+        if stop_after and sum(sizes) >= stop_after:
+            stop.set()
+
+    with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=count) as run:
+        run.run(stop)
+        return run.metrics
 
 
 def fit(log, kind="fm", **settings):
@@ -84,11 +104,7 @@ def test_the_check_survives_a_restart_and_older_states_open_without_it(tmp_path,
         "train": {"workers": workers, "active_workers": "all"},
     }
     for logs in ([log], []):
-        with LocalRun(
-            plan_of(tmp_path, *logs, **sections), clock=SystemClock(), serve=False
-        ) as run:
-            run.run(threading.Event())
-            metrics = run.metrics
+        metrics = train(plan_of(tmp_path, *logs, **sections))
         assert "unreliable" in assess_job_quality(metrics).text.lower()
     state = metrics.to_dict()
     del state["frozen_sums"]
@@ -100,16 +116,59 @@ def test_the_check_survives_a_restart_and_older_states_open_without_it(tmp_path,
     [
         (0.85, True, "Better"),
         (0.6, True, "loses most of that gain"),
+        (0.51, None, "No clear gain once frozen"),
         (0.5, None, "No clear gain once frozen"),
         (0.3, False, "UNRELIABLE"),
     ],
 )
 def test_the_verdict_follows_the_gain_that_the_frozen_model_keeps(confidence, good, text):
     labels = np.random.default_rng(0).integers(2, size=1_000).astype(np.float32)
-    predictions = np.array([np.where(labels, p, 1 - p) for p in (confidence, 0.9, 0.5)])
+    predictions = np.array([np.where(labels, p, 1 - p) for p in (confidence, 0.9)])
     metrics = ProgressiveMetrics()
     metrics.update(predictions[1].astype(np.float32), labels, np.zeros(1_000, np.int64))
-    metrics.frozen_sums.add(predictions, labels, np.ones(1_000), of_numbers=False)
+    sums = metrics.frozen_sums
+    sums.constant, sums.pending = 0.5, dict(enumerate(predictions[0]))
+    sums.score(range(1_000), predictions[1], labels, np.ones(1_000), of_numbers=False)
     verdict = assess_job_quality(metrics)
     assert verdict.good is good
     assert text in verdict.text
+
+
+def test_restarts_and_a_slow_reader_do_not_change_the_check(tmp_path, monkeypatch):
+    sections = {"label": {"column": "click"}, "train": {"batch_size": 64}}
+    whole = train(plan_of(tmp_path, visits(2_000, users_return=False), **sections))
+    peek, is_late = Prefetcher.peek, itertools.cycle([True, True, False])
+    monkeypatch.setattr(
+        Prefetcher, "peek", lambda *args: ([], True) if next(is_late) else peek(*args)
+    )
+    parts = [
+        train(plan_of(tmp_path, store={"url": "kept"}, **sections), stop_after)
+        for stop_after in (1_000, 200, 200, None)
+    ]
+    assert whole.frozen_sums.summary() is not None
+    assert parts[-1].frozen_sums.summary() == whole.frozen_sums.summary()
+
+
+def test_a_gain_that_was_not_checked_says_so():
+    log = visits(600, users_return=True)
+    model = Model(features={"user_id": "categorical"}, label="click")
+    for row in log.select(["user_id", "click"]).to_pylist():
+        model.learn_one(row)
+    for unchecked in (model, fit(log[:128], label="click")):
+        assert "No frozen model has checked" in unchecked.metrics["verdict"]
+
+
+def test_the_history_of_a_closed_loop_is_checked(tmp_path):
+    pq.write_table(visits(5_000, users_return=False), tmp_path / "past.parquet")
+    job = write_job(
+        tmp_path,
+        event_time={"column": "ts", "unit": "s"},
+        label={"column": "click"},
+        stages={"history": {"format": "parquet", "path": "past.parquet"}, "until": "2024-01-01"},
+        source={"format": "log", "path": "events/examples"},
+        events={"path": "events", "listen": "127.0.0.1:0"},
+        join={"labels": {"click": {"window": "1m"}}},
+    )
+    plan = resolve_plan(load_job(job), follow=True)
+    assert plan.train.metrics.loop is not None
+    assert "neighboring rows" in assess_job_quality(train(plan, 4_500)).text

@@ -86,3 +86,12 @@ def test_a_table_that_is_grouped_by_an_id_has_no_slates(tmp_path):
     log["click"] = random.binomial(1, 0.2 + 0.4 * log["click"])
     plan = resolve_plan(parse_job(job_text(**job_keys(tmp_path, log))))
     assert plan.recipe.inferred_slates.value is None
+
+
+@pytest.mark.parametrize("layout", ["two negatives per positive", "sorted by label"])
+def test_a_sorted_table_that_resembles_slates_has_none(tmp_path, layout):
+    random, rows = np.random.default_rng(1), np.arange(3_000)
+    clicks = rows >= 1_500 if layout == "sorted by label" else rows % 3 == 0
+    log = {"user": rows // 30, "item": random.integers(100, size=3_000), "click": 1 * clicks}
+    plan = resolve_plan(parse_job(job_text(**job_keys(tmp_path, log))))
+    assert plan.recipe.inferred_slates.value is None

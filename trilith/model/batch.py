@@ -50,7 +50,6 @@ class Batch:
     exact: The unrounded values of FeatureSpec.filterable_numerics, complex128[size, k].
     ranks: The rank of each example's partition (ps.state.event_order), int64[size]. Defaults to 0.
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
-    frozen: The predictions of an earlier model (worker.lookahead), like `served`.
     hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
     repeats: A mask of the examples that were trained on before, if any. They update no output stage.
     impressions: With selection rules, what each record says about its impression (model.recommender.impressions).
@@ -74,7 +73,6 @@ class Batch:
     repeats: Bool | None = None
     impressions: F32 | None = None
     cleared: npt.NDArray[np.void] | None = None
-    frozen: F32 | None = None
 
     def packed_columns(self, names: tuple[str, ...] | None = None) -> PackedColumns:
         """Return the named columns, by default all, in the form that kernels take."""
@@ -129,7 +127,6 @@ class Batch:
             sampling=self.sampling,
             exact=None if self.exact is None else self.exact[rows],
             served=None if self.served is None else self.served[rows],
-            frozen=None if self.frozen is None else self.frozen[rows],
             hashes=None if self.hashes is None else self.hashes[rows],
             repeats=None if self.repeats is None else self.repeats[rows],
             impressions=None if self.impressions is None else self.impressions[rows],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -271,8 +272,8 @@ class Ledger:
             changed = unshrunk != at_training
             for own, shrunk in zip(per_label, changed.reshape(-1, len(per_label)).T, strict=True):
                 own.shrunk += int(np.count_nonzero(shrunk))
-            if batch.frozen is not None:
-                self._record_frozen_check(batch, labels, at_training, records.end)
+            if prepared.frozen or self._metrics.frozen_sums.pending:
+                self._record_frozen_check(prepared, labels, at_training)
             if observer is not None:
                 observer.observe(batch, unshrunk, learned.gradients)
             if self._on_scored is not None and batch.size:
@@ -386,15 +387,24 @@ class Ledger:
                 live[rows], frozen, labels[rows], batch.event_ts_us[rows], weights
             )
 
-    def _record_frozen_check(self, batch: Batch, labels: F32, live: F32, place: int) -> None:
-        """Score a batch's frozen predictions. Later ones weigh more, because the verdict is about the latest model."""
-        counts, age = batch.example_counts(labels), max(self.examples + batch.size, place)
+    def _record_frozen_check(self, prepared: PreparedBatch, labels: F32, live: F32) -> None:
+        """Score the examples that have frozen predictions. Later ones weigh more, as the verdict is about the latest model."""
+        batch, keys = prepared.batch, prepared.example_keys()
+        age = max(self.examples + batch.size, prepared.records.end)
+        counts = batch.example_counts(labels)
         weights = np.full(batch.size, float(age)) * (1 if counts is None else counts)
-        columns = np.atleast_3d(np.array([labels, batch.frozen, live]))
-        for at, own in enumerate(metrics_by_label(self.metrics).values() or [self.metrics]):
-            constant = np.full(batch.size, own.running.mean_label())
-            predictions, of_numbers = np.vstack([columns[1:, :, at], constant]), own.spec.of_numbers
-            own.frozen_sums.add(predictions, columns[0, :, at], weights, of_numbers=of_numbers)
+        live, labels = np.atleast_3d(np.array([live, labels]))
+        for at, metrics in enumerate(metrics_by_label(self._metrics).values() or [self._metrics]):
+            sums, of_numbers = metrics.frozen_sums, metrics.spec.of_numbers
+            score = partial(
+                sums.score, keys, live[:, at], labels[:, at], weights, of_numbers=of_numbers
+            )
+            score()
+            if prepared.frozen:  # a new check replaces the predictions whose examples never arrived
+                self._flush_predictions()
+                sums.constant = metrics.running.mean_label()
+                sums.pending = {key: values[at] for key, values in prepared.frozen.items()}
+                score()
 
     def _track_unusable_records(self, prepared: PreparedBatch, learned: BatchResult) -> None:
         records = prepared.records

@@ -11,7 +11,7 @@ from trilith.worker.metrics.sums import ScoreSums, clipped_logits, to_fixed_poin
 from trilith.worker.metrics.windows import EventTimeWindows
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
@@ -124,15 +124,28 @@ class FrozenCheck(NamedTuple):
 
 
 class FrozenSums:
-    """The sums behind a FrozenCheck: its six fields before averaging, and the total weight."""
+    """The sums behind a FrozenCheck: its six fields before averaging, and the total weight.
+
+    pending: The frozen predictions, by key, that wait for their examples. Checkpoints keep them.
+    constant: The mean label when those predictions were made.
+    """
 
     def __init__(self, saved: bytes | None = None) -> None:
-        self._sums = np.zeros(7) if saved is None else np.frombuffer(saved).reshape(7).copy()
+        values = np.zeros(8) if saved is None else np.frombuffer(saved).copy()
+        keys, predictions = values[8:].reshape(2, -1)
+        self._sums, self.constant = values[:7], values[7:8].item()
+        self.pending = dict(zip(keys.view(np.int64).tolist(), predictions.tolist(), strict=True))
 
-    def add(self, predictions: F64, labels: F32, weights: F64, *, of_numbers: bool) -> None:
-        """Add frozen, live and constant predictions, float64[3, n]. Skip examples with a NaN."""
-        good = np.isfinite(predictions + labels).all(axis=0) & (weights > 0)
-        errors, weights = np.abs(predictions - labels)[:, good], weights[good]
+    def score(
+        self, keys: Sequence[int], live: F32, labels: F32, weights: F64, *, of_numbers: bool
+    ) -> None:
+        """Add the examples that have a pending prediction and a known label. All arrays have shape [n]."""
+        if self.pending.keys().isdisjoint(keys):
+            return
+        frozen = [self.pending.pop(key, np.nan) for key in keys]
+        errors = np.abs(np.array([frozen, live, np.full(len(keys), self.constant)]) - labels)
+        is_known = np.isfinite(errors).all(axis=0) & (weights > 0)
+        errors, weights = errors[:, is_known], weights[is_known]
         losses = weights * (errors**2 if of_numbers else -np.log((1 - errors).clip(1e-7)))
         squares = np.square(losses[1:] - losses[0])
         self._sums += [len(weights), *losses.sum(axis=1), *squares.sum(axis=1), weights.sum()]
@@ -147,6 +160,9 @@ class FrozenSums:
 
     def merge(self, other: FrozenSums) -> None:
         self._sums += other._sums
+        if not self.pending:
+            self.constant, self.pending = other.constant, dict(other.pending)
 
     def to_bytes(self) -> bytes:
-        return self._sums.tobytes()
+        keys = np.fromiter(self.pending, np.int64).view(np.float64)
+        return np.hstack([self._sums, self.constant, keys, [*self.pending.values()]]).tobytes()

@@ -34,6 +34,8 @@ _OFTEN_SHRUNK = 0.1  # a healthy model may lose to the base rate at its start
 _OFTEN_REPEATED = 0.25  # a deep model can overfit within a fraction of its second pass
 # Freshness may explain this share of a model's gain without further evidence.
 _FRESH_SHARE = 0.5
+# The rows right after a freeze still have known neighbors, so even a pure leak may keep this share of its gain.
+_LEAST_KEPT = 0.1
 _NEIGHBORS = (
     "Likely cause: neighboring rows reveal each other's labels, or the data drifts quickly. Name the "
     "request ID (train.metrics.impression), shuffle grouped rows (source.shuffle), or state when labels "
@@ -87,9 +89,12 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     notes = _calibration_warning(now, total, metrics.spec)
     if (share := min(metrics.shrunk / total.examples, 1)) > _OFTEN_SHRUNK:
         notes += f" The model was losing to the base rate, so train.floor shrank {share:.0%} of its predictions."
+    count, own, other, margin = metrics.running.losses()
+    loss, base_loss = _model_and_base_loss(total)
     if is_good and not was_good:
+        rating = "Worse than" if loss - base_loss > margin else "No clear gain over"
         text = (
-            f"Worse than {baseline} in total ({_loss_comparison(total)}), better over the latest half "
+            f"{rating} {baseline} in total ({_loss_comparison(total)}), better over the latest half "
             f"({_loss_comparison(now)})."
         )
         return Verdict(None, text + notes)
@@ -99,13 +104,9 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
             f"({_loss_comparison(total)})."
         )
         return Verdict(False, text + notes)
-    count, own, other, margin = metrics.running.losses()
     # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
     is_known = count >= min(total.examples, _LEAST_COMPARED)
-    gain, compared = (
-        _model_and_base_loss(total)[1] - _model_and_base_loss(total)[0],
-        _loss_comparison(total),
-    )
+    gain, compared = base_loss - loss, _loss_comparison(total)
     is_closer = other - own < gain if is_good else abs(other - own) <= margin < -gain
     if is_closer and is_known and not metrics.served:
         gain, compared = (
@@ -127,8 +128,11 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
 def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> Verdict:
     """Confirm a progressive gain, unless the frozen model loses it. `comparison` describes that gain."""
     total, better = metrics.totals(), f"Better than {comparison}"
-    if (check := metrics.frozen_sums.summary()) is None:
+    if metrics.served_share > 0.5:  # served predictions could not see their neighbors' labels
         return Verdict(True, better)
+    if (check := metrics.frozen_sums.summary()) is None:
+        note = " No frozen model has checked this gain, so test the model on later rows."
+        return Verdict(True, better + note if metrics.spec.checks_frozen else better)
     kept, lost = check.constant_loss - check.frozen_loss, check.frozen_loss - check.live_loss
     disagrees = lost > max(check.live_margin, _FRESH_SHARE * max(gain, kept + lost))
     is_worse = kept < -check.constant_margin
@@ -136,9 +140,10 @@ def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> 
         return Verdict(True, better)
     losses = _loss_comparison(total, (check.frozen_loss, check.constant_loss))
     evidence = f"{losses} for a constant, on {check.examples:,} later examples. {_NEIGHBORS}"
-    if kept > check.constant_margin:
+    if kept > check.constant_margin + _LEAST_KEPT * gain:
         return Verdict(True, f"{better} A frozen model loses most of that gain: {evidence}")
-    if disagrees and is_worse:
+    # If the live model also lacks its gain on the sample, the sample is not typical of the stream.
+    if disagrees and is_worse and kept + lost > check.constant_margin:
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: a frozen model has {evidence}")
     return Verdict(None, f"No clear gain once frozen, so the metrics may be unreliable: {evidence}")
 

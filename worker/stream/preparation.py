@@ -124,6 +124,7 @@ class PreparedBatch:
     raw: In a closed loop, the records as they were read, before any were rejected or sampled.
     notes: Warnings about how the labels and weights were read.
     counts: The weights of the records in metrics, if `batch` divides them among repeats (worker.stream.counts).
+    frozen: Each label's frozen prediction for some current or upcoming examples, by example_keys().
     """
 
     records: MicroBatch
@@ -139,6 +140,13 @@ class PreparedBatch:
     raw: MicroBatch | None = None
     notes: Collection[str] = ()
     counts: F32 | None = None
+    frozen: Mapping[int, Sequence[float]] | None = None
+
+    def example_keys(self) -> list[int]:
+        """Identify each new example by its features and its place in the stream, whatever batch it is in."""
+        places, hashes = self.records.places, self.batch.hashes
+        keys: I64 = places if hashes is None else places + hashes[: len(places)].view(np.int64)
+        return list(keys.tolist())
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> PreparedBatch:
         return replace(self, lookups=lookups)

@@ -74,14 +74,18 @@ class Prefetcher(CloseOnExit, Generic[T]):
         """
         return self._next_item(timeout_s)
 
-    def peek(self, count: int, timeout_s: float) -> list[T]:
-        """Return up to `count` upcoming items without taking them, after waiting up to `timeout_s` for them."""
+    def peek(self, count: int, timeout_s: float) -> tuple[list[T], bool]:
+        """Wait for up to `count` items, and return them without taking them. Also return whether the wait timed out."""
+        if not count:
+            return [], False
         count = min(count, self._depth // 2 + 1)  # the thread does not refill a fuller buffer
         with self._changed:
             self._is_awaited = True
-            self._changed.wait_for(lambda: len(self._ready) >= count or self._finished, timeout_s)
+            is_complete = self._changed.wait_for(
+                lambda: len(self._ready) >= count or self._finished, timeout_s
+            )
             self._is_awaited = False
-        return [*self._ready.copy()][:count]
+        return [*self._ready.copy()][:count], not is_complete
 
     def wake(self) -> None:
         """End the current or next wait of next_with_timeout() early. Thread-safe."""

@@ -40,6 +40,8 @@ _LARGEST_SLATE = 256
 _LEAST_SHARE = 0.05
 # Without times, a column with fewer values is a category by which a table is grouped, and needs a full shuffle.
 _FEWEST_VALUES = 30
+# If a group has more clicks, one label reveals little about another, and shuffling its rows trains a better model.
+_MOST_CLICKS = 4
 # Items are sorted by a key if this share of its changes has one direction. Some rows may have been appended.
 _SORTED_SHARE = 0.9
 
@@ -49,10 +51,8 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
     job, label = given.job, task_of(given.job).target()
     if task_of(job).presets.slates or resolve_delay(job, given.errors):
         return Decision(None)
-    weight, is_counted = (
-        job.settings.weight,
-        has_traits(job.document, "pair counts, stateful feature"),
-    )
+    weight = job.settings.weight
+    is_counted = has_traits(job.document, "pair counts, stateful feature")
     if weight and weight.counts is not False and not is_counted:
         return Decision(None)  # the rows may be totals, which slates would reduce to their ratios
     time = resolve_event_time(job, given.errors)
@@ -75,7 +75,9 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
     for name, reach in product(names, _REACHES):
         rule = InferredSlates(name, reach, _LONGEST_GAP_US if clock else None)
         starts = rule.starts(ids[name], places, times_us)
-        if (share := np.mean(starts != places)) > best_share and _are_small(starts):
+        share = np.mean(starts != places)
+        if share > best_share and _typical_size(starts) <= _LARGEST_SLATE:
+            # Subtract the share of records that would continue a slate by chance.
             share -= np.mean(rule.starts(ids[name][permutation], places, times_us) != places)
             if share > best_share:
                 best, best_share = rule, share + 0.01  # a shorter reach must fit clearly better
@@ -96,29 +98,32 @@ def _slates_by_time(column: str, times_us: I64, labels: U64) -> InferredSlates |
     is_pause = gaps_us > gap_us
     deviation = agrees.std() * is_pause.std() / len(agrees) ** 0.5
     is_evident = abs(np.cov(agrees, is_pause)[0, 1]) > 4 * deviation
-    return rule if is_evident and _are_small(np.cumsum(is_pause)) else None
+    return rule if is_evident and _typical_size(np.cumsum(is_pause)) <= _LARGEST_SLATE else None
 
 
 def _are_labels_linked(slates: I64, labels: U64) -> bool:
-    """Return whether the records of a group share one label, or compete for the rarer labels.
+    """Return whether the records of a group share one label, or compete for a few clicks.
 
     Otherwise, they are a table that is grouped by an ID, and counting that ID's labels is no leak.
     """
     order = np.argsort(slates, kind="stable")
     differs, is_border = np.diff(labels[order]) != 0, np.diff(slates[order]) != 0
-    if differs[~is_border].mean() < differs[is_border].mean() / 4:
-        return True
     values, counts = np.unique(labels, return_counts=True)
+    within, between = differs[~is_border].mean(), differs[is_border].mean()
+    if within < between / 4:
+        # In a table that is sorted by label, different groups also agree far more often than by chance.
+        return bool(between > (1 - np.square(counts / len(labels)).sum()) / 2)
     is_rare = labels != values[counts.argmax()]
     residuals = is_rare - is_rare.mean()
     sizes, sums, squares = (np.bincount(slates, own) for own in (None, residuals, residuals**2))
     covariances = (sums**2 - squares) / np.maximum(sizes, 1)
-    return bool(covariances.sum() < -4 * np.linalg.norm(covariances))
+    are_competing = covariances.sum() < -4 * np.linalg.norm(covariances)
+    return bool(are_competing) and _typical_size(slates[is_rare]) <= _MOST_CLICKS
 
 
-def _are_small(slates: I64) -> bool:
-    """Return whether most records are in a group that is small enough to be shown at once."""
-    return bool(np.median(np.bincount(slates)[slates]) <= _LARGEST_SLATE)
+def _typical_size(groups: I64) -> float:
+    """Return the size of the median record's group."""
+    return float(np.median(np.bincount(groups)[groups]))
 
 
 def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision[bool]:

@@ -319,7 +319,6 @@ def select_rows(batch: Batch, rows: I64) -> Batch:
         ranks=None if batch.ranks is None else batch.ranks[rows],
         exact=None if batch.exact is None else batch.exact[rows],
         served=None if batch.served is None else batch.served[rows],
-        frozen=None if batch.frozen is None else batch.frozen[rows],
         hashes=None if batch.hashes is None else batch.hashes[rows],
         repeats=None if batch.repeats is None else batch.repeats[rows],
         impressions=None if batch.impressions is None else batch.impressions[rows],
