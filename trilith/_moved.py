@@ -46,6 +46,7 @@ _TABLE = {
     "open_source>source open_stages>stages resolve_access>access resolve_base>base resolve_guard>guard "
     "resolve_runtime>runtime resolve_served>served resolve_serving>serving",
     ("job", "job.data_notes"): "data_facts label_leakage",
+    ("job.data_notes", "job.data_notes"): "order>times shared_users>partitions slates>partitions",
     ("job.opening", "job.opening"): "checkpoint_model>checkpoint",
     ("tools", "job.opening"): "stored_model>checkpoint",
     ("api.inline", "engine"): "engine original_ids past_tables",

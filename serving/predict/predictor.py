@@ -340,12 +340,17 @@ class Predictor:
         self, features: RequestFeatures, wanted: SlateRequest | None = None
     ) -> Prediction:
         """Score the candidates of a request parsed by the fast path. See predict()."""
+        is_flat = self._is_flat
         if deleted := self.deleted:
-            features = features._replace(ids=deleted.replace_in_fields(features.ids, self.spec))
+            replaced = deleted.replace_in_fields(features.ids, self.spec)
+            if replaced is None:
+                is_flat = False
+            else:
+                features = features._replace(ids=replaced)
         ids, known = features.ids, None
         if wanted and self._item is not None and len(items := ids.of_field(self._item)) > 1:
             wanted = wanted._replace(items=items)
-        if not self._is_flat:
+        if not is_flat:
             batch = self.enrich_batch(features.to_batch())
             return self.with_served_features(self.predict_batch(batch, wanted), batch)
         tools = self._acquire_pipeline()

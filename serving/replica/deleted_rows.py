@@ -9,7 +9,12 @@ from weakref import WeakSet
 import numpy as np
 
 from trilith.model.batch import Batch
-from trilith.model.deleted_ids import computed_id_sources, deleted_fids, own_row_keys
+from trilith.model.deleted_ids import (
+    computed_id_sources,
+    deleted_fids,
+    ids_read_as_numbers,
+    own_row_keys,
+)
 from trilith.model.features import Cross
 from trilith.model.features.entries import is_missing
 from trilith.model.fid_columns import PackedColumns
@@ -59,11 +64,18 @@ class DeletedRows:
             is_derived &= ~is_missing(given.fids)
             columns[name].fids[is_derived] = given.fids[is_derived] ^ np.uint64(STRANGER_SALT)
         crosses = {f.name: f.cross_fids(columns) for f in spec.features if isinstance(f, Cross)}
-        return replace(batch, columns=columns | crosses)
+        dense = batch.dense.copy()
+        for number, source in ids_read_as_numbers(spec):
+            is_deleted = is_among(batch.columns[source].fids, self.fids)
+            dense[is_deleted, spec.layout.dense_slices[number.name]] = number.default_input
+        return replace(batch, columns=columns | crosses, dense=dense)
 
-    def replace_in_fields(self, ids: FieldIds, spec: FeatureSpec) -> FieldIds:
+    def replace_in_fields(self, ids: FieldIds, spec: FeatureSpec) -> FieldIds | None:
+        """Return a request's IDs with strangers, or None if its numbers need replace_in_batch()."""
         if not is_among(ids.entries.fids, self.fids).any():
             return ids
+        if any(ids_read_as_numbers(spec)):
+            return None
         given, size = ids.columns(ids.order.tolist(), repeat=True), ids.size
         batch = Batch(size, given, np.empty((size, 0), np.float32), np.zeros(size, np.int64))
         by_name = self.replace_in_batch(batch, spec).columns

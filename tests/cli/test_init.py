@@ -179,7 +179,10 @@ def test_closed_loop_logs_impressions_corrects_position_bias_and_explores():
         return json.loads(run("init", RECIPES, *usual, *options).stdout)["job"]
 
     found = job("--places=3")
-    assert found["bandit"] == {"item": "recipe", "attributes": ["diets", "minutes"]}
+    assert found["bandit"] == {
+        "item": "recipe",
+        "attributes": ["diets", "minutes", "minutes_number"],
+    }
     assert found["serve"]["impressions"] == {"item": "recipe", "top": 3}
     assert found["features"][-1] == {"name": "position", "kind": "categorical", "in_requests": 0}
     assert '"places": 3' in Path("job.yaml").read_text()

@@ -165,6 +165,19 @@ def test_a_deleted_user_is_a_stranger(tmp_path, name):
     assert (ADA.encode() in saved, BOB.encode() in saved) == (False, name != "next item")
 
 
+def test_a_deleted_id_that_is_also_a_number_becomes_a_missing_number(tmp_path):
+    features = [USER, ITEM, {"name": "number", "kind": "numeric", "column": "user"}]
+    keys = {"features": features, "model": {"kind": "logistic"}, "pairs": "auto"}
+    train(job := shop_job(tmp_path, records(600, items=40), **keys))
+    other, stranger = responses(job, 4), responses(job, None)["general"]
+    assert ps_admin("forget", "user", "3", "--yes", "-t", str(tmp_path / "store")).exit_code == 0
+    np.testing.assert_equal(responses(job, 4), other)
+    assert export(job, "--format", "onnx", "--job", job).exit_code == 0
+    exported = exported_predict(job)([{"user": 3, "item": f"i{n}"} for n in range(8)])
+    for path, scores in (responses(job, 3) | {"export": exported[:, 0]}).items():
+        np.testing.assert_allclose(scores, stranger[: np.size(scores)], atol=1e-5, err_msg=path)
+
+
 def joined(*columns):
     return ["|".join(map(str, values)).upper() for values in zip(*columns, strict=True)]
 

@@ -28,7 +28,7 @@ not trained:
   - serve(?!\.recommend\.selection$)
   - train\.(metrics|quarantine|workers|standbys|active_workers|max_drift|max_wait|prefetch_batches)
   - labels?(\.x)?\.(delay|known_at)
-  - features\.x\.(date_format|number_format|separator|in_requests)
+  - features\.x\.(date_format|number_format|ignore_invalid|separator|in_requests)
   - features\.x\.ttl|source\.unique\.within  # only a running job expires rows
   - slates(\.column)?$  # without statistics, they change only the metrics
   - tables\.default\.on_full  # without it, a full table stops training

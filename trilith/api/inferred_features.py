@@ -42,6 +42,7 @@ _ID_TYPES = frozenset({str, int})  # faster to rule out than to test for _FLOATS
 _FLOATS = (float, np.floating)
 # The keys that do not rely on the kinds of the features that they name.
 _ANY_KIND = ("features", "train", "source", "pairs")
+# The kinds of model that accept an additional feature.
 _ANY_FEATURES = (None, "logistic", "fm", "deepfm", "dcn")
 
 
@@ -111,7 +112,7 @@ def infer_kinds(
                 continue
             is_fixed = is_used or bool(entry.keys() - {"name", "column"})
             is_free = may_add and not is_fixed and name not in bounded
-            guesses, note = _infer_kinds(
+            guesses, note = _infer_column_kinds(
                 name, column, taken if is_free else None, are_texts, is_fixed
             )
             if earlier and len(entry) == 1 and (kept := _earlier_kinds(name, earlier)):
@@ -225,17 +226,18 @@ def _exclusion_reason(name: str, column: Any, is_needed: bool) -> str | None:
 
 def _earlier_kinds(name: str, earlier: Keys) -> list[Keys]:
     """Return an earlier model's plain ID or number of this name, followed by its other numbers of that column."""
-    settings = {"name", "kind", "column", "transform", "number_format"}
-    plain = [
-        e
-        for e in earlier["features"]
-        if e.keys() <= settings and e.get("column", e["name"]) == name
-    ]
-    first = [entry for entry in plain if entry["name"] == name]
-    return first and first + [e for e in plain if e["kind"] == "numeric" and e not in first]
+    settings = {"name", "kind", "column", "transform", "number_format", "ignore_invalid"}
+    plain = {
+        entry["name"]: entry
+        for entry in earlier["features"]
+        if entry.keys() <= settings and entry.get("column", entry["name"]) == name
+    }
+    if name not in plain:
+        return []
+    return [plain.pop(name), *(entry for entry in plain.values() if entry["kind"] == "numeric")]
 
 
-def _infer_kinds(
+def _infer_column_kinds(
     name: str, column: Any, taken: set[str] | None, are_texts: bool, is_fixed: bool
 ) -> tuple[list[Keys], str]:
     """Return the kinds that `trilith init` infers, or in doubt that of the column's type, and a warning or "".

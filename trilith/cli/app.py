@@ -7,6 +7,7 @@ import signal
 import sys
 from functools import cache
 from importlib import import_module
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import typer
@@ -60,17 +61,14 @@ _COMMANDS = {
 }
 
 
-class _SingleValueCommand(TyperCommand):
-    """A command that rejects a second value for an option, instead of dropping the first."""
+class _OneLabelCommand(TyperCommand):
+    """A command that rejects several labels. For other options, the last value wins."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        given: list[Any] = self.make_parser(ctx).parse_args([*args])[2]
-        for option in given:
-            if given.count(option) > 1 and not (option.multiple or option.is_flag):
-                advice = (
-                    ", and list several under `labels` in the job" if option.name == "label" else ""
-                )
-                raise typer.BadParameter(f"give this option once{advice}", ctx, option)
+        words = [part for word in args for part in word.split("=", 1)]
+        if len({value for option, value in pairwise(words) if option == "--label"}) > 1:
+            advice = "give this option once, and list several under `labels` in the job"
+            raise typer.BadParameter(advice, ctx, param_hint="--label")
         return super().parse_args(ctx, args)
 
 
@@ -83,7 +81,7 @@ def _build_app(names: Iterable[str]) -> typer.Typer:
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)
         else:
-            app.command(name, cls=_SingleValueCommand if name == "init" else None)(command)
+            app.command(name, cls=_OneLabelCommand if name == "init" else None)(command)
     reflow_help(app)
     return app
 

@@ -191,6 +191,7 @@ def init(
     from trilith.tools.init.drafter import Options, add_training_warnings
     from trilith.tools.init.errors import InitError
     from trilith.tools.init.exploration import add_exploration
+    from trilith.tools.init.log_and_catalog import without_catalog
     from trilith.tools.init.sample import FormatOptions
 
     if any("=" not in option for option in kind or ()):
@@ -244,7 +245,7 @@ def init(
         with make_console(stderr=True).status("profiling the data", spinner="line"):
             draft = draft_job(data, options)
         name = name or job_text.job_name(data, output.parent, online=online)
-        draft = job_text.add_paths(draft, data, output.parent, name)
+        draft = offline = job_text.add_paths(draft, data, output.parent, name)
         if online:
             draft = job_text.make_closed_loop(draft, name, window, SystemClock().now_us())
         if online and draft.label is not None:
@@ -264,7 +265,11 @@ def init(
                 "--item or --catalog"
             )
         write_output(output, text)
-        notes = list(draft.notes) if online else add_training_warnings(draft, job)
+        if online and not draft.is_catalog:
+            # A loop has no examples yet, so check a job that trains on the log alone.
+            text = job_text.render_job_file(without_catalog(offline), name, output.name)
+            job = parse_job(text, file=str(output), folder=output.parent.absolute())
+        notes = list(draft.notes) if draft.is_catalog else add_training_warnings(draft, job)
     store = job_text.store_path(name)
     if (output.parent / store).exists():
         notes.append(f"the job will resume from {store}; to train a new model, give another --name")

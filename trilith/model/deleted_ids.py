@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.features import Categorical, MultiValued
+from trilith.model.features import Categorical, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import IDENTITY_MASK, column_fids, slot_prefix
 from trilith.model.recommender.exposure import CLICKED, OUTCOMES, VIEWS
@@ -60,6 +60,14 @@ def computed_id_sources(features: FeatureSpec) -> Iterator[tuple[str, str]]:
     for feature in features.features:
         if isinstance(feature, Categorical | MultiValued) and (of := inputs.get(feature.column)):
             yield from ((feature.name, source.name) for source in sources if source.column in of)
+
+
+def ids_read_as_numbers(features: FeatureSpec) -> Iterator[tuple[Numeric, str]]:
+    """Yield each numeric feature that reads the column of a categorical feature, with the latter's name."""
+    names = {f.column: f.name for f in features.fid_features if isinstance(f, Categorical)}
+    for feature in features.dense:
+        if isinstance(feature, Numeric) and feature.column in names:
+            yield feature, names[feature.column]
 
 
 def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:

@@ -22,6 +22,7 @@ from trilith.job.planner import resolve_job_config
 from trilith.job.schema.compatibility import require_compatible
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.errors import ModelError
+from trilith.model.features import Numeric
 from trilith.model.graph import GraphInputs, Value, concat_tensors
 from trilith.model.pipeline import Pipeline
 from trilith.model.value import EXPECTED_VALUE, ValueFormula
@@ -107,6 +108,11 @@ def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict
         },
         "numbers": {
             feature.name: {"kind": feature.kind, **feature.identity_settings()}
+            | (
+                {"number_format": feature.number_format, "ignore_invalid": feature.ignore_invalid}
+                if isinstance(feature, Numeric)
+                else {}
+            )
             for feature in spec.dense
         },
         "pairs": spec.pair_counts

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+import trilith
 from tests.cluster.recipes import rows, run
 from tests.e2e.exported import check_export, export, exported_predict
 from tests.e2e.shop import BEFORE, BRAND, FEATURES, ITEM, PRICE, USER, records, shop_job, train
@@ -193,3 +194,25 @@ def test_scoring_script_reads_lines_and_requires_server_filled_features(tmp_path
     )
     assert 0 < float(done.stdout) < 1
     assert "has no 'before as served', which a server would fill in" in done.stderr
+
+
+def test_export_reads_units_and_weights_within_entries(tmp_path) -> None:
+    features = [
+        {"name": "way", "kind": "categorical"},
+        {"name": "km", "kind": "numeric", "column": "way", "number_format": "#.###,# km"}
+        | {"ignore_invalid": True},
+        {"name": "tags", "kind": "multi_valued", "separator": ";", "weights": "tags"},
+    ]
+    log = [
+        record
+        | {
+            "way": f"{1 + at % 5}.200,5 km",
+            "tags": f"a:0.{at};t{record['click']}:2" if at % 4 else None,
+        }
+        for at, record in enumerate(records(300))
+    ]
+    log[3]["way"] = "far"
+    train(job := shop_job(tmp_path, log, features=features, model={"kind": "logistic"}))
+    assert export(job, "--format", "onnx", "--job", job).exit_code == 0
+    expected = trilith.load(tmp_path / "store").predict(log[:20])
+    assert exported_predict(job)(log[:20])[:, 0] == pytest.approx(expected, abs=1e-5)

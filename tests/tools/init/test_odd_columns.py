@@ -101,6 +101,17 @@ def test_training_decides_whether_integers_are_ids_or_quantities(write):
         assert model.predict({"x": [*map(write, asked)]}) == pytest.approx([low, high], abs=1e-5)
 
 
-@pytest.mark.parametrize("option", ["--label", "--time", "-o"])
-def test_a_repeated_option_is_rejected(option):
-    assert "once" in run("init", "log.csv", option, "a", option, "b", code=2).output
+def test_integer_ids_may_later_be_words():
+    model = trilith.Model().fit({"x": np.arange(600) % 6}, np.arange(600) % 6 == 2)
+    for _ in range(100):
+        model.learn_one({"x": "north"}, 1)
+        model.learn_one({"x": "south"}, 0)
+    assert model.predict_one({"x": "south"}) < 0.5 < model.predict_one({"x": "north"})
+
+
+def test_the_last_value_of_an_option_wins_but_several_labels_are_rejected(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("log.csv").write_text("ad,a\n" + "".join(f"a{n % 9},{n % 2}\n" for n in range(99)))
+    assert "once" in run("init", "log.csv", "--label", "a", "--label=ad", code=2).output
+    run("init", "log.csv", "--label", "a", "--label", "a", "-o", "first.yaml", "-o", "last.yaml")
+    assert [*Path().glob("*.yaml")] == [Path("last.yaml")]

@@ -119,3 +119,12 @@ def test_a_truncated_file_is_sampled_up_to_the_damage(tmp_path):
     sample = sample_data(str(tmp_path / "log.csv.gz"), FormatOptions())
     assert len(sample.records) > 50_000
     assert len(sample.notes) == 1
+
+
+def test_a_closed_loop_gets_the_warnings_about_its_log(tmp_path):
+    columns = {"paid": [f"{9 * y + at / N:.3f} kr" for at, y in enumerate(Y)]}
+    _, [warning] = notes_and_warnings(tmp_path, columns, "--keep", "paid")
+    assert warning.startswith("paid may leak")
+    command = ["init", str(tmp_path / "log.csv"), "-o", str(tmp_path / "loop.yaml"), "--json"]
+    result = CliRunner().invoke(app, [*command, "--online", "--keep", "paid"])
+    assert warning in json.loads(result.stdout)["notes"]

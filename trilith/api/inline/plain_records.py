@@ -217,6 +217,8 @@ class PlainRecords:
             if identity is None:
                 return False
             if self._deleted and prefix | identity in self._deleted:
+                if any(column == name for _, name in self._numbers):
+                    return False  # the general path also replaces the number
                 identity ^= STRANGER_SALT
             self._fid_cells[at], self._values[at] = prefix | identity, value
         for at, column in self._numbers:

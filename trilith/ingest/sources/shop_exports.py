@@ -41,6 +41,7 @@ class ShopExport:
     variant: Rules = ()  # variants that share their ID with a row for the whole product
     extra: Rules = ()  # images and translations, which are skipped if the product has other rows
     not_inherited: str = ""  # a pattern of the columns that a variant never takes from its product
+    settings: str = ""  # a pattern of the columns that configure the shop, and describe no product
     hidden: Rules = ()
     unlisted: Rules = ()  # like `hidden`, but ignored in a variant's row
     sold_out: Rules = ()

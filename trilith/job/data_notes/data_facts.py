@@ -8,18 +8,21 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
 
 from trilith.base.clock import SystemClock
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.ingest.sources.parts import in_file_order
 from trilith.ingest.stream.events import BEYOND, ContentAddressedSource, count_records
+from trilith.job.data_notes.labels import read_numbers
 from trilith.job.data_notes.notes import check_values, merge_warnings
 from trilith.job.model_spec import source_columns
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
-from trilith.model.features import FidFeature, Numeric
+from trilith.model.features import FidFeature
+from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
-from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.recommender.impressions import CLICK
 from trilith.ps.stream import display_name
 from trilith.worker.accounting.usability import UsabilityMonitor
@@ -30,9 +33,6 @@ from trilith.worker.stream.reader import StreamReader
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    import pyarrow as pa
-
-    from trilith.base.arrays import F64, U64
     from trilith.ingest.stream.events import Source
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureSpec
@@ -177,16 +177,18 @@ class _SampleTotals:
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self._usability = UsabilityMonitor(plan.train.max_unusable)
-        self._records = self._unusable = self._examples = self._retimed = 0
-        self._label_sum, self._labeled_count = 0.0, 0
+        self._records = self._examples = self._retimed = 0
+        self._labels: list[float] = []
         # Whether a feed has records that are no impressions, whose labels are weights.
         self._has_events = False
         self._times: list[int] = []
-        self._rejection_counts: Counter[tuple[str, str | None]] = Counter()
-        self._columns = _ColumnStats(plan.examples.features)
+        self._rejected: dict[str, Counter[str | None]] = {}
+        self._chunks: list[pa.RecordBatch] = []
+        # Computed columns whose function is not deterministic.
+        self._unsteady: list[str] = []
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
-        explode = self._plan.examples.explode
+        explode, features = self._plan.examples.explode, self._plan.examples.features
         for raw in sample:
             if (raw.event_ts_us < 0).any():
                 raw, retimed = correct_event_times(raw)
@@ -196,8 +198,9 @@ class _SampleTotals:
             if (delay := self._plan.train.delay) is not None:
                 _, reasons = delay.arrival_times(raw.columns, raw.event_ts_us)
                 raw = raw.reject(reasons, delay.format_times(raw.columns, reasons))
-            examples = raw if explode is None else explode_records(raw, explode)
-            self._columns.add(examples)
+            columns = (raw if explode is None else explode_records(raw, explode)).columns
+            self._unsteady += nondeterministic_columns(features.computed, columns, features.missing)
+            self._chunks.append(features.with_computed_columns(columns)[0])
             for prepared in prepare_batches([raw], self._plan.examples, SystemClock()):
                 self._add_batch(prepared)
 
@@ -205,17 +208,15 @@ class _SampleTotals:
         records, batch = prepared.records, prepared.batch
         rejected = records.rejected
         self._records += records.end - records.begin
-        self._unusable += len(rejected)
         self._usability.record(records.end - records.begin, rejected)
-        self._rejection_counts.update((record.reason, record.value) for record in rejected)
+        for record in rejected:
+            self._rejected.setdefault(record.reason, Counter())[record.value] += 1
         self._examples += batch.size
         if batch.impressions is not None:
             self._has_events |= bool(np.isnan(batch.impressions[:, CLICK]).any())
         if batch.labels is not None:
             first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
-            given = first[~np.isnan(first)]
-            self._labeled_count += len(given)
-            self._label_sum += float(given.sum(dtype=np.float64))
+            self._labels += first[~np.isnan(first)].tolist()
 
     def to_data_facts(
         self, partitions: int, looked_at: int, total: int | None, failure: SourceError | None
@@ -232,18 +233,16 @@ class _SampleTotals:
             looked_at=looked_at,
             total=total,
             records=self._records,
-            usable=self._records - self._unusable,
+            usable=self._records - sum(map(Counter.total, self._rejected.values())),
             examples=self._examples,
             positives=None
             if of_numbers or self._has_events or not self._plan.train.metrics.has_labels
-            else round(self._label_sum),
-            mean_label=self._label_sum / self._labeled_count
-            if of_numbers and self._labeled_count
-            else None,
+            else round(sum(self._labels)),
+            mean_label=float(np.mean(self._labels)) if of_numbers and self._labels else None,
             first_us=min(self._times) if is_timed else None,
             last_us=max(self._times) if is_timed else None,
-            columns=self._columns.to_column_facts(),
-            reasons=_summarize_rejections(self._rejection_counts),
+            columns=[*_column_facts(self._plan.examples.features, self._chunks)],
+            reasons=_summarize_rejections(self._rejected),
             retimed=self._retimed,
             notes=self._collect_warnings(),
             rejection=rejection,
@@ -251,96 +250,40 @@ class _SampleTotals:
 
     def _collect_warnings(self) -> list[str]:
         notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
-        notes = merge_warnings(notes, check_values(self._plan.examples, self._columns.chunks))
-        return [*notes, *map(nondeterminism_warning, self._columns.unsteady)]
+        notes = merge_warnings(notes, check_values(self._plan.examples, self._chunks))
+        return [*notes, *map(nondeterminism_warning, dict.fromkeys(self._unsteady))]
 
 
-class _ColumnStats:
-    def __init__(self, features: FeatureSpec) -> None:
-        self._features = features
-        self.chunks: list[pa.RecordBatch] = []
-        # Computed columns whose function is not deterministic.
-        self.unsteady: dict[str, None] = {}
-        self._examples = 0
-        self._missing: Counter[tuple[str, str]] = Counter()
-        self._ids: dict[tuple[str, str], list[U64]] = {}
-        self._ranges: dict[tuple[str, str], tuple[float, float]] = {}
-
-    def add(self, records: MicroBatch) -> None:
-        if self._features.computed:
-            found_out = nondeterministic_columns(
-                self._features.computed, records.columns, self._features.missing
-            )
-            self.unsteady.update(dict.fromkeys(found_out))
-        columns, _ = self._features.with_computed_columns(records.columns)
-        self.chunks.append(columns)
-        times = records.event_ts_us
-        self._examples += columns.num_rows
-        extracted = self._features.extract(columns, times)
-        found = extracted.columns
-        rows = InputRows(columns, times, self._features.missing)
-        for feature in self._features.features:
-            for column in feature.columns:
-                at = (feature.name, column)
-                if feature.reads == "number":
-                    numbers = (
-                        feature.numbers(rows)
-                        if isinstance(feature, Numeric)
-                        else rows.numeric_column(feature.name, column)
-                    )
-                    self._missing[at] += int(numbers.missing_mask.sum())
-                    self._update_range(at, numbers.values[np.isfinite(numbers.values)])
-                elif feature.is_vector:
-                    vectors = extracted.dense[:, self._features.layout.dense_slices[feature.name]]
-                    self._missing[at] += int((~np.nan_to_num(vectors).any(axis=1)).sum())
-                elif isinstance(feature, FidFeature):
-                    fids, offsets = found[feature.name].fids, found[feature.name].offsets
-                    absent = fids == missing_fid(slot_prefix(feature.name, feature.slot))
-                    lacks = absent if offsets is None else np.diff(offsets) == 0
-                    self._missing[at] += int(lacks.sum())
-                    self._ids.setdefault(at, []).append(fids[~absent])
-
-    def _update_range(self, at: tuple[str, str], values: F64) -> None:
-        if values.size:
-            least, most = self._ranges.get(at, (np.inf, -np.inf))
-            self._ranges[at] = (min(least, float(values.min())), max(most, float(values.max())))
-
-    def to_column_facts(self) -> list[ColumnFacts]:
-        found = []
-        for at in (
-            (feature.name, column)
-            for feature in self._features.features
-            for column in feature.columns
-        ):
-            least, most = self._ranges.get(at, (None, None))
-            ids = self._ids.get(at)
-            found.append(
-                ColumnFacts(
-                    *at,
-                    missing=self._missing[at] / max(1, self._examples),
-                    least=least,
-                    most=most,
-                    distinct=None if ids is None else _count_distinct(ids),
-                )
-            )
-        return found
+def _column_facts(features: FeatureSpec, chunks: list[pa.RecordBatch]) -> Iterator[ColumnFacts]:
+    """Yield the statistics of each column that a feature reads."""
+    if not chunks:
+        return
+    examples = concat_batches(chunks)
+    rows = InputRows(examples, np.zeros(len(examples), np.int64), features.missing)
+    extracted = features.extract(examples, rows.event_ts_us)
+    for feature in features.features:
+        for column in feature.columns:
+            least = most = distinct = None
+            is_absent = np.zeros(rows.size, np.bool_)
+            if feature.reads == "number":
+                numbers = read_numbers(feature, column, rows)
+                is_absent = numbers.missing_mask
+                if len(finite := numbers.values[np.isfinite(numbers.values)]):
+                    least, most = float(finite.min()), float(finite.max())
+            elif feature.is_vector:
+                vectors = extracted.dense[:, features.layout.dense_slices[feature.name]]
+                is_absent[:] = ~np.nan_to_num(vectors).any(axis=1)
+            elif isinstance(feature, FidFeature):
+                ids = extracted.columns[feature.name]
+                is_absent = is_missing(ids.fids) if ids.offsets is None else ids.lengths == 0
+                distinct = len(pa.array(ids.fids[~is_missing(ids.fids)]).unique())
+            missing = int(is_absent.sum()) / max(1, rows.size)
+            yield ColumnFacts(feature.name, column, missing, least, most, distinct)
 
 
-def _count_distinct(parts: list[U64]) -> int:
-    fids = np.sort(np.concatenate(parts))
-    return len(fids) - int(np.count_nonzero(fids[1:] == fids[:-1]))
-
-
-def _summarize_rejections(blamed: Mapping[tuple[str, str | None], int]) -> list[ReasonFacts]:
-    counts: Counter[str] = Counter()
-    values: dict[str, Counter[str]] = {}
-    for (reason, value), count in blamed.items():
-        counts[reason] += count
-        if value is not None:
-            values.setdefault(reason, Counter())[value] += count
-    return [
-        ReasonFacts(
-            reason, count, values[reason].most_common(1)[0][0] if reason in values else None
-        )
-        for reason, count in counts.most_common()
-    ]
+def _summarize_rejections(values_by_reason: Mapping[str, Counter[str | None]]) -> list[ReasonFacts]:
+    facts = []
+    for reason, values in values_by_reason.items():
+        known = (value for value, _ in values.most_common() if value is not None)
+        facts.append(ReasonFacts(reason, values.total(), next(known, None)))
+    return sorted(facts, key=lambda fact: -fact.records)

@@ -15,7 +15,7 @@ from trilith.job.schema.document import ErrorLocations
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
-from trilith.model.features import ValueFeature
+from trilith.model.features import Numeric, ValueFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 
@@ -26,14 +26,16 @@ if TYPE_CHECKING:
 
     from trilith.job.data_notes.preview import DataPreview
     from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.model.columns.numbers import NumericColumn
+    from trilith.model.features import Feature
 
 # Fewer examples are inconclusive.
 _LEAST_EXAMPLES = 500
 
 
-def check_label_leaks(poll: DataPreview) -> Iterator[str]:
+def check_label_leaks(preview: DataPreview) -> Iterator[str]:
     """Yield a warning for each feature that reads a label, directly or through a computed column."""
-    spec, reported = poll.examples, _label_columns(poll.examples)
+    spec, reported = preview.examples, _label_columns(preview.examples)
     computed = {column.name: tuple(column.of) for column in spec.features.computed}
     for feature in spec.features.features:
         for column in feature.columns:
@@ -63,7 +65,7 @@ def check_label_effects(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator
     for feature in spec.features.features:
         for column in unchecked.intersection(feature.columns[:1]):
             if feature.reads == "number":
-                values = rows.numeric_column(feature.name, column).values
+                values = read_numbers(feature, column, rows).values
             elif isinstance(feature, ValueFeature) and not feature.has_many:
                 fids, _ = feature.fids_and_values(rows)
                 values = np.where(is_missing(fids), np.nan, fids.astype(np.uint32))
@@ -77,17 +79,24 @@ def check_label_effects(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator
                 yield column, leak.warning(column)
 
 
-def check_feed_label(poll: DataPreview) -> Iterator[str]:
+def read_numbers(feature: Feature, column: str, rows: InputRows) -> NumericColumn:
+    """Return a column as a feature of numbers reads it, which includes units and dates."""
+    if isinstance(feature, Numeric):
+        return feature.numbers(rows)
+    return rows.numeric_column(feature.name, column)
+
+
+def check_feed_label(preview: DataPreview) -> Iterator[str]:
     """Yield a warning if a feed's events lack the label's column, because that may have another name."""
-    label, settings = task_of(poll.job).outside_events, poll.job.settings
+    label, settings = task_of(preview.job).outside_events, preview.job.settings
     if label is None:
         return
-    if settings.join or settings.stages or isinstance(poll.source, MemorySource):
+    if settings.join or settings.stages or isinstance(preview.source, MemorySource):
         return
     name, has_events = label.label_columns[0], False
-    for head in poll.heads:
-        columns, _ = poll.examples.features.with_computed_columns(head.columns)
-        rows = InputRows(columns, np.empty(0, np.int64), poll.examples.features.missing)
+    for head in preview.heads:
+        columns, _ = preview.examples.features.with_computed_columns(head.columns)
+        rows = InputRows(columns, np.empty(0, np.int64), preview.examples.features.missing)
         if rows.has_typed_column(name):
             return
         with suppress(FeatureError):  # training reports it
@@ -99,21 +108,24 @@ def check_feed_label(poll: DataPreview) -> Iterator[str]:
         )
 
 
-def check_label_delays(poll: DataPreview) -> Iterator[str]:
+def check_label_delays(preview: DataPreview) -> Iterator[str]:
     """Yield a warning if one class's labels arrive much later, so that a replay ends with only that class."""
-    delay, time = (
-        resolve_delay(poll.job, ErrorLocations(poll.job.document)),
-        poll.examples.event_time,
-    )
-    if not (delay and delay.known_at and isinstance(time, EventTimeSpec)) or poll.examples.explode:
+    delay = resolve_delay(preview.job, ErrorLocations(preview.job.document))
+    time = preview.examples.event_time
+    if (
+        not (delay and delay.known_at and isinstance(time, EventTimeSpec))
+        or preview.examples.explode
+    ):
         return
-    heads = poll.source.read("", 0) if isinstance(poll.source, MemorySource) else poll.heads
-    for columns in islice(chain(poll.first_chunks(), (head.columns for head in heads)), 1):
+    heads = (
+        preview.source.read("", 0) if isinstance(preview.source, MemorySource) else preview.heads
+    )
+    for columns in islice(chain(preview.chunks, (head.columns for head in heads)), 1):
         rows = InputRows(
-            poll.examples.features.with_computed_columns(columns)[0], np.empty(0, np.int64)
+            preview.examples.features.with_computed_columns(columns)[0], np.empty(0, np.int64)
         )
-        rows.encodings = poll.examples.encodings
-        times, labels = time.extract(rows), poll.examples.label.extract(rows)
+        rows.encodings = preview.examples.encodings
+        times, labels = time.extract(rows), preview.examples.label.extract(rows)
         known, reasons = delay.arrival_times(columns, times)
         good = np.delete(np.arange(rows.size), [*{*reasons, *rows.rejections}])
         waits, is_positive = (known - times)[good], labels.reshape(rows.size, -1)[good, 0] > 0

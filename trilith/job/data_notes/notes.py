@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.formatting import limit_similar
 from trilith.ingest.arrow import concat_batches
-from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
+from trilith.job.data_notes import ids, labels, partitions, repeats, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join_reason
 from trilith.job.recipe.pooling import is_unstable_sum_pooling, unstable_sum_warning
@@ -54,28 +54,28 @@ def merge_warnings(notes: Sequence[str], more: Iterable[str]) -> list[str]:
     return [*notes, *(note for note in more if re.split("[:']", note)[0] not in reported)]
 
 
-def _check_first_values(poll: DataPreview) -> Iterator[str]:
-    chunks, explode = [], poll.examples.explode
-    for records in poll.first_chunks():
+def _check_first_values(preview: DataPreview) -> Iterator[str]:
+    chunks, explode = [], preview.examples.explode
+    for records in preview.chunks:
         fitting = _SAMPLE_BYTES * len(records) // max(records.nbytes, 1)
         first = records.slice(0, min(max(fitting, _FEWEST_RECORDS), _MOST_RECORDS))
-        yield from ids.check_rounded_ids(poll.examples.features, first)
+        yield from ids.check_rounded_ids(preview.examples.features, first)
         with suppress(FeatureError):  # Training reports a missing column.
             chunks.append(first if explode is None else explode.explode(first).columns)
-    yield from check_values(poll.examples, chunks)
+    yield from check_values(preview.examples, chunks)
 
 
-def _check_renamed_columns(poll: DataPreview) -> Iterable[str]:
-    if not poll.heads:
+def _check_renamed_columns(preview: DataPreview) -> Iterable[str]:
+    if not preview.heads:
         return ()
     from trilith.ingest.sources.unrelated_files import attached_rename_warning
 
-    return dict.fromkeys(filter(None, map(attached_rename_warning, poll.heads)))
+    return dict.fromkeys(filter(None, map(attached_rename_warning, preview.heads)))
 
 
-def _check_pause_tolerance(poll: DataPreview) -> Iterator[str]:
+def _check_pause_tolerance(preview: DataPreview) -> Iterator[str]:
     """Warn if the join settings tolerate only short pauses of the event producers."""
-    join = poll.job.settings.join
+    join = preview.job.settings.join
     if join is not None and max(join.idle, join.lateness) < _USUAL_PAUSE_S:
         yield (
             f"join.idle is {join.idle:g} s: if all producers of one stream stall for longer while the "
@@ -84,14 +84,14 @@ def _check_pause_tolerance(poll: DataPreview) -> Iterator[str]:
         )
 
 
-def _check_missing_join(poll: DataPreview) -> Iterator[str]:
-    if (reason := missing_join_reason(poll.job)) is not None:
+def _check_missing_join(preview: DataPreview) -> Iterator[str]:
+    if (reason := missing_join_reason(preview.job)) is not None:
         yield f"feedback is rejected unless another job joins it: {reason}"
 
 
-def _check_numeric_only_model(poll: DataPreview) -> Iterator[str]:
+def _check_numeric_only_model(preview: DataPreview) -> Iterator[str]:
     """Warn if a linear model has no IDs, and therefore takes one default step for each large batch."""
-    settings, features = poll.job.settings, poll.examples.features
+    settings, features = preview.job.settings, preview.examples.features
     is_tuned = settings.train.batch_size or settings.dense.optimizer or settings.labels
     if (
         settings.model.kind == "logistic"
@@ -104,10 +104,10 @@ def _check_numeric_only_model(poll: DataPreview) -> Iterator[str]:
         )
 
 
-def _check_sum_pooling(poll: DataPreview) -> Iterator[str]:
+def _check_sum_pooling(preview: DataPreview) -> Iterator[str]:
     """Warn about each history whose `pooling: sum` can make training diverge."""
-    for feature in poll.examples.features.features:
-        if is_unstable_sum_pooling(feature, poll.job):
+    for feature in preview.examples.features.features:
+        if is_unstable_sum_pooling(feature, preview.job):
             yield unstable_sum_warning(feature.name)
 
 
@@ -115,15 +115,15 @@ def _check_sum_pooling(poll: DataPreview) -> Iterator[str]:
 _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     _check_renamed_columns,  # first, so that the reader does not log the same warning again
     times.check_timestamps,
-    order.check_time_order,
+    times.check_time_order,
     labels.check_label_leaks,
     labels.check_feed_label,
     labels.check_label_delays,
     _check_first_values,
     texts.check_list_separators,
     repeats.check_duplicate_events,
-    shared_users.check_user_overlap,
-    slates.check_shared_slate_ids,
+    partitions.check_user_overlap,
+    partitions.check_shared_slate_ids,
     _check_pause_tolerance,
     _check_missing_join,
     _check_numeric_only_model,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -12,7 +13,7 @@ from trilith.ingest.stream.events import PreviewableSource, close_stream
 from trilith.job.schema.event_source import FilesSource
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     import pyarrow as pa
 
@@ -35,12 +36,9 @@ class DataPreview:
     source: Source | None = None
     workers: int = 1
 
-    def first_chunks(self) -> Iterator[pa.RecordBatch]:
-        """Return the sample that all checks share: the first chunk of each previewed partition."""
-        return iter(self._chunks)
-
     @cached_property
-    def _chunks(self) -> list[pa.RecordBatch]:
+    def chunks(self) -> list[pa.RecordBatch]:
+        """The sample that all checks share: the first chunk of each previewed partition."""
         return [self._extend(head).columns for head in self.heads]
 
     def _extend(self, head: EventChunk) -> EventChunk:
@@ -49,24 +47,26 @@ class DataPreview:
         is_plain = isinstance(section, FilesSource) and not (section.order_by or section.follow)
         if not is_plain or self.source is None:
             return head
-        chunks = self.source.read(in_file_order(head.span.partition), 0)
-        try:
-            return next(iter(chunks), head)
-        except SourceError:  # Training meets the error again and reports it.
-            return head
-        finally:
-            close_stream(chunks)
+        return first_chunk(self.source.read(in_file_order(head.span.partition), 0)) or head
+
+
+def first_chunk(chunks: Iterable[EventChunk]) -> EventChunk | None:
+    """Return a stream's first chunk, and close the stream. Training reports any read error."""
+    try:
+        return next(iter(chunks), None)
+    except SourceError:
+        return None
+    finally:
+        close_stream(chunks)
 
 
 def first_records(source: Source) -> Iterator[EventChunk]:
     """Yield the records for a preview. Read errors are ignored here, because training reports them."""
     if not isinstance(source, PreviewableSource):
         return
-    try:
+    with suppress(SourceError):
         names = source.partitions()
         for at in sorted({0, len(names) // 2, len(names) - 1} if names else ()):
             head = next(iter(source.preview(names[at])), None)
             if head is not None and head.columns.num_rows:
                 yield head
-    except SourceError:
-        return

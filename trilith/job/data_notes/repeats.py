@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.memory import MemorySource
-from trilith.ingest.stream.events import close_stream, row_text
+from trilith.ingest.stream.events import row_text
+from trilith.job.data_notes.preview import first_chunk
 from trilith.job.schema.event_source import FilesSource, deduplication_column
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids, missing_fid
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
-    from trilith.ingest.sources.files import DataFile
     from trilith.ingest.stream.events import EventChunk
     from trilith.job.data_notes.preview import DataPreview
 
@@ -29,52 +29,36 @@ _GENERAL = frozenset({"id", "uuid"})
 _NO_SLOT = np.uint64(0)
 
 
-def check_duplicate_events(poll: DataPreview) -> Iterator[str]:
+def check_duplicate_events(preview: DataPreview) -> Iterator[str]:
     """Yield a warning if the first records contain duplicate events and source.unique is not set."""
-    source = poll.job.settings.source
+    source = preview.job.settings.source
     if not isinstance(source, FilesSource) or deduplication_column(source) is not None:
         return
-    if isinstance(poll.source, MemorySource):
+    if isinstance(preview.source, MemorySource):
         return
     from trilith.ingest.sources.file_source import FileSource
+    from trilith.job.opening.reader import make_reader
 
     # A table's transaction log already prevents duplicate files.
-    if not isinstance(poll.source, FileSource) or not poll.source.files:
+    if not isinstance(preview.source, FileSource) or not preview.source.files:
         return
-    is_timed = not isinstance(poll.examples.event_time, OffsetClock)
+    is_timed = not isinstance(preview.examples.event_time, OffsetClock)
     names = _NAMES | _GENERAL if is_timed else _NAMES
+    file = preview.source.files[0]
     try:
-        head, found = _read_id_columns(poll, source, poll.source.files[0], names)
+        known = make_reader(source, []).columns(file)
     except SourceError:
         return
-    if head is None:
-        return
-    for name in found:
-        repeated = _count_duplicate_ids(head, name)
-        if repeated:
+    for name in (name for name in known if re.sub("[^a-z]", "", name.lower()) in names):
+        wanted = [column for column in known if column in (name, *preview.examples.columns)]
+        head = first_chunk(make_reader(source, wanted).read(file, 0))
+        if head is not None and (repeated := _count_duplicate_ids(head, name)):
             yield (
                 f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "
                 "earlier record, and are trained on again; to skip duplicates, set source.unique: "
                 f"{name}"
             )
             return
-
-
-def _read_id_columns(
-    poll: DataPreview, section: Any, file: DataFile, names: frozenset[str]
-) -> tuple[EventChunk | None, Sequence[str]]:
-    from trilith.job.opening.reader import make_reader
-
-    known = make_reader(section, []).columns(file)
-    found = [name for name in known if re.sub("[^a-z]", "", name.lower()) in names]
-    if not found:
-        return None, ()
-    wanted = [name for name in poll.examples.columns if name in known]
-    chunks = make_reader(section, list(dict.fromkeys([*wanted, *found]))).read(file, 0)
-    try:
-        return next(chunks, None), found
-    finally:
-        close_stream(chunks)
 
 
 def _count_duplicate_ids(head: EventChunk, name: str) -> int:

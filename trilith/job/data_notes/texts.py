@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 _LEAST_TEXTS = 8
 
 
-def check_list_separators(poll: DataPreview) -> Iterator[str]:
+def check_list_separators(preview: DataPreview) -> Iterator[str]:
     """Yield a warning for each multi-valued feature whose separator does not match its strings."""
-    for feature in poll.examples.features.features:
+    for feature in preview.examples.features.features:
         if isinstance(feature, ValueFeature) and feature.has_many:
-            texts = _sample_strings(poll, feature.column)
+            texts = _sample_strings(preview, feature.column)
             sign = infer_separator(texts) if len(texts) >= _LEAST_TEXTS else None
             if sign and not any(feature.separator in text for text in texts if feature.separator):
                 yield (
@@ -32,15 +32,13 @@ def check_list_separators(poll: DataPreview) -> Iterator[str]:
                 )
 
 
-def _sample_strings(poll: DataPreview, column: str) -> list[str]:
-    found: set[str] = set()
-    count = 0
-    for head in poll.heads:
+def _sample_strings(preview: DataPreview, column: str) -> list[str]:
+    """Return a column's distinct strings, the longest first."""
+    texts: set[str] = set()
+    for head in preview.heads:
         if column in head.columns.schema.names and pt.is_string(head.columns[column].type):
-            texts = [text for text in head.columns[column].to_pylist() if text]
-            found.update(texts)
-            count += len(texts)
-    return sorted(found, key=lambda text: (-len(text), text)) if count >= _LEAST_TEXTS else []
+            texts.update(filter(None, head.columns[column].to_pylist()))
+    return sorted(texts, key=lambda text: (-len(text), text))
 
 
 def are_bracketed_lists(texts: Sequence[str], separator: str | None) -> bool:

@@ -1,4 +1,4 @@
-"""Guess the format of timestamps, and warn if a job reads them in another way."""
+"""Guess the format of timestamps, and warn if a job reads them in another way or out of order."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from trilith.job.schema.event_source import FilesSource
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.times import AUTO, EXCEL
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from trilith.base.arrays import I64
     from trilith.job.data_notes.preview import DataPreview
@@ -43,6 +45,10 @@ _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p
 DATE_PATTERNS = (*(date + clock for date in _DATES for clock in _CLOCKS), "%d/%b/%Y:%H:%M:%S %z")
 # Swapping the day and the month makes the days of one month span about 30 times as long.
 _STRETCHED = 10
+# Fewer timestamps are inconclusive.
+_LEAST_TIMES = 8
+# Logs from several hosts are slightly unordered. Data sorted by another column has many more late records.
+_LATE_SHARE = 0.2
 
 
 def read_times(column: Column, spec: EventTimeSpec) -> I64:
@@ -92,12 +98,12 @@ def _best_patterns(readings: Mapping[str, I64]) -> list[str]:
     return [*distinct.values()]
 
 
-def check_timestamps(poll: DataPreview) -> Iterable[str]:
+def check_timestamps(preview: DataPreview) -> Iterable[str]:
     """Return a warning if timestamps are implausible or cannot be parsed."""
-    spec = poll.examples.event_time
-    if poll.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
+    spec = preview.examples.event_time
+    if preview.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
         return ()
-    return [*filter(None, (_timestamp_warning(spec, chunk) for chunk in poll.first_chunks()))][:1]
+    return [*filter(None, (_timestamp_warning(spec, chunk) for chunk in preview.chunks))][:1]
 
 
 def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | None:
@@ -145,3 +151,36 @@ def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | No
 
 def _format_time(time_us: int) -> str:
     return f"{datetime.fromtimestamp(int(time_us) / 1e6, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def check_time_order(preview: DataPreview) -> Iterator[str]:
+    """Yield a warning if a file is in reverse time order, or is sorted by something else."""
+    event_time, section = preview.examples.event_time, preview.job.settings.source
+    if not isinstance(section, FilesSource) or not isinstance(event_time, EventTimeSpec):
+        return  # only files with timestamps can be sorted
+    if section.order_by is not None or section.follow:
+        return
+    for head, records in zip(preview.heads, preview.chunks, strict=True):
+        times = read_times(records[event_time.column], event_time)
+        how = _describe_disorder(times[times >= 0], section.lateness)
+        if how is not None:
+            yield (
+                f"{display_name(head.span.partition)} {how}: set source.order_by: {event_time.column} to train in "
+                "time order"
+            )
+            return
+
+
+def _describe_disorder(times: I64, lateness_s: float | None) -> str | None:
+    if len(times) < _LEAST_TIMES:
+        return None
+    steps = np.diff(times)
+    falls, rises = int((steps < 0).sum()), int((steps > 0).sum())
+    if falls > 1 + 4 * rises:
+        return "has its newest record first"
+    if lateness_s is None:
+        return None
+    # Training corrects a few times that are far ahead, which would make all later records seem late.
+    times = times[times <= np.quantile(times, 0.9)]
+    is_late = np.maximum.accumulate(times) - times > lateness_s * 1e6
+    return "is not in time order" if is_late.mean() > _LATE_SHARE else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 import numpy as np
@@ -113,6 +114,11 @@ class Numeric(DenseFeature):
         "#,###.# km",
         default=None,
     )
+    ignore_invalid: bool = key(
+        "Whether a value that is not a number counts as missing. If not, its record is rejected.",
+        True,
+        default=False,
+    )
 
     def __post_init__(self) -> None:
         if self.number_format and (
@@ -167,7 +173,7 @@ class Numeric(DenseFeature):
         settings = DenseFeature.identity_settings(self)
         settings["mean"] = 0.0 if self.mean is None else self.mean
         settings["scale"] = 1.0 if self.scale is None else self.scale
-        del settings["date_format"], settings["number_format"]
+        del settings["date_format"], settings["number_format"], settings["ignore_invalid"]
         for flag in ("normalised", "standardised"):
             if not settings[flag]:
                 del settings[flag]
@@ -203,8 +209,10 @@ class Numeric(DenseFeature):
     def numbers(self, rows: InputRows) -> NumericColumn:
         """Return the values before their transform."""
         if self.date_format is None and not self.number_format:
-            return rows.numeric_column(self.name, self.column)
-        return parse_numbers(self.raw_values(rows), rows.missing)
+            numbers = rows.numeric_column(self.name, self.column)
+        else:
+            numbers = parse_numbers(self.raw_values(rows), rows.missing)
+        return replace(numbers, unreadable=None) if self.ignore_invalid else numbers
 
     def extract(self, rows: InputRows) -> F32:
         """Return the inputs as float32[n], 0 for rejected rows. Raises FeatureError for a missing column.

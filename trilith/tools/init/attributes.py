@@ -37,7 +37,7 @@ _STOCK = re.compile(
     "|enstock|auflager|vorrätig|eninventario|emestoque|opvoorraad|inmagazzino|вналичии"
 )
 _STATUS = re.compile(
-    "(is|product|post)?(status|published|active|enabled|visible)(ononlinestore)?"
+    "(is|product|post)?(status|published|active|enabled|visible)"
     "|veröffentlicht|publié|publicado|pubblicato|gepubliceerd|опубликован"
 )
 _KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {*DRAFT_VALUES}
@@ -75,8 +75,6 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
     entry = {key: value for key, value in entry.items() if key not in ("in_requests", "weights")}
     if entry["kind"] == "multi_valued":
         entry |= ({"separator": separator} if separator else {}) | {"truncate": True}
-        if column.is_stringified_list:
-            entry["separator"] = column.separator or "|"  # a comma would split quoted values
         if entry.get("separator") == " ":
             return Feature(entry, f"its first {_DEFAULT_MAX_VALUES} words")
         lists = [value.split(separator) for value in column.values] if separator else column.lists
@@ -86,7 +84,10 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
 
 
 def date_formats(column: ColumnProfile) -> list[str]:
-    """Return the `date_format` that fits a column: none, one, or two if day and month could be swapped."""
+    """Return the `date_format` that fits a column: none, one, or two if day and month could be swapped.
+
+    Unlike event times, these dates may be before 1970, so they have another parser.
+    """
     if (numbers := column.numbers) is not None:
         are_days = np.nanmin(numbers) > 20_000 and np.nanmax(numbers) < 60_000
         return ["excel"] if are_days and column.name_has_any_word(_DATES) else []

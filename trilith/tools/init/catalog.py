@@ -52,11 +52,12 @@ if TYPE_CHECKING:
 
 # A list of items may name a few of them twice.
 _DISTINCT = 0.95
-_HANDLES = (("handle",), ("url", "handle"))
+# A handle names a product, and its variants repeat it.
+_HANDLE = ("handle",)
 _PARENTS = "parent|parentid|parentsku"
 _LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
 _PAGE_WORDS = word_set(
-    "image images img thumbnail seo poster email tax taxable download button visible global position allow allowed fulfillment policy tracker"
+    "image images img thumbnail seo poster email tax taxable download button visible position allow allowed policy"
 )
 _EXAMPLE_WORDS = word_set("request impression transaction order")
 _TARGETS = word_set("target outcome reward")
@@ -90,13 +91,13 @@ class CatalogDrafter(RecommenderDrafter):
                 return None
         # A log has no new title in each record, so a user beside such titles is their author.
         elif best_column_by_name(others, ROLES["user"]) and not (
-            item.words in _HANDLES
+            item.words[-1:] == _HANDLE
             or any(
                 c.words == ("title",) and len(c.values) >= 50 and _is_distinct(c) for c in others
             )
         ):
             return None
-        if _is_distinct(item) or item.words in _HANDLES or self._export.name:
+        if _is_distinct(item) or item.words == _HANDLE or self._export.name:
             return item
         # Without a user's name, only the absence of event times tells variants from events.
         is_timed = any(_varies(times.column, item) for times in self._times.values())
@@ -178,7 +179,7 @@ class CatalogDrafter(RecommenderDrafter):
         """Return whether more than the distinct IDs suggests a catalog, since examples may have them too."""
         columns = [*self._columns.values()]
         return not item.name_has_any_word(_EXAMPLE_WORDS) and bool(
-            item.words in _HANDLES
+            item.words == _HANDLE
             or self._export.name
             or best_column_by_name([item], ROLES["item"])
             or self._has_product_columns()
@@ -299,7 +300,7 @@ class CatalogDrafter(RecommenderDrafter):
             return "it is constant"
         if (
             column.name_has_any_word(_PAGE_WORDS)
-            or column.name.startswith("Meta: ")
+            or re.fullmatch(self._export.settings, column.name)
             or sum(bool(_LINK.match(v[:300])) for v in values) > len(values) / 2
         ):
             return "it is a link, an address or a setting of the site"
@@ -322,7 +323,7 @@ def _ambiguity(formats: Sequence[str]) -> str:
 
 def _id_rank(column: ColumnProfile) -> int:
     """Return how well a column identifies an item, from 1 for the best, or 0 if it does not."""
-    if column.words in _HANDLES:
+    if column.words == _HANDLE:
         return 1
     if not column.words:
         return 0

@@ -12,13 +12,7 @@ from trilith.base.formatting import limit_reasons
 from trilith.job.recipe.intercept import intercept_feature
 from trilith.model.loss import LOSSES
 from trilith.tools.init.catalog import CatalogDrafter
-from trilith.tools.init.columns import (
-    ITEM_WORDS,
-    USER_WORDS,
-    ColumnProfile,
-    profile_columns,
-    word_set,
-)
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, ColumnProfile, word_set
 from trilith.tools.init.drafter import Draft, Drafter, ExcludedColumn, Options
 from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError
 from trilith.tools.init.features import (
@@ -44,7 +38,7 @@ from trilith.tools.init.sample import sample_data
 from trilith.tools.init.weight import counts_examples, has_count_name, has_count_values
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.label import Label
@@ -65,12 +59,19 @@ def _draft_one_table(tables: Sequence[str], options: Options) -> Draft:
         for table in tables[1:]:
             with suppress(InitError):
                 draft = replace(draft_job(table, options), data=table)
-                item = profile_columns(draft.sample.records).get(str(draft.item))
+                item = draft.sample.columns.get(str(draft.item))
                 if draft.label is None and item and best_column_by_name([item], ROLES["item"]):
                     catalogs.append(draft)
         if not catalogs:
             raise
         return max(catalogs, key=lambda draft: len(draft.features))
+
+
+def _note_unused(draft: Draft, tables: Sequence[str]) -> Draft:
+    used = draft.data, draft.sections.get("stages", {}).get("items", {}).get("path")
+    advice = "to choose the files, give LOG --catalog FILE"
+    notes = [f"{table} is not used; {advice}" for table in tables if table not in used]
+    return replace(draft, notes=[*draft.notes, *notes])
 
 
 def draft_job(path: str, options: Options) -> Draft:
@@ -86,32 +87,25 @@ def draft_job(path: str, options: Options) -> Draft:
     if may_be_feed and len(tables := find_tables(path, options)) > 1:
         with suppress(NoIdsError):
             draft = draft_with_catalog(tables, tables, options)
-            outcomes = profile_columns(draft.sample.records).values()
+            outcomes = draft.sample.columns.values()
             if options.wants_recommender or not any(
                 has_outcome_name(c, LABELS | ACTIONS) for c in outcomes
             ):
-                unused = sorted({*tables} - {draft.data, draft.sections["stages"]["items"]["path"]})
-                notes = [
-                    f"{table} is not used; to choose the files, give LOG --catalog FILE"
-                    for table in unused
-                ]
-                return replace(draft, notes=[*draft.notes, *notes])
+                return _note_unused(draft, tables)
         with suppress(InitError):
             if (draft := _draft_one_table(tables, options)).label is None:
-                unused = [table for table in tables if table != draft.data]
-                note = f"only {draft.data} is used, not {', '.join(unused)}; to choose the files, give LOG --catalog FILE"
-                return replace(draft, notes=[*draft.notes, note])
+                return _note_unused(draft, tables)
     sample = sample_data(path, options.source)
-    columns, item = profile_columns(sample.records), None
+    columns, item = sample.columns, None
     if may_be_feed:
-        lister = CatalogDrafter(sample, columns, options)
+        lister = CatalogDrafter(sample, options)
         with suppress(InitError):  # the other drafters report an unknown column
             item = lister.item_column(is_certain=options.catalog is not None)
         if item is not None and (options.wants_recommender or not lister.has_label(item)):
             return lister.build_catalog_draft(item)
     are_named = sample.source.get("header", True) or options.source.columns is not None
     if options.wants_recommender:
-        return RecommenderDrafter(sample, columns, options).build_draft(are_named=are_named)
+        return RecommenderDrafter(sample, options).build_draft(are_named=are_named)
     try:
         chosen = find_label_column(columns, options.label, are_named=are_named)
         others = [column for column in columns.values() if column is not chosen]
@@ -120,13 +114,13 @@ def draft_job(path: str, options: Options) -> Draft:
         if options.wants_label:
             raise
         try:
-            return RecommenderDrafter(sample, columns, options).build_draft(are_named=are_named)
+            return RecommenderDrafter(sample, options).build_draft(are_named=are_named)
         except NoIdsError:
             raise NoLabelError(
                 f"{error}. For a log of positive events, such as purchases, give --user and --item. "
                 "For a list of items, give --online and --item"
             ) from None
-    draft = _LabelDrafter(sample, columns, label, options).build_draft()
+    draft = _LabelDrafter(sample, label, options).build_draft()
     is_guessed = may_be_feed and not has_outcome_name(chosen, LABELS | ACTIONS)
     if (item is not None or is_guessed) and not label.explode:
         note = "if the file lists items or events without a label, give --model recommender"
@@ -139,9 +133,7 @@ def add_pair_counts(draft: Draft) -> Draft:
     loss = draft.sections.get("label", {}).get("loss", "logistic")
     if draft.label is None or not LOSSES[loss].stacked_labels or "bandit" in draft.sections:
         return draft
-    if (
-        "weight" in draft.sections
-    ):  # weighted rows are often aggregates, which pair counts cannot use
+    if "weight" in draft.sections:  # such rows are often aggregates, which pair counts cannot use
         return draft
     records = draft.sample.records
     columns = dict(zip(records.schema.names, records.columns, strict=True))
@@ -155,10 +147,8 @@ def add_pair_counts(draft: Draft) -> Draft:
 
 
 class _LabelDrafter(Drafter):
-    def __init__(
-        self, sample: Sample, columns: Mapping[str, ColumnProfile], label: Label, options: Options
-    ) -> None:
-        super().__init__(sample, columns, options)
+    def __init__(self, sample: Sample, label: Label, options: Options) -> None:
+        super().__init__(sample, options)
         self._label = label
         self._times.pop(label.column.name, None)
 
@@ -200,7 +190,6 @@ class _LabelDrafter(Drafter):
     def _add_weight(self) -> None:
         """Make a column the weight if it is given or counts the examples, so that it is no feature."""
         options, label = self._options, self._label
-        chosen = (*options.keep, *options.drop, *options.kinds)
         if options.weight is not None:
             found = [self._columns[self._find_column(options.weight, "--weight")]]
         else:
@@ -209,16 +198,9 @@ class _LabelDrafter(Drafter):
                 for column in self._columns.values()
                 if has_count_name(column)
                 and has_count_values(column)
-                and column is not label.column
+                and column.name not in {label.column.name, *self._kept, *self._dropped}
+                and not options.online
             ]
-            taken = (
-                {self._find_column(name, "--keep, --drop or --kind") for name in chosen}
-                if found
-                else ()
-            )
-            found = (
-                [] if options.online else [column for column in found if column.name not in taken]
-            )
         for column in found:
             others = [
                 other
@@ -255,18 +237,17 @@ class _LabelDrafter(Drafter):
     def _infer_features(self, time: TimeColumn | None) -> list[Feature]:
         options, label = self._options, self._label
         kinds = self._feature_kind_overrides()
-        kept = {*kinds, *(self._find_column(name, "--keep") for name in options.keep)}
+        kept = set(self._kept)
         if options.item is not None and not label.explode:
             kept.add(self._find_column(options.item, "--item"))
         if label.column.name in kept:
             raise InitError(f"{label.column.name} is the label, so it cannot be a feature")
-        dropped = {self._find_column(name, "--drop") for name in options.drop}
         exploded = {source: name for name, source in label.explode.get("columns", {}).items()}
         classes = {*label.column.values} if label.column.numbers is None else set()
         features, blanks = [], set[str]()
-        for name, column in sorted(
-            self._columns.items(), key=lambda pair: _user_first_sort_key(pair[1])
-        ):
+        # The user comes first, because statistics take the first context feature for the user.
+        for column in sorted(self._columns.values(), key=lambda c: not c.has_name_in(USER_WORDS)):
+            name = column.name
             if name == next(iter(exploded), None):
                 features.append(list_item_feature(exploded[name], column, is_item=True))
             elif (
@@ -275,7 +256,7 @@ class _LabelDrafter(Drafter):
                 or (name == self._sections.get("weight", {}).get("column") and name not in kept)
             ):
                 continue
-            elif name in dropped:
+            elif name in self._dropped:
                 self._excluded.append(ExcludedColumn(name, "as given"))
             elif name not in kept and (left_out := self._exclusion_reason(column, time)):
                 self._excluded.append(left_out)
@@ -284,7 +265,7 @@ class _LabelDrafter(Drafter):
                 and column.numbers is not None
                 and classes & {*column.missing_markers}
             ):
-                entry = infer_feature(column, None, "categorical").entry
+                entry = infer_feature(column, "categorical").entry
                 features.append(Feature(entry, "its marker of a missing number is also a label"))
             elif name in exploded:
                 features.append(list_item_feature(name, column, is_item=False))
@@ -364,8 +345,3 @@ class _LabelDrafter(Drafter):
         )
         found = (self._columns[name] for name in names if name in self._columns)
         return next((column.name for column in found if column.has_name_in(ITEM_WORDS)), None)
-
-
-def _user_first_sort_key(column: ColumnProfile) -> bool:
-    """Sort the user first, because statistics take the first context feature for the user."""
-    return not column.has_name_in(USER_WORDS)

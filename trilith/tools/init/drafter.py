@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -10,6 +11,8 @@ import numpy as np
 from trilith.base.errors import SpecError
 from trilith.ingest.errors import SourceError
 from trilith.job.data_notes.notes import collect_data_warnings, merge_warnings
+from trilith.job.planner import resolve_plan
+from trilith.job.schema.event_source import FilesSource
 from trilith.model.columns.missing import USUAL
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.errors import InitError
@@ -27,7 +30,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.features import Feature
     from trilith.tools.init.label import Label
@@ -133,11 +135,10 @@ class Draft:
 
 def add_training_warnings(draft: Draft, job: LoadedJob) -> list[str]:
     """Return a draft's notes, followed by the other warnings that `train` will give for its job."""
-    from trilith.job.planner import resolve_plan  # Model drafts features, but needs no plan
-
-    is_sorted = "order_by" in draft.sections["source"]
+    source = job.settings.source
+    is_sorted = isinstance(source, FilesSource) and source.order_by is not None
     if is_sorted and not draft.sample.is_complete:  # sorting would load the whole file
-        source = job.settings.source.model_copy(update={"order_by": None})  # type: ignore[union-attr]
+        source = source.model_copy(update={"order_by": None})  # type: ignore[union-attr]
         job = replace(job, settings=job.settings.model_copy(update={"source": source}))
     try:
         plan = resolve_plan(job)
@@ -152,17 +153,15 @@ def add_training_warnings(draft: Draft, job: LoadedJob) -> list[str]:
 class Drafter:
     """Collects a job's sections, with their reasons and notes. A subclass adds the features and the model."""
 
-    def __init__(
-        self, sample: Sample, columns: Mapping[str, ColumnProfile], options: Options
-    ) -> None:
-        self._sample, self._columns, self._options = sample, columns, options
+    def __init__(self, sample: Sample, options: Options) -> None:
+        self._sample, self._columns, self._options = sample, sample.columns, options
         self._sections: dict[str, Any] = {"source": dict(sample.source)}
         self._reasons: dict[str, str] = {}
         self._train: dict[str, Any] = {}
         self._notes = list(sample.notes)
         self._excluded: list[ExcludedColumn] = []
         self._times = {
-            name: found for name, column in columns.items() if (found := parse_times(column))
+            name: found for name, column in sample.columns.items() if (found := parse_times(column))
         }
 
     def _build_draft(
@@ -242,6 +241,15 @@ class Drafter:
 
     def _find_column(self, name: str, option: str) -> str:
         return find_column(self._columns, name, option).name
+
+    @cached_property
+    def _kept(self) -> set[str]:
+        kept = {self._find_column(name, "--keep") for name in self._options.keep}
+        return kept.union(self._feature_kind_overrides())
+
+    @cached_property
+    def _dropped(self) -> set[str]:
+        return {self._find_column(name, "--drop") for name in self._options.drop}
 
     def _feature_kind_overrides(self) -> dict[str, str]:
         kinds = {

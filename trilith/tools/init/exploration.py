@@ -9,10 +9,10 @@ import numpy as np
 
 from trilith.ingest.joiner.spec import POSITION
 from trilith.job.recipe.defaults import BY_EXAMPLE
-from trilith.tools.init.columns import ColumnProfile
 from trilith.tools.init.features import Feature
 
 if TYPE_CHECKING:
+    from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.drafter import Draft, Options
 
 # A bandit's crosses and heads expire with the item.
@@ -28,19 +28,15 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
     serve = sections["serve"] = dict(sections["serve"])
     serve["impressions"] = serve["impressions"] | {"top": places}
-    reasons["serve"] = "add random_share: 0.05 to measure the lift over random"
     reasons["serve.impressions"] = "log the shown items: `places` of a request, or else `top`"
     features = _add_position_feature(draft, notes)
-    item = next((feature for feature in features if _column_name(feature) == draft.item), None)
+    item = next((feature for feature in features if feature.column == draft.item), None)
     is_binary = draft.label.is_binary
     if is_binary and options.model is None and item and item.entry["kind"] == "categorical":
-        others = (
-            feature
-            for feature in features
-            if feature is not item and "in_requests" not in feature.entry
-        )
         attributes = [
-            feature.entry["name"] for feature in others if _is_item_feature(feature, draft)
+            feature.entry["name"]
+            for feature in features
+            if feature is not item and _is_item_feature(feature, draft)
         ]
         sections["bandit"] = {"item": item.entry["name"]}
         sections["bandit"] |= {"attributes": attributes} if attributes else {}
@@ -69,15 +65,11 @@ def request_body(draft: Draft) -> dict[str, Any]:
     return body if explores else body | {"explore": {"epsilon_greedy": {"epsilon": 0.05}}}
 
 
-def _column_name(feature: Feature) -> str:
-    return str(feature.entry.get("column", feature.entry["name"]))
-
-
 def _add_position_feature(draft: Draft, notes: list[str]) -> list[Feature]:
     """Return the features with the position that the server logs."""
     has_history = "stages" in draft.sections
-    for feature in (feature for feature in draft.features if _column_name(feature) == POSITION):
-        if ColumnProfile(POSITION, draft.sample.records[POSITION]).numbers is None:
+    for feature in (feature for feature in draft.features if feature.column == POSITION):
+        if draft.sample.columns[POSITION].numbers is None:
             notes.append(f"{POSITION} holds no ranks; rename it to correct for position bias")
             return list(draft.features)
         if has_history and feature.entry.get("in_requests"):
@@ -88,18 +80,16 @@ def _add_position_feature(draft: Draft, notes: list[str]) -> list[Feature]:
     )
     entry = {"name": POSITION, "kind": "categorical", "in_requests": 0}
     position = Feature(entry, "logged by the server; corrects for position bias")
-    return [*(feature for feature in kept if _column_name(feature) != POSITION), position]
+    return [*(feature for feature in kept if feature.column != POSITION), position]
 
 
 def _is_item_feature(feature: Feature, draft: Draft) -> bool:
-    name, records = _column_name(feature), draft.sample.records
+    name, columns = feature.column, draft.sample.columns
+    if "in_requests" in feature.entry:
+        return False
     if draft.label is not None and draft.label.explode:
         return name in draft.label.explode["columns"]
-    if name not in records.schema.names or draft.item is None:
-        return False
-    return is_item_attribute(
-        ColumnProfile(name, records[name]), ColumnProfile(draft.item, records[draft.item])
-    )
+    return name in columns and is_item_attribute(columns[name], columns[str(draft.item)])
 
 
 def is_item_attribute(column: ColumnProfile, item: ColumnProfile) -> bool:

@@ -42,6 +42,10 @@ class Feature:
     entry: dict[str, Any]
     reason: str
 
+    @property
+    def column(self) -> str:
+        return str(self.entry.get("column", self.entry["name"]))
+
 
 def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
     """Return the kind that an Arrow column's type suggests, as an entry, and whether the type decides it."""
@@ -118,15 +122,15 @@ def infer_features(
     name = f"{ids['name']}_number"
     while name in taken:
         name += "_"
+    number |= {"name": name, "column": column.name, "ignore_invalid": True}  # IDs may be words
     return [
         Feature(ids, f"{len(column.values):,} values"),
-        Feature(number | {"name": name, "column": column.name}, "the same integers as quantities"),
+        Feature(number, "the same integers as quantities"),
     ]
 
 
-def infer_feature(column: ColumnProfile, target: None = None, kind: str | None = None) -> Feature:
+def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
     """Return one feature for a column. `kind` overrides the inferred kind."""
-    del target
     reason = "as given"
     if kind is None:
         kind, reason = _evident_kind(column) or _guess_integer_kind(column)

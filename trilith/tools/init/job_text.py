@@ -99,12 +99,31 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
     The job starts from the data if that has the columns of the joined examples and a calendar time.
     A recommender becomes a feed.
     """
+    events = f"runs/{name}/events"
+    sections = draft.sections | {
+        "source": {"format": "log", "path": f"{events}/examples"},
+        "events": {"path": events, "listen": _EVENTS_ADDRESS},
+    }
+    reasons = draft.reasons | {
+        "source": "the joined examples",
+        "serve": "add random_share: 0.05 to measure the lift over random",
+        "events": "impressions, feedback and examples",
+    }
+    data, notes = draft.sections["source"], list(draft.notes)
+    draft = replace(draft, sections=sections, reasons=reasons, notes=notes)
+    if draft.newest_us is not None and "explode" not in sections:
+        # The history ends before `until`, so the default would skip the events at its newest time.
+        until_us = min(now_us, draft.newest_us + _SECOND_US) if draft.sample.is_complete else now_us
+        history = {"history": data, "until": _format_date(until_us)}
+        sections["stages"] = history | sections.get("stages", {})
+        reasons["stages"] = "train on the data first"
+        if draft.newest_us >= now_us:
+            notes.append("some records are dated in the future, and will be skipped")
     if draft.label is None:
-        return _make_online_recommender(draft, name, window, now_us)
-    sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
+        return _make_online_recommender(draft, data, window, now_us)
     features, left_out = [], list(draft.left_out)
     for feature in draft.features:
-        column = feature.entry.get("column", feature.entry["name"])
+        column = feature.column
         if column in RESERVED or (column == ITEM != draft.item):
             left_out.append(ExcludedColumn(column, "the impression log reserves this name"))
         else:
@@ -121,9 +140,7 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
     if "value" in joined:
         train["max_unusable"] = None
         reasons["train"] = "impressions without feedback have no label, and are skipped"
-    if draft.newest_us is not None and not draft.label.explode:
-        _add_history_section(draft, now_us, sections, reasons, notes)
-    else:
+    if "stages" not in sections:
         why = "lists slates" if draft.label.explode else "has no dates"
         notes.append(
             f"the data {why}, so the loop starts untrained; to warm-start it, train a job written "
@@ -136,34 +153,18 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
             label = {"column": label["column"], "loss": "fake_negative_weighted"}
             join["policy"] = "fake_negatives"
             reasons["join"] = f"train at once; feedback counts for {window}"
-    events = f"runs/{name}/events"
-    sections |= {
-        "source": {"format": "log", "path": f"{events}/examples"},
-        "label": label,
-        "train": train,
-        "serve": _SERVE | {"impressions": {} if draft.item is None else {"item": draft.item}},
-        "events": {"path": events, "listen": _EVENTS_ADDRESS},
-        "join": join,
-    }
-    reasons |= {
-        "source": "the joined examples",
-        "events": "impressions, feedback and examples",
-    }
+    serve = _SERVE | {"impressions": {} if draft.item is None else {"item": draft.item}}
+    sections |= {"label": label, "train": train, "serve": serve, "join": join}
     if draft.item is None:
         notes.append("feedback identifies a candidate by its position; give --item to use a column")
-    return replace(
-        draft, sections=sections, reasons=reasons, features=features, left_out=left_out, notes=notes
-    )
+    return replace(draft, features=features, left_out=left_out)
 
 
-def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Draft:
+def _make_online_recommender(draft: Draft, data: dict[str, Any], window: str, now_us: int) -> Draft:
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
     stages, serve = dict(sections.get("stages", {})), _SERVE | sections.get("serve", {})
-    if draft.newest_us is not None:
-        _add_history_section(draft, now_us, sections, reasons, notes)
-        sections["stages"] |= stages
-    elif stages:
-        items = stages.pop("items", sections["source"])
+    if draft.newest_us is None and stages:
+        items = stages.pop("items", data)
         sections["stages"] = {
             "history": items,
             "catalog": True,
@@ -171,23 +172,15 @@ def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) 
         } | stages
         sections["event_time"] = {"column": TIME, "unit": "us"}
         reasons |= {"stages": "start with these items", "event_time": "when each event arrives"}
-    else:
+    elif draft.newest_us is None:
         del sections["event_time"], reasons["event_time"]
     if draft.newest_us is None and not draft.is_catalog:
         notes.append(
             "the data has no dates, so the job starts untrained; to train on the data, convert it to "
             f"JSON lines and run `trilith events append FILE --stream {_STREAM}`"
         )
-    events = f"runs/{name}/events"
-    sections |= {
-        "source": {"format": "log", "path": f"{events}/{_STREAM}"},
-        "serve": serve,
-        "events": {"path": events, "listen": _EVENTS_ADDRESS},
-    }
-    reasons |= {"source": "the events that you send", "events": "accept and store events"}
     if not (taken := _feed_reserved_columns(draft)):
         sections |= {
-            "source": {"format": "log", "path": f"{events}/examples"},
             "label": {"column": _CLICK},
             "serve": serve | {"impressions": {}},
             "join": {
@@ -197,17 +190,18 @@ def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) 
             },
         }
         reasons |= {
-            "source": "the joined examples",
             "label": "also train on the items that were shown",
-            "serve": "add random_share: 0.05 to measure the lift over random",
             "serve.impressions": "log the shown items",
-            "events": "impressions, feedback and examples",
             "join": f"a click counts for {window} after its impression",
             "join.actions": f'in Python: trilith.Client(..., actions="{_STREAM}")',
         }
     elif draft.is_catalog:
         raise InitError(f"a feed reserves the name {', '.join(taken)}; rename or remove the column")
     else:
+        source = {"format": "log", "path": f"{sections['events']['path']}/{_STREAM}"}
+        sections |= {"source": source, "serve": serve}
+        reasons |= {"source": "the events that you send", "events": "accept and store events"}
+        del reasons["serve"]
         notes.append(
             f"a feed reserves the name {', '.join(taken)}, so this job trains on your events alone; rename "
             "or remove the column to get a feed, which also trains on what it shows"
@@ -227,7 +221,7 @@ def _make_online_recommender(draft: Draft, name: str, window: str, now_us: int) 
 def _feed_reserved_columns(draft: Draft) -> list[str]:
     """Return the columns that a feed would misread, in the data or in events that look like the data."""
     event, time = draft.sections["model"].get("event"), draft.sections.get("event_time", {})
-    used = {*_feature_columns(draft).values(), event, time.get("column")} - {TIME}
+    used = {*(feature.column for feature in draft.features), event, time.get("column")} - {TIME}
     logged = {*RESERVED, ITEM} - {draft.item}
     # These columns mark a record as an impression or as feedback, even if no feature reads them.
     marks = {_CLICK, POSITION, REQUEST, ACTION} - {event}
@@ -236,27 +230,8 @@ def _feed_reserved_columns(draft: Draft) -> list[str]:
     return sorted((logged & used) | (marks & {*draft.sample.records.schema.names}))
 
 
-def _feature_columns(draft: Draft) -> dict[str, str]:
-    return {
-        feature.entry["name"]: feature.entry.get("column", feature.entry["name"])
-        for feature in draft.features
-    }
-
-
 def _format_date(time_us: int) -> str:
     return datetime.fromtimestamp(time_us // _SECOND_US, UTC).isoformat()
-
-
-def _add_history_section(
-    draft: Draft, now_us: int, sections: dict[str, Any], reasons: dict[str, str], notes: list[str]
-) -> None:
-    assert draft.newest_us is not None  # noqa: S101  # callers check it
-    # The history ends before `until`, so the default would skip the events at its newest time.
-    until_us = min(now_us, draft.newest_us + _SECOND_US) if draft.sample.is_complete else now_us
-    sections["stages"] = {"history": sections["source"], "until": _format_date(until_us)}
-    if draft.newest_us >= now_us:
-        notes.append("some records are dated in the future, and will be skipped")
-    reasons["stages"] = "train on the data first"
 
 
 def _label_and_join_config(given: Label, window: str) -> tuple[dict[str, Any], dict[str, Any], str]:
@@ -295,7 +270,8 @@ def example_commands(draft: Draft) -> list[tuple[str, str, str]]:
             ("request", "Request a slate", curl_command("predict", request_body(draft))),
             ("feedback", "Send feedback", curl_command("feedback", body)),
         ]
-    model, columns, stream = draft.sections["model"], _feature_columns(draft), f"events/{_STREAM}"
+    model, stream = draft.sections["model"], f"events/{_STREAM}"
+    columns = {feature.entry["name"]: feature.column for feature in draft.features}
     user, new = {columns[model["user"]]: "USER"}, {columns[model["item"]]: "ITEM"}
     event = user | new
     if "event" in model:

@@ -11,16 +11,15 @@ from typing import TYPE_CHECKING
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.tools.init.catalog import CatalogDrafter
-from trilith.tools.init.columns import find_column, profile_columns
+from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import ExcludedColumn, Options
 from trilith.tools.init.errors import InitError, NoIdsError
 from trilith.tools.init.recommender import NOT_OF_ITEM, RecommenderDrafter
 from trilith.tools.init.sample import FormatOptions, infer_settings, sample_data
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
-    from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.sample import Sample
 
@@ -60,64 +59,49 @@ def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -
         path: sample_data(path, options.source if path in logs else FormatOptions())
         for path in {*logs, *catalogs}
     }
-    columns = {path: profile_columns(sample.records) for path, sample in samples.items()}
+    columns = {name: own for sample in samples.values() for name, own in sample.columns.items()}
     for name in (*options.keep, *options.drop, *options.kinds):
-        find_column(
-            {k: column for own in columns.values() for k, column in own.items()},
-            name,
-            "--keep, --drop or --kind",
-        )
-
-    def options_for(path: str) -> Options:
-        def has(name: str) -> bool:
-            with suppress(InitError):
-                return bool(find_column(columns[path], name, ""))
-            return False
-
-        kinds = {name: kind for name, kind in options.kinds.items() if has(name)}
-        return replace(
-            options,
-            keep=[*filter(has, options.keep)],
-            drop=[*filter(has, options.drop)],
-            kinds=kinds,
-        )
-
+        find_column(columns, name, "--keep, --drop or --kind")
     for path in logs[:-1]:
         with suppress(NoIdsError):
-            return _draft_from_log(path, catalogs, samples, columns, options_for)
-    return _draft_from_log(logs[-1], catalogs, samples, columns, options_for)
+            return _draft_from_log(path, catalogs, samples, options)
+    return _draft_from_log(logs[-1], catalogs, samples, options)
+
+
+def _options_for(sample: Sample, options: Options) -> Options:
+    """Return the options without the columns of other tables."""
+
+    def has(name: str) -> bool:
+        with suppress(InitError):
+            return bool(find_column(sample.columns, name, ""))
+        return False
+
+    kinds = {name: kind for name, kind in options.kinds.items() if has(name)}
+    return replace(
+        options, keep=[*filter(has, options.keep)], drop=[*filter(has, options.drop)], kinds=kinds
+    )
 
 
 def _draft_from_log(
-    path: str,
-    catalogs: list[str],
-    samples: Mapping[str, Sample],
-    columns: Mapping[str, Mapping[str, ColumnProfile]],
-    options_for: Callable[[str], Options],
+    path: str, catalogs: list[str], samples: Mapping[str, Sample], options: Options
 ) -> Draft:
-    options = replace(options_for(path), available=None)
-    drafter = RecommenderDrafter(samples[path], columns[path], options)
-    log = replace(
-        drafter.build_draft(are_named=samples[path].source.get("header", True)), data=path
-    )
-    ids, model, drafts = columns[path][str(log.item)], log.sections["model"], []
+    events = samples[path]
+    drafter = RecommenderDrafter(events, replace(_options_for(events, options), available=None))
+    log = replace(drafter.build_draft(are_named=events.source.get("header", True)), data=path)
+    ids, model, drafts = events.columns[str(log.item)], log.sections["model"], []
     for other in (other for other in catalogs if other != path):
-        own = replace(
-            options_for(other), item=None, time=None, user=model["user"], event=model.get("event")
-        )
-        lister = CatalogDrafter(samples[other], columns[other], own)
-        if (
-            options.catalog is None
-            and CatalogDrafter(samples[other], columns[other], Options()).item_column() is None
-        ):
+        sample = samples[other]
+        own = replace(options, item=None, time=None, user=model["user"], event=model.get("event"))
+        lister = CatalogDrafter(sample, _options_for(sample, own))
+        if options.catalog is None and CatalogDrafter(sample, Options()).item_column() is None:
             continue  # a list of users, or another log
-        guesses = [columns[other].get(ids.name), lister.item_column(is_certain=True)]
+        guesses = [sample.columns.get(ids.name), lister.item_column(is_certain=True)]
         if options.catalog is not None:
-            guesses += columns[other].values()
+            guesses += sample.columns.values()
         for item in filter(None, guesses):
             if (
                 len({*ids.values} & {*item.values})
-                > 0.2 * min(len(ids.values), len(item.values)) * samples[other].is_complete
+                > 0.2 * min(len(ids.values), len(item.values)) * sample.is_complete
             ):
                 draft = replace(lister.build_catalog_draft(item, ids.values), data=other)
                 drafts.append(((item.name == ids.name, len(draft.features)), draft))
@@ -128,6 +112,14 @@ def _draft_from_log(
             "--item with the log's column of the catalog's IDs"
         )
     return _combine(log, max(drafts, key=lambda pair: pair[0])[1])
+
+
+def without_catalog(draft: Draft) -> Draft:
+    """Return a draft that reads only the log, and so lacks the attributes of any catalog."""
+    if "stages" not in draft.sections:
+        return draft
+    features = [feature for feature in draft.features if "attribute_of" not in feature.entry]
+    return replace(draft, features=features, sections=draft.sections | {"stages": {}, "serve": {}})
 
 
 def _combine(log: Draft, catalog: Draft) -> Draft:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +24,7 @@ from trilith.job.data_notes.data_facts import SAMPLE_RECORDS, partitions_to_samp
 from trilith.job.opening.file import FORMATS, all_columns_reader, detect_format
 from trilith.job.opening.reader import make_reader
 from trilith.job.schema.sources import SourceSection
+from trilith.tools.init.columns import ColumnProfile, profile_columns
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.text_format import infer_separators, infer_text_settings, to_plain_numbers
 
@@ -60,7 +61,7 @@ class FormatOptions:
     encoding: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Sample:
     """Records from across the data, in file order.
 
@@ -76,6 +77,10 @@ class Sample:
     is_complete: bool
     notes: Sequence[str] = ()
     pattern: str | None = None
+
+    @cached_property
+    def columns(self) -> dict[str, ColumnProfile]:
+        return profile_columns(self.records)
 
 
 def sample_data(path: str, options: FormatOptions) -> Sample:
@@ -115,7 +120,9 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     can_count = settings["format"] == "parquet" or size <= _SCANNED_BYTES
     sample = _read_sample(settings, reads, len(files), len(wanted), can_count=can_count)
     if settings["format"] in ("csv", "tsv"):
-        sample = _normalize_separators(sample, first, section.delimiter)
+        marks = infer_separators(first, sample.records, section.delimiter)
+        records = to_plain_numbers(sample.records, marks) if marks else sample.records
+        sample = replace(sample, source=settings | marks, records=records)
     suffix = PurePosixPath(first.path).suffix
     pattern = (
         f"**/*{suffix}" if suffix and all(file.path.endswith(suffix) for file in files) else None
@@ -213,13 +220,3 @@ def _read_spans(read: Read, spans: Sequence[tuple[int, int]]) -> Iterator[EventC
                 return
     finally:
         close_stream(stream)
-
-
-def _normalize_separators(sample: Sample, file: DataFile, delimiter: str) -> Sample:
-    """Infer the decimal and thousands separators, and normalize the columns that they make numeric."""
-    marks = infer_separators(file, sample.records, delimiter)
-    if not marks:
-        return sample
-    return replace(
-        sample, source=sample.source | marks, records=to_plain_numbers(sample.records, marks)
-    )

@@ -32,6 +32,11 @@ STRANGER_SALT = 0xD6E8FEB86659  # turns a deleted ID into one that the model has
 WORD, IDENTITY, GOLDEN = (1 << 64) - 1, (1 << 48) - 1, 0x9E3779B97F4A7C15
 LARGEST_INPUT, LARGEST_NUMBER = 1e12, 1e14
 NUMBER = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
+GROUPED_NUMBER = re.compile(r"[-+]?([1-9]\d{0,2}([,'\s]\d{2,3})*[,'\s]\d{3}|\d+)(\.\d+)?")
+# A list entry that has its own weight, such as sports:0.7.
+WEIGHTED_ID = re.compile(r"^(.+)[:=] ?([-+]?[\d.]+(?:[eE][-+]?\d+)?)$")
+# A string that Trilith never reads as a number. Three letters may be a currency's code.
+WORD_ID = re.compile(r"(?!(true|false|inf|infinity)$|[a-z]{3}[^a-z])[a-z][\w-]*", re.IGNORECASE)
 # A large float, as C, Python and Java print it.
 EXPONENT = re.compile(r"-?[0-9]((\.[0-9]+)?e\+[0-9]{2,3}|\.[0-9]+E[0-9]{1,3})")
 # A string that Trilith may read as a list or an object.
@@ -74,6 +79,9 @@ def entries_of(feature, example):
     if feature["weighted"]:
         weights = _split(_member(example, feature["weights"]), feature["separator"])
         weights = [None] * len(values) if weights in ([], [None], [""]) else weights
+        if feature["weights"] == feature["column"]:
+            weights = [WEIGHTED_ID.sub(r"\2", _text(value)) for value in values]
+            leading = values = [WEIGHTED_ID.sub(r"\1", _text(value)) for value in values]
     if not len(leading) == len(values) == len(weights):
         raise ValueError("its parallel lists or weights differ in length")
     entries, padding = [], None if feature.get("padding") is None else _text(feature["padding"])
@@ -102,9 +110,32 @@ def numbers_of(example):
                 found += _vector(feature, _value(feature, example))
             elif served is not None:
                 found.append(np.uint32(served).view(np.float32))
+            elif _is_deleted_id(feature["column"], example):
+                has_default = feature.get("normalised") or feature["missing"] is not None
+                found.append(_scaled(feature, math.nan) if has_default else 0.0)
             else:
-                found.append(_scaled(feature, _number(_value(feature, example))))
+                found.append(_scaled(feature, _amount(feature, _value(feature, example))))
     return found
+
+
+def _is_deleted_id(column, example):
+    return bool(DELETED) and any(
+        fids_of(name, example)[0] ^ STRANGER_SALT in DELETED
+        for name, feature in INPUTS["ids"].items()
+        if feature["kind"] == "categorical" and feature["column"] == column
+    )
+
+
+def _amount(feature, value):
+    """Convert a value to a float, without the unit of the feature's number_format."""
+    if feature.get("number_format") and isinstance(value, str):
+        before, separator, *_, after = map(str.strip, feature["number_format"].split("#"))
+        digits = value.strip().removeprefix(before).removesuffix(after).strip()
+        english = digits.translate(str.maketrans(",.", ".,")) if separator == "." else digits
+        if digits != value.strip() and GROUPED_NUMBER.fullmatch(english):
+            value = re.sub(r"[,'\s]", "", english)
+    is_word = isinstance(value, str) and WORD_ID.fullmatch(value)
+    return math.nan if is_word and feature.get("ignore_invalid") else _number(value)
 
 
 def row_of(table, fid):
@@ -253,7 +284,7 @@ def _value(feature, example):
 
 def _is_missing(feature, value):
     if feature["kind"] == "numeric":
-        return math.isnan(_number(value))
+        return math.isnan(_amount(feature, value))
     if feature["kind"] == "multi_valued":
         return not _several(value, feature["separator"])
     return not (_text(_single(value)) if feature["kind"] == "categorical" else value)

@@ -8,6 +8,7 @@ shopify:
   stock: Variant Inventory Qty|Inventory quantity
   extra: [Option1 Value|Option1 value: ""]
   not_inherited: Variant .*|Option\d Value|Inventory .*|Compare.at price.*|Price.*|Cost per item|Weight .*|Barcodes?
+  settings: .*(Fulfillment|[Tt]racker).*
   hidden: [Status: draft|archived|unlisted, Published|Published on online store: false|no|0]
   backorders:
     - Variant Inventory Tracker|Inventory tracker: ""
@@ -24,6 +25,7 @@ woocommerce:
   hidden: [Published|Veröffentlicht|Publié|Publicado: "0|'?-1|2|false"]
   unlisted: [Visibility in catalog|Sichtbarkeit im Katalog|Visibilité dans le catalogue|Visibilidad en el catálogo: hidden|search]
   backorders: [*in_stock : backorder]
+  settings: "Meta: .*|.* global"
   mixes_decimals: true
 
 # help/systems/data-attributes-product.md in github.com/AdobeDocs/commerce-admin.en, and

@@ -1,4 +1,4 @@
-"""Warn if the workers of a recommender read partitions that share users."""
+"""Warn about partitions that share users or slates, whose records one worker should read."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
+from trilith.model.features.slates import is_in_slate
 from trilith.model.fids import is_anonymous
+from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,30 +23,30 @@ if TYPE_CHECKING:
     from trilith.job.data_notes.preview import DataPreview
 
 
-def check_user_overlap(poll: DataPreview) -> Iterator[str]:
+def check_user_overlap(preview: DataPreview) -> Iterator[str]:
     """Yield a warning if two partitions have events of the same user in the period that both previews cover."""
-    user = task_of(poll.job).user
-    if user is None or poll.workers < 2:
+    user = task_of(preview.job).user
+    if user is None or preview.workers < 2:
         return
-    for pair in combinations(_users_and_times(poll, user), 2):
+    for pair in combinations(_users_and_times(preview, user), 2):
         # Partitions that follow each other in time, such as daily files, are never read side by side.
         begin_us = max(times_us.min() for _, times_us in pair)
         end_us = min(times_us.max() for _, times_us in pair)
         first, other = (users[(at >= begin_us) & (at <= end_us)] for users, at in pair)
         if np.isin(first, other).any():
             yield (
-                f"{poll.workers} workers read partitions that share users, so a worker misses the events "
+                f"{preview.workers} workers read partitions that share users, so a worker misses the events "
                 "that a user has just had in other partitions, and recommendations get worse: partition "
                 f"the stream by {user}, or use one worker"
             )
             return
 
 
-def _users_and_times(poll: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
+def _users_and_times(preview: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
     """Yield the users and times of each previewed partition's first events."""
-    features, event_time = poll.examples.features, poll.examples.event_time
+    features, event_time = preview.examples.features, preview.examples.event_time
     feature = {feature.name: feature for feature in features.fid_features}[user]
-    for records in poll.first_chunks():
+    for records in preview.chunks:
         times_us = np.zeros(records.num_rows, np.int64)
         rows = InputRows(records, times_us, features.missing)
         with suppress(FeatureError):  # Training reports a missing column.
@@ -55,3 +57,22 @@ def _users_and_times(poll: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
                 is_usable &= times_us > 0
             if is_usable.any():
                 yield users[is_usable], times_us[is_usable]
+
+
+def check_shared_slate_ids(preview: DataPreview) -> Iterator[str]:
+    """Warn if the same slate ID occurs in several partitions of the stream."""
+    column = preview.job.settings.slate_column
+    if column is None:
+        return
+    keys = {
+        head.span.partition: preview.examples.features.slate_keys(head.columns)
+        for head in preview.heads
+    }
+    for first, other in combinations(keys, 2):
+        if is_in_slate(np.intersect1d(keys[first], keys[other])).any():
+            yield (
+                f"{display_name(first)} and {display_name(other)} share values of {column}. If those are different slates, give them "
+                "different IDs. If they are one slate, use one worker or keep each slate in one partition: otherwise a label "
+                "is trained on before the rest of its slate is predicted, and metrics are too good"
+            )
+            return
