@@ -14,7 +14,8 @@ from trilith.job.opening.file import FORMATS, JobDataFile
 from trilith.job.planner import open_for_training, resolve_plan
 from trilith.job.recipe.definition import model_definition
 from trilith.job.schema.document import url_or_path
-from trilith.tools.init.sample import FormatOptions, sample_data
+from trilith.tools.init.sample import sample_data
+from trilith.tools.init.text_format import FormatOptions
 from trilith.tools.scoring.records import ExampleReader
 
 if TYPE_CHECKING:

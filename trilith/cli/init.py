@@ -192,7 +192,7 @@ def init(
     from trilith.tools.init.errors import InitError
     from trilith.tools.init.exploration import add_exploration
     from trilith.tools.init.log_and_catalog import without_catalog
-    from trilith.tools.init.sample import FormatOptions
+    from trilith.tools.init.text_format import FormatOptions
 
     if any("=" not in option for option in kind or ()):
         raise typer.BadParameter("write COLUMN=KIND, such as zip=categorical", param_hint="--kind")

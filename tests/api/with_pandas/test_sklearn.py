@@ -87,6 +87,7 @@ def test_classifier_matches_a_model_with_the_same_settings():
 )
 def test_all_input_data_types_give_the_same_predictions(convert):
     X, y = clicks(300)
+    X = X.rename(columns={"user": "zone"})  # arrays have no names that could mark integers as IDs
     expected = Classifier().fit(X, y).predict_proba(X)
     assert np.array_equal(Classifier().fit(convert(X), y).predict_proba(convert(X)), expected)
 

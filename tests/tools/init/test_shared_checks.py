@@ -17,7 +17,8 @@ from trilith.job import load_job
 from trilith.job.data_notes.label_leakage import find_leak
 from trilith.job.data_notes.times import DATE_PATTERNS, guess_formats
 from trilith.job.planner import resolve_plan
-from trilith.tools.init.sample import FormatOptions, sample_data
+from trilith.tools.init.sample import sample_data
+from trilith.tools.init.text_format import FormatOptions
 
 pytestmark = pytest.mark.system
 

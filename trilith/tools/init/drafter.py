@@ -24,7 +24,7 @@ from trilith.tools.init.event_time import (
     parse_times,
 )
 from trilith.tools.init.features import KINDS
-from trilith.tools.init.sample import FormatOptions
+from trilith.tools.init.text_format import FormatOptions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -15,7 +15,8 @@ from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import ExcludedColumn, Options
 from trilith.tools.init.errors import InitError, NoIdsError
 from trilith.tools.init.recommender import NOT_OF_ITEM, RecommenderDrafter
-from trilith.tools.init.sample import FormatOptions, infer_settings, sample_data
+from trilith.tools.init.sample import infer_settings, sample_data
+from trilith.tools.init.text_format import FormatOptions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

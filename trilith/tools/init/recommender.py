@@ -252,11 +252,10 @@ class RecommenderDrafter(Drafter):
 
     def _unused_columns(self, used: Collection[ColumnProfile]) -> list[ColumnProfile]:
         """Return the columns that are neither used nor dropped."""
-        dropped = {self._find_column(name, "--drop") for name in self._options.drop}
         return [
             column
             for column in self._columns.values()
-            if column not in used and column.name not in dropped
+            if column not in used and column.name not in self._dropped
         ]
 
     def _infer_allow_repeats(
@@ -342,18 +341,16 @@ class RecommenderDrafter(Drafter):
         self, has_id: Bool, item: ColumnProfile, of: str, used: Sequence[ColumnProfile]
     ) -> list[Feature]:
         kinds = self._feature_kind_overrides()
-        kept = {*kinds, *(self._find_column(name, "--keep") for name in self._options.keep)}
-        dropped = {self._find_column(name, "--drop") for name in self._options.drop}
         features, blanks = [], set[str]()
         stock = self._stock_column(used)
         for name, column in self._columns.items():
             if column in used:
                 continue
-            is_kept = name in kept or column is stock
+            is_kept = name in self._kept or column is stock
             reason = None if is_kept else self._exclusion_reason(column, has_id, item)
-            if name in dropped or reason:
+            if name in self._dropped or reason:
                 self._excluded.append(
-                    ExcludedColumn(name, "as given" if name in dropped else str(reason))
+                    ExcludedColumn(name, "as given" if name in self._dropped else str(reason))
                 )
                 continue
             feature = self._attribute(column, item, kinds.get(name))
@@ -375,7 +372,7 @@ class RecommenderDrafter(Drafter):
             )
             if has_names and self._options.online:
                 entry["keep_names"] = True
-            features.append(Feature(entry, "as given" if name in kept else feature.reason))
+            features.append(Feature(entry, "as given" if name in self._kept else feature.reason))
             blanks.update(column.missing_markers if entry["kind"] == "numeric" else ())
             if entry["kind"] == "numeric" and has_id.any() and "date_format" not in entry:
                 # In a log, a price such as "on request" would cost the event.

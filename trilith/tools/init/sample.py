@@ -26,7 +26,12 @@ from trilith.job.opening.reader import make_reader
 from trilith.job.schema.sources import SourceSection
 from trilith.tools.init.columns import ColumnProfile, profile_columns
 from trilith.tools.init.errors import InitError
-from trilith.tools.init.text_format import infer_separators, infer_text_settings, to_plain_numbers
+from trilith.tools.init.text_format import (
+    FormatOptions,
+    infer_separators,
+    infer_text_settings,
+    to_plain_numbers,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -48,17 +53,6 @@ _KEPT_RECORDS, _FILES = 130_000, 12
 # because each may need a scan. Text files with more bytes than this are sampled only from their beginning.
 _LONG_RUNS, _SCANNED_BYTES = 6, 1 << 30
 _SIGNATURES = {b"PAR1": "parquet", b"ARRO": "arrow", b"\xff\xff\xff\xff": "arrow"}
-
-
-@dataclass(frozen=True, slots=True)
-class FormatOptions:
-    """Source settings that the user gave. None means that the setting is inferred."""
-
-    format: str | None = None
-    delimiter: str | None = None
-    header: bool | None = None
-    columns: Sequence[str] | None = None
-    encoding: str | None = None
 
 
 @dataclass(frozen=True)
@@ -157,14 +151,7 @@ def infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, An
     names: list[str] = []
     if kind not in ("parquet", "arrow", "tfrecord"):
         try:
-            settings, names = infer_text_settings(
-                file,
-                kind=kind,
-                delimiter=options.delimiter,
-                header=options.header,
-                columns=options.columns,
-                encoding=options.encoding,
-            )
+            settings, names = infer_text_settings(file, options)
         except LookupError as error:
             if options.encoding is None:
                 raise

@@ -7,6 +7,7 @@ import io
 import re
 from collections import Counter
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -43,20 +44,24 @@ _JSON = re.compile(r'(\s*(#|//|```).*\n){0,5}\s*(\[\s*)?\{\s*["}]')
 _RATINGS = ("user_id", "item_id", "rating", "timestamp")
 
 
-def infer_text_settings(
-    file: DataFile,
-    *,
-    kind: str | None,
-    delimiter: str | None,
-    header: bool | None,
-    columns: Sequence[str] | None,
-    encoding: str | None,
-) -> tuple[dict[str, Any], list[str]]:
+@dataclass(frozen=True, slots=True)
+class FormatOptions:
+    """Source settings that the user gave. None means that the setting is inferred."""
+
+    format: str | None = None
+    delimiter: str | None = None
+    header: bool | None = None
+    columns: Sequence[str] | None = None
+    encoding: str | None = None
+
+
+def infer_text_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
     """Return the source settings of a text file, and its column names if it is delimited.
 
-    Arguments that are None are inferred. Raises InitError, or SourceError if the file is not text.
+    Options that are None are inferred. Raises InitError, or SourceError if the file is not text.
     """
-    text, encoding = _read_first_lines(file, encoding)
+    kind, delimiter, columns = options.format, options.delimiter, options.columns
+    text, encoding = _read_first_lines(file, options.encoding)
     if not text.strip():
         raise InitError("the file is empty; give a file with records")
     if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
@@ -80,7 +85,7 @@ def infer_text_settings(
     # A spreadsheet pads its title and group headings with empty cells.
     start = next((at for at, row in enumerate(rows[:5]) if len({*row} - {""}) > width / 2), 0)
     first, body = rows[start], [row for row in rows[start + 1 :] if row != rows[start]]
-    if not (_is_header(first, body) if header is None else header):
+    if not (_is_header(first, body) if options.header is None else options.header):
         settings |= {"header": False, "columns": _default_column_names([first, *body])}
     elif columns is None and all(map(_TYPED.fullmatch, first)):
         settings["typed_header"] = True
