@@ -92,6 +92,14 @@ def test_a_table_that_is_grouped_by_an_id_has_no_slates(tmp_path):
 def test_a_sorted_table_that_resembles_slates_has_none(tmp_path, layout):
     random, rows = np.random.default_rng(1), np.arange(3_000)
     clicks = rows >= 1_500 if layout == "sorted by label" else rows % 3 == 0
-    log = {"user": rows // 30, "item": random.integers(100, size=3_000), "click": 1 * clicks}
+    users = rows // 30 % 40 if layout == "sorted by label" else rows // 30
+    log = {"user": users, "item": random.integers(100, size=3_000), "click": 1 * clicks}
     plan = resolve_plan(parse_job(job_text(**job_keys(tmp_path, log))))
     assert plan.recipe.inferred_slates.value is None
+
+
+def test_bursts_that_are_sorted_by_label_cannot_be_predicted():
+    rows = np.arange(3_000)
+    items = np.random.default_rng(1).integers(100, size=len(rows))
+    log = {"user": rows // 5, "item": items, "click": 1 * (rows >= 1_500)}
+    assert trilith.Model(label="click").fit(log).metrics["auc"] < 0.6

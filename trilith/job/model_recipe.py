@@ -162,8 +162,9 @@ def explained_decisions(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[
 def format_recipe(facts: Mapping[str, Any]) -> str:
     """Format the result of explained_decisions() as indented lines."""
     width = max((len(fact["summary"]) for fact in facts.values()), default=0)
+    name_width = max([12, *map(len, facts)])
     return "\n".join(
-        f"  {name.replace('_', ' '):<12} {fact['summary']:<{width}}  {fact['reason']}"
+        f"  {name.replace('_', ' '):<{name_width}} {fact['summary']:<{width}}  {fact['reason']}"
         + (f" ({fact['key']})" if fact["key"] else "")
         for name, fact in facts.items()
     )

@@ -84,7 +84,7 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
     labels = slate_keys(records, label.label_columns[:1], features.missing)
     if clock:
         best = best or _slates_by_time(clock[0], times_us, labels)
-    elif best and not _are_labels_linked(best.starts(ids[best.column], places, places), labels):
+    elif best and not _are_labels_linked(best, ids[best.column], labels):
         best = None
     reason = "they seem to be shown together, and do not see each other's labels"
     return Decision(best, reason if best else "", "slates.column")
@@ -101,18 +101,22 @@ def _slates_by_time(column: str, times_us: I64, labels: U64) -> InferredSlates |
     return rule if is_evident and _typical_size(np.cumsum(is_pause)) <= _LARGEST_SLATE else None
 
 
-def _are_labels_linked(slates: I64, labels: U64) -> bool:
+def _are_labels_linked(rule: InferredSlates, ids: U64, labels: U64) -> bool:
     """Return whether the records of a group share one label, or compete for a few clicks.
 
     Otherwise, they are a table that is grouped by an ID, and counting that ID's labels is no leak.
     """
+    places = np.arange(len(ids))
+    slates = rule.starts(ids, places, places)
     order = np.argsort(slates, kind="stable")
     differs, is_border = np.diff(labels[order]) != 0, np.diff(slates[order]) != 0
     values, counts = np.unique(labels, return_counts=True)
     within, between = differs[~is_border].mean(), differs[is_border].mean()
     if within < between / 4:
-        # In a table that is sorted by label, different groups also agree far more often than by chance.
-        return bool(between > (1 - np.square(counts / len(labels)).sum()) / 2)
+        # In a table that is sorted by label, different groups also agree far more often than by chance. A value
+        # that recurs in several groups is then an ordinary feature, whereas a value with one group reveals its label.
+        is_sorted = between <= (1 - np.square(counts / len(labels)).sum()) / 2
+        return not is_sorted or len(np.unique(slates)) < 2 * len(np.unique(ids))
     is_rare = labels != values[counts.argmax()]
     residuals = is_rare - is_rare.mean()
     sizes, sums, squares = (np.bincount(slates, own) for own in (None, residuals, residuals**2))
