@@ -79,6 +79,7 @@ def write_plan(folder: Path, shown: list[Shown], **changes: Any) -> Plan:
         "event_time": {"column": "ts", "unit": "s"},
         "label": {"column": "clicked"},
         "features": FEATURES,
+        **({} if "statistics" in changes else {"slates": "off"}),  # Replay infers no slates
         **changes,
     }
     return resolve_plan(parse_job(job_text(**settings)))

@@ -44,6 +44,16 @@ def test_independent_records_form_no_slates(tmp_path, times):
     assert plan.recipe.inferred_slates.value is None
 
 
+@pytest.mark.parametrize("labels", ["shared", "one click", "independent"])
+def test_overlapping_slates_are_inferred_only_if_their_labels_leak(tmp_path, labels):
+    random = np.random.default_rng(1)
+    log = random_pages(random, "interleaved", labels)
+    if labels == "independent":
+        random.shuffle(log["click"])
+    plan = resolve_plan(parse_job(job_text(**job_keys(tmp_path, log))))
+    assert (plan.recipe.inferred_slates.value is None) == (labels == "independent")
+
+
 @pytest.mark.parametrize("layout", ["no time", "by item"])
 def test_a_model_on_a_table_cannot_predict_a_burst(layout):
     log = random_pages(np.random.default_rng(1), layout, "shared")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import Decision
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.examples import resolve_event_time
@@ -49,7 +50,11 @@ _SORTED_SHARE = 0.9
 def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[InferredSlates | None]:
     """Return the slates of a job that declares none. They only delay labels, and add no input to the model."""
     job, label = given.job, task_of(given.job).target()
-    if task_of(job).presets.slates or resolve_delay(job, given.errors):
+    if (
+        job.settings.slates == "off"
+        or task_of(job).presets.slates
+        or resolve_delay(job, given.errors)
+    ):
         return Decision(None)
     weight = job.settings.weight
     is_counted = has_traits(job.document, "pair counts, stateful feature")
@@ -72,6 +77,7 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
     best, best_share = None, _LEAST_SHARE + 2 / len(places) ** 0.5
     ids = {name: slate_keys(records, [name], features.missing) for name in features.columns}
     names = [name for name in ids if clock or len(np.unique(ids[name])) >= _FEWEST_VALUES]
+    labels = slate_keys(records, label.label_columns[:1], features.missing)
     for name, reach in product(names, _REACHES):
         rule = InferredSlates(name, reach, _LONGEST_GAP_US if clock else None)
         starts = rule.starts(ids[name], places, times_us)
@@ -79,9 +85,10 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
         if share > best_share and _typical_size(starts) <= _LARGEST_SLATE:
             # Subtract the share of records that would continue a slate by chance.
             share -= np.mean(rule.starts(ids[name][permutation], places, times_us) != places)
-            if share > best_share:
+            # Batches end between slates, so slates that overlap enlarge them. Only a leak is worth that.
+            do_overlap = clock and (np.diff(starts) < 0).any()
+            if share > best_share and (not do_overlap or abs(_label_agreement(starts, labels)) > 3):
                 best, best_share = rule, share + 0.01  # a shorter reach must fit clearly better
-    labels = slate_keys(records, label.label_columns[:1], features.missing)
     if clock:
         best = best or _slates_by_time(clock[0], times_us, labels)
     elif best and not _are_labels_linked(best, ids[best.column], labels):
@@ -118,11 +125,16 @@ def _are_labels_linked(rule: InferredSlates, ids: U64, labels: U64) -> bool:
         is_sorted = between <= (1 - np.square(counts / len(labels)).sum()) / 2
         return not is_sorted or len(np.unique(slates)) < 2 * len(np.unique(ids))
     is_rare = labels != values[counts.argmax()]
-    residuals = is_rare - is_rare.mean()
+    return _label_agreement(slates, labels) < -4 and _typical_size(slates[is_rare]) <= _MOST_CLICKS
+
+
+def _label_agreement(slates: I64, labels: U64) -> float:
+    """Return the z-score of the labels' covariance within slates. It is negative if records compete for clicks."""
+    codes = np.unique(labels, return_inverse=True)[1]
+    residuals = codes - codes.mean()
     sizes, sums, squares = (np.bincount(slates, own) for own in (None, residuals, residuals**2))
     covariances = (sums**2 - squares) / np.maximum(sizes, 1)
-    are_competing = covariances.sum() < -4 * np.linalg.norm(covariances)
-    return bool(are_competing) and _typical_size(slates[is_rare]) <= _MOST_CLICKS
+    return float(covariances.sum() / (np.linalg.norm(covariances) or 1))
 
 
 def _typical_size(groups: I64) -> float:
@@ -179,5 +191,8 @@ def _first_records(given: RecipeInputs, columns: Sequence[str]) -> pa.RecordBatc
     source, names = given.job.settings.source, [*dict.fromkeys(columns)]
     if given.sample is None or not isinstance(source, FilesSource):
         return None
-    records = given.sample.first_records(names, is_unsorted=not source.order_by)
+    try:
+        records = given.sample.first_records(names, is_unsorted=not source.order_by)
+    except JobFileError:
+        return None  # a run reports this when it opens the source, after the job's other errors
     return records if records is not None and len(records) >= _FEWEST_RECORDS else None

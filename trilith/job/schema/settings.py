@@ -116,7 +116,8 @@ class JobSettings(PydanticSection):
     )
     slates: Literal["off"] | SlatesSection | None = key(
         "Whether the model compares the items that are shown together. Give `off` or a mapping. If null, "
-        "the job's other keys and its first records decide.",
+        "the job's other keys and its first records decide. With `off`, no slates are inferred from the order "
+        "of the records either.",
         {"column": "page_view_id"},
         "off",
         default=None,
