@@ -90,7 +90,7 @@ def test_pairwise_loss_compares_only_within_a_slate(tmp_path, caplog):
     a, b = predictions(tmp_path / "points", shown, model=module("Plain"), slates=pages)[:2, 0]
     assert b > a + 0.2
     assert "Set slates.column" not in caplog.text
-    predictions(tmp_path / "none", shown, model=module("Pairwise"))
+    predictions(tmp_path / "none", shown, model=module("Pairwise"), slates="off")
     assert "Set slates.column" in caplog.text
 
 

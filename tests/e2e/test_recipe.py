@@ -89,17 +89,23 @@ def test_validate_train_backtest_and_model_resolve_the_same_recipe(tmp_path, cha
     assert validated["statistics"]["reason"] in model.report()
 
 
-def test_closed_loop_stores_the_same_recipe_as_model_fit(tmp_path):
+def test_closed_loop_stores_the_same_recipe_as_model_fit_with_delayed_labels(tmp_path):
     keys, serve = {"features": [USER]}, LOOP["serve"] | {"impressions": {}}
     serve_a_request(job_in(tmp_path, **LOOP | {"serve": serve}, **keys), [{}])
-    assert recipe_in(tmp_path / "store") == saved_recipe(fitted(**keys), tmp_path / "saved")
+    model = fitted(label={"column": "click", "delay": "100ms"}, **keys)
+    assert recipe_in(tmp_path / "store") == saved_recipe(model, tmp_path / "saved")
 
 
 def test_a_store_keeps_its_model_when_the_job_becomes_a_closed_loop(tmp_path):
     train(job_in(tmp_path))
     offline = description_in(tmp_path / "store")
     serve_a_request(job_in(tmp_path, **LOOP))
-    assert description_in(tmp_path / "store") == offline
+    assert replace(description_in(tmp_path / "store"), recipe=offline.recipe) == offline
+    before, after = json.loads(offline.recipe), recipe_in(tmp_path / "store")
+    # The loop's request IDs replace the slates that were inferred from the file.
+    assert before.pop("inferred_slates")["value"]["column"] == "user"
+    assert after.pop("inferred_slates")["value"] is None
+    assert after == before
 
 
 def test_new_slate_column_changes_training_but_not_checkpoint_scores(tmp_path):

@@ -166,7 +166,7 @@ class Defaults:
         """Return the recipe's `settling_layers`. Late labels keep batches small, so the steps must shrink instead."""
         if stored is not None:
             return stored.settling_layers
-        return has_traits(self.job.document, "label delay")
+        return has_traits(self.job.document, "label delay, join")
 
     def with_layer_widths(self, options: ModelOptions) -> ModelOptions:
         """Return a model's options with the default widths of its recipe."""
