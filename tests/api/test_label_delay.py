@@ -24,7 +24,8 @@ def test_metrics_use_predictions_made_before_the_labels_arrived(tmp_path):
     model = model_of(known_at="known").fit(log)
     assert 0.6 < model.metrics["auc"] < model_of().fit(log).metrics["auc"]
     pq.write_table(log, tmp_path / "log.parquet")
-    assert model_of(known_at="known").fit(tmp_path / "log.parquet").metrics == model.metrics
+    with pytest.warns(trilith.DataWarning, match="item_id may leak the label"):
+        assert model_of(known_at="known").fit(tmp_path / "log.parquet").metrics == model.metrics
     # All labels have arrived by the end of fit().
     rows = log.drop_columns(["known", "click"])
     assert ((model.predict(rows) > 0.5) == log["click"].to_numpy()).all()

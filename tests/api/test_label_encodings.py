@@ -175,7 +175,7 @@ def test_leading_double_clicks_do_not_imply_the_1_2_encoding(files, tmp_path, re
     model = model_of().fit(data, **({} if files else {"shuffle": False}))
     assert model.metrics["examples"] == 18_000 - 450
     assert model.predict_one({"item": 1}) > 0.5 > model.predict_one({"item": 0})
-    assert "450 records were skipped" in str(recwarn[0].message)
+    assert any("450 records were skipped" in str(warning.message) for warning in recwarn)
 
 
 @pytest.mark.parametrize(

@@ -64,6 +64,7 @@ def test_feature_kinds_are_inferred_from_column_types():
     model = trilith.Model("deepfm", label="click", time="ts").fit(table)
     assert {feature["name"]: feature["kind"] for feature in model.settings["features"]} == {
         **dict.fromkeys(["user", "item", "slate"], "categorical"),
+        "slate_number": "numeric",
         "price": "numeric",
         "tags": "multi_valued",
         "image": "vector",

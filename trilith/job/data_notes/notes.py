@@ -15,6 +15,7 @@ from trilith.job.recipe.pooling import is_unstable_sum_pooling, unstable_sum_war
 from trilith.job.schema.join import JoinSection
 from trilith.job.tasks import task_of
 from trilith.model.errors import FeatureError
+from trilith.model.features.numeric import Numeric
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -98,9 +99,14 @@ def _check_numeric_only_model(preview: DataPreview) -> Iterator[str]:
         and features.dense
         and not (features.fid_features or is_tuned)
     ):
+        advice = "set train.batch_size: 16"
+        first = features.dense[0]
+        if type(first) is Numeric and not (first.date_format or first.number_format):
+            entry = f"{{name: sign, kind: bucketised, column: {first.columns[0]}, boundaries: [0]}}"
+            advice = f"add a feature with IDs, such as {entry}, or {advice}"
         yield (
             "all features are numeric, so the model is updated once for each batch and learns slowly: "
-            "add a feature with IDs, such as a bucketised number, or set train.batch_size: 16"
+            f"{advice}"
         )
 
 
