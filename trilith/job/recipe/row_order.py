@@ -175,6 +175,9 @@ def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) ->
         rises, falls = np.sum(key[after] > key[before]), np.sum(key[after] < key[before])
         if max(rises, falls) > _SORTED_SHARE * max(rises + falls, _FEWEST_RECORDS / 4):
             return True
+    # Readers of news never go back either, but their events interleave. A sorted log groups its users or items.
+    if np.mean((np.diff(users) == 0) | (np.diff(codes) == 0)) < 0.5:
+        return False
     # Steps that follow any one order of the items, such as that of their titles, never form a cycle.
     graph = TopologicalSorter[int]()
     for step in zip(codes[after].tolist(), codes[before].tolist(), strict=True):
