@@ -23,9 +23,9 @@ def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[
     """
     clock, width = SystemClock(), 0
     due_s = clock.monotonic_s() + _FIRST_S
-    is_watched = "ipykernel" in sys.modules
+    is_watched = False
     with suppress(AttributeError, ValueError):  # stderr may be None, closed, or a logger's adapter
-        is_watched |= sys.stderr.isatty()
+        is_watched = sys.stderr.isatty() or "ipykernel" in sys.modules
 
     def write_line(text: str) -> None:
         nonlocal width

@@ -74,6 +74,7 @@ def test_a_kernel_compiles_if_stderr_is_closed_or_is_not_a_file(is_closed, monke
     one.__module__ = "trilith.sample"
     (closed := StringIO()).close()
     monkeypatch.setattr(sys, "stderr", closed if is_closed else object())
+    monkeypatch.setitem(sys.modules, "ipykernel", None)  # a notebook shows progress too
     assert numba.njit(one)() == 1
 
 
