@@ -390,7 +390,7 @@ class Ledger:
     def _record_frozen_check(self, prepared: PreparedBatch, labels: F32, live: F32) -> None:
         """Score the examples that have frozen predictions. Later ones weigh more, as the verdict is about the latest model."""
         batch, keys = prepared.batch, prepared.example_keys()
-        age = max(self.examples + batch.size, prepared.records.end)
+        age = max(self.examples, prepared.records.begin) + batch.size
         counts = batch.example_counts(labels)
         weights = np.full(batch.size, float(age)) * (1 if counts is None else counts)
         live, labels = np.atleast_3d(np.array([live, labels]))
