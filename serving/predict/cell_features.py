@@ -81,7 +81,9 @@ def _reason_without_kernel(feature: Feature) -> str | None:
         is_known = feature.separator is None or feature.separator in _SEPARATORS
         return None if is_known else f"the separator {feature.separator!r}"
     if type(feature) is Numeric:
-        return "date_format" if feature.date_format else feature.number_format and "number_format"
+        if feature.date_format:
+            return "date_format"
+        return "number_format" if feature.number_format else None
     return None if feature.reads == "id" else f"the kind {feature.kind}"
 
 

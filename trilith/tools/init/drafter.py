@@ -137,8 +137,8 @@ def add_training_warnings(draft: Draft, job: LoadedJob) -> list[str]:
     """Return a draft's notes, followed by the other warnings that `train` will give for its job."""
     source = job.settings.source
     is_sorted = isinstance(source, FilesSource) and source.order_by is not None
-    if is_sorted and not draft.sample.is_complete:  # sorting would load the whole file
-        source = source.model_copy(update={"order_by": None})  # type: ignore[union-attr]
+    if isinstance(source, FilesSource) and is_sorted and not draft.sample.is_complete:
+        source = source.model_copy(update={"order_by": None})  # sorting would load the whole file
         job = replace(job, settings=job.settings.model_copy(update={"source": source}))
     try:
         plan = resolve_plan(job)
