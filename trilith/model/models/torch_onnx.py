@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base.system import exit_with_parent
 from trilith.model.errors import ModelError
 from trilith.model.extras import import_extra, onnx_session
 from trilith.model.graph import OPSET
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _DEADLINE_S = 300.0
+_SLOW_S = 30.0
 _exporting = threading.Lock()
 # Each module's graph and runtime (None means PyTorch), cached for this process and its forks.
 _graphs: dict[ModuleSpec, bytes] = {}
@@ -61,11 +63,23 @@ def start_runtime(spec: ModuleSpec) -> None:
     """Export a module and start its ONNX runtime, at most once. Logs a warning on failure."""
     with _exporting:
         if spec not in _runtimes:
+            notice = threading.Timer(_SLOW_S, _report_slow_export, [spec])
+            notice.start()
             try:
                 _runtimes[spec] = Runtime(onnx_graph(spec))
             except ModelError as error:
                 logger.warning("%s. Falling back to PyTorch for inference, which is slower", error)
                 _runtimes[spec] = None
+            finally:
+                notice.cancel()
+
+
+def _report_slow_export(spec: ModuleSpec) -> None:
+    logger.warning(
+        "%s is still being exported to ONNX, which can take minutes with recurrent layers or loops. "
+        "To start without the export, set model.served_by: torch",
+        spec.path,
+    )
 
 
 def get_runtime(spec: ModuleSpec) -> Runtime | None:
@@ -179,6 +193,7 @@ def _export_module(spec: ModuleSpec) -> bytes:
 
 def main() -> None:
     """Export the pickled ModuleSpec on stdin to a file. On failure, stderr's last line gives the reason."""
+    exit_with_parent()
     spec = pickle.load(sys.stdin.buffer)  # noqa: S301  # from onnx_graph()
     try:
         Path(sys.argv[1]).write_bytes(_export_module(spec))
