@@ -151,6 +151,12 @@ def test_unused_part_of_a_module_is_reported(tmp_path, caplog, name, warning):
     assert warning in caplog.text
 
 
+@pytest.mark.parametrize(("variant", "warns"), [("last", True), ("in eval", True), ("gate", False)])
+def test_module_that_returns_probabilities_is_reported(tmp_path, caplog, variant, warns):
+    predictions(tmp_path, records(50), model=module("Sigmoid", variant))
+    assert ("ends with a sigmoid" in caplog.text) == warns
+
+
 def test_backtest_rejects_only_a_loss_that_needs_slates(tmp_path):
     backtest_plan(shop_job(tmp_path, records(50), model=module("LogLoss", "sum")))
     with pytest.raises(JobFileError, match="without `slates`"):

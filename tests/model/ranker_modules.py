@@ -26,6 +26,16 @@ class Constant(Plain):
         return 0 * super().forward(x) + 2
 
 
+class Sigmoid(Plain):
+    def forward(self, x):
+        logits = super().forward(x)
+        if self.variant == "gate":
+            return logits * logits.sigmoid()
+        if self.variant == "in eval":
+            return logits if self.training else logits.sigmoid()
+        return torch.stack([logits.sigmoid()[:, 0]], 1).squeeze()
+
+
 class LogLoss(Plain):
     def loss(self, logits, labels):
         return log_loss(logits, labels, reduction=self.variant)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -33,6 +34,8 @@ logger = logging.getLogger(__name__)
 _EXAMPLES = 11
 # Relative to the largest logit. Rounding differs between batch sizes by about 1e-6.
 _TOLERANCE = 1e-4
+# The autograd nodes of operations that only rearrange or convert values.
+_REARRANGES = re.compile(r"(\w*View|Squeeze|Unsqueeze|Select|Slice|Cat|Stack|Clone|ToCopy)Backward")
 
 
 @cache
@@ -65,6 +68,7 @@ def _run_checks(spec: ModuleSpec) -> tuple[ModuleSpec, ModuleSpec | None]:
         trial.check_empty_histories()
         trial.check_row_independence()
         trial.check_buffers()
+        trial.check_final_sigmoid()
         trial.check_loss()
         return trial.spec, trial.check_context()
 
@@ -151,6 +155,18 @@ class _ModuleChecker:
                 "do not vary. Use nn.BatchNorm1d or nn.LayerNorm to normalize",
                 self.spec.path,
                 ", ".join(own),
+            )
+
+    def check_final_sigmoid(self) -> None:
+        """Warn if the module returns probabilities, as the models of many libraries do."""
+        self._reset_module(training=False)
+        tensors = self._to_tensors(self.spec.synthetic_inputs(_EXAMPLES))
+        self.spec.enable_gradients(tensors)
+        if _ends_with_sigmoid(self.spec.logits(self._module, tensors).grad_fn):
+            logger.warning(
+                "%s ends with a sigmoid, but its output is used as logits. For a binary label, remove the sigmoid, "
+                "and use binary_cross_entropy_with_logits in any loss()",
+                self.spec.path,
             )
 
     def check_loss(self) -> None:
@@ -256,6 +272,15 @@ class _ModuleChecker:
 
     def _to_tensors(self, arrays: list[Any]) -> list[Any]:
         return [self._torch.tensor(array) for array in arrays]
+
+
+def _ends_with_sigmoid(node: Any) -> bool:
+    """Return whether some values of an autograd node are the unchanged result of a sigmoid."""
+    if node is None:
+        return False
+    if _REARRANGES.match(node.name()):
+        return any(_ends_with_sigmoid(earlier) for earlier, _ in node.next_functions)
+    return bool(node.name().startswith("SigmoidBackward"))
 
 
 def _are_close(first: Any, second: Any) -> bool:
