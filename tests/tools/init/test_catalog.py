@@ -280,3 +280,10 @@ def test_only_variants_that_need_stock_sell_out():
     )
     stock = {item["Handle"]: int(item["Variant Inventory Qty"]) for item in items_of(job)}
     assert stock == {"mixed": 1, "sold": 0, "untracked": 1, "stocked": 5, "draft": 0}
+
+
+def test_short_titles_are_split_into_words():
+    rows = (f"s{n},{('Blue', 'Red')[n % 2]} mug{n},Acme {n % 3},{n}.5" for n in range(40))
+    draft = draft_of("sku,name,brand name,price", rows)
+    separators = {feature.column: feature.entry.get("separator") for feature in draft.features}
+    assert (separators["name"], separators["brand name"]) == (" ", None)

@@ -75,6 +75,8 @@ FILES = {
     "tabs.txt.gz": gzip.compress(text("\t").encode()),
     "colons.dat": text("::").encode(),
     "headerless.csv": text(header=()).encode(),
+    "row-names.tsv": text("\t", rows=[[str(at), *row] for at, row in enumerate(ROWS)]).encode(),
+    "trailing-delimiter.csv": text(rows=[[*row, ""] for row in ROWS]).encode(),
     "typed.inter": text("\t", [f"{name}:token" for name in BASE]).encode(),
     "german.csv": text(";").replace(".", ",").replace("u1", "ü1").encode("cp1252"),
     "wide.csv": text("\t").encode("utf-16"),
@@ -99,6 +101,21 @@ def test_every_format_gives_the_same_examples(tmp_path, name):
     assert (facts.examples, facts.positives, facts.first_us) == (N, Y.sum(), START * 10**6)
     assert list(kinds(draft).values()) == ["categorical", "numeric"]
     assert facts.columns[1].most == pytest.approx(BASE["price"].max())
+
+
+@pytest.mark.parametrize("name", ["row-names.tsv", "trailing-delimiter.csv"])
+def test_a_header_with_one_field_less_names_the_columns(tmp_path, name):
+    (tmp_path / name).write_bytes(FILES[name])
+    draft, facts = draft_and_validate(tmp_path / name, label="price")
+    assert (draft.sections["label"]["column"], facts.examples) == ("price", N)
+    assert draft.sections["event_time"] == {"column": "ts"}
+
+
+@pytest.mark.parametrize(("label", "is_noted"), [("price", True), ("4", False), ("c4", False)])
+def test_a_label_that_is_guessed_for_lack_of_a_header_is_noted(tmp_path, label, is_noted):
+    (tmp_path / "log.csv").write_bytes(FILES["headerless.csv"])
+    draft, _ = draft_and_validate(tmp_path / "log.csv", label=label)
+    assert any("c4 is only a guess" in note for note in draft.notes) == is_noted
 
 
 def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):
@@ -402,3 +419,8 @@ def test_codes_that_are_mostly_numbers_are_not_times(tmp_path, other):
 def test_a_leak_with_a_unit_is_left_out(tmp_path):
     fees = [f"{fee:.2f} kr" for fee in 100 * Y + random(3).uniform(1, 50, N)]
     assert "fee" not in kinds(draft_from_columns(tmp_path, {"fee": fees})[0])
+
+
+def test_advice_quotes_a_name_with_spaces(tmp_path):
+    draft, _ = draft_from_columns(tmp_path, {"daily use": 2 * Y + random(3).normal(size=N)})
+    assert any(note.endswith("--drop 'daily use'") for note in draft.notes)

@@ -57,6 +57,14 @@ def test_columns_without_names_are_taken_in_order(tmp_path):
     assert "c1 is the user" in draft.notes[0]
 
 
+def test_a_constant_date_does_not_hide_that_the_items_are_sorted(tmp_path):
+    order = np.lexsort((USERS, ITEMS))
+    columns = {"ts": None, "date": ["2024-01-01"] * N, "user": USERS[order], "item": ITEMS[order]}
+    sections = draft_from_columns(tmp_path, columns).sections
+    assert sections["event_time"] == {"records_per_s": 1}
+    assert sections["source"]["shuffle"] is True
+
+
 def test_only_columns_that_describe_the_item_are_attributes(tmp_path):
     columns = {
         "brand": [f"b{item % 5}" for item in ITEMS],

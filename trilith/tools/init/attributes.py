@@ -67,6 +67,8 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
             )
             and not column.name_has_any_word(word_set("category categories type"))
         )
+        # Short titles are no prose, but their words also describe the item.
+        is_text |= "".join(column.words) in TEXTS and any(" " in value for value in column.values)
         separator = separator or (" " if is_text else "|" if varies else None)
         guess = "multi_valued" if separator else "categorical"
         if "price" in column.words[-1:] and _is_mostly_numeric(column):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -121,6 +122,12 @@ def draft_job(path: str, options: Options) -> Draft:
                 "For a list of items, give --online and --item"
             ) from None
     draft = _LabelDrafter(sample, label, options).build_draft()
+    if not (are_named or options.label in (None, chosen.name) or str(options.label).isdecimal()):
+        note = (
+            f"no header was found, so {chosen.name} is only a guess for the label {options.label}; "
+            "give --label with its position, or --columns"
+        )
+        draft = replace(draft, notes=[note, *draft.notes])
     is_guessed = may_be_feed and not has_outcome_name(chosen, LABELS | ACTIONS)
     if (item is not None or is_guessed) and not label.explode:
         note = "if the file lists items or events without a label, give --model recommender"
@@ -314,7 +321,7 @@ class _LabelDrafter(Drafter):
                 self._train.setdefault("metrics", {}).setdefault("impression", name)
             return ExcludedColumn(name, "it identifies a slate")
         if leak is not None:
-            self._notes.append(f"{leak.warning(name)} with --drop {name}")
+            self._notes.append(f"{leak.warning(name)} with --drop {shlex.quote(name)}")
         return None
 
     def _add_model(self, features: Sequence[Feature], *, is_timed: bool) -> None:

@@ -88,8 +88,12 @@ class RecommenderDrafter(Drafter):
         self._check_options()
         user, item = self._find_user_and_item(are_named=are_named)
         user = self._without_placeholders(user, item)
+        # A constant date, such as that of the export, would hide that the rows are sorted.
         self._times = {
-            k: times for k, times in self._times.items() if times.column not in (user, item)
+            name: times
+            for name, times in self._times.items()
+            if times.column not in (user, item)
+            and (len(times.column.values) > 1 or not self._sample.is_complete)
         }
         time = self._select_event_time()
         if time is None:

@@ -79,13 +79,17 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> tuple[dict[st
     elif _has_multiline_values(text, delimiter):
         settings["newlines_in_values"] = True
     width = _modal_field_count(rows)[1]
-    rows = [[cell.strip(" \ufeff") for cell in row] for row in rows if len(row) == width]
+    lines = [[cell.strip(" \ufeff") for cell in row] for row in rows]
+    rows = [row for row in lines if len(row) == width]
     if not rows:
         raise InitError(f"no line contains the delimiter {delimiter!r}; give another --delimiter")
     # A spreadsheet pads its title and group headings with empty cells.
     start = next((at for at, row in enumerate(rows[:5]) if len({*row} - {""}) > width / 2), 0)
     first, body = rows[start], [row for row in rows[start + 1 :] if row != rows[start]]
-    if not (_is_header(first, body) if options.header is None else options.header):
+    has_header = _is_header(first, body)
+    if not has_header and options.header is not False and (names := _pad_header(lines[0], rows)):
+        settings["columns"] = names
+    elif not (has_header if options.header is None else options.header):
         settings |= {"header": False, "columns": _default_column_names([first, *body])}
     elif columns is None and all(map(_TYPED.fullmatch, first)):
         settings["typed_header"] = True
@@ -248,6 +252,17 @@ def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
         if is_word and below and all(_NUMBER.fullmatch(cell) or cell in USUAL for cell in below):
             return True
     return not is_data
+
+
+def _pad_header(line: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the names of a header that omits a trailing delimiter or R's row names, or else none."""
+    if not len(line) == len({*line} - {""}) == len(rows[0]) - 1:
+        return []
+    if not any(row[-1] for row in rows):
+        return [*line, "_empty"] if _is_header(line, rows) else []
+    has_row_names = len({row[0] for row in rows}) == len(rows)
+    is_header = has_row_names and _is_header(line, [row[1:] for row in rows])
+    return ["_row", *line] if is_header else []
 
 
 def _default_column_names(rows: Sequence[Sequence[str]]) -> list[str]:
