@@ -336,6 +336,11 @@ class Coordinator:
         raise JobBusyError(f"not all shards were ready within {timeout_s:g} s: {why}")
 
     @property
+    def drifting_columns(self) -> Sequence[str]:
+        """The columns whose drift is hidden because the source shuffles its records."""
+        return self._partitions.drifting
+
+    @property
     def routing_table(self) -> RoutingTable:
         return self.job.leaders.routing_table
 

@@ -16,6 +16,7 @@ from trilith.ingest.sources.parts import FilePart, resume_source
 from trilith.ingest.sources.passes import pass_number, positions_in_all_passes, strip_pass_suffix
 from trilith.ingest.sources.staged import as_staged_source
 from trilith.ingest.stream.events import (
+    ShufflingSource,
     TopicSource,
     as_live_source,
     as_retaining_source,
@@ -71,6 +72,7 @@ class Partitions:
     is_live: Whether new partitions may appear.
     uneven: Partitions that the shards have applied up to different offsets. A worker is assigned these even
         if they were deleted from the source, so that it counts the lost records.
+    drifting: The columns whose drift is hidden because the source shuffles its records.
     """
 
     def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
@@ -81,6 +83,7 @@ class Partitions:
         self.uneven: frozenset[str] = frozenset()
         self.is_live = as_live_source(source) is not None
         self._has_reported_shuffle = False
+        self.drifting: Sequence[str] = ()
         self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
@@ -89,6 +92,8 @@ class Partitions:
         if not self._has_reported_shuffle and any(FilePart.from_name(name).order for name in found):
             self._has_reported_shuffle = True
             self._notify(RoutineMessage(_SHUFFLED))
+            if isinstance(self.source, ShufflingSource):
+                self.drifting = self.source.drifting_columns()
         gone = sorted(self.uneven.difference(found))
         return [*found, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
 

@@ -309,6 +309,7 @@ class RunningJob:
             workers=job.fleet.workers,
             active_workers=job.ownership.active.workers,
             idle_workers_reason=job.ownership.active.reason,
+            drifting_columns=self.coordinator.drifting_columns,
             loop={name: value for name, value in summary.items() if name.startswith("loop_")},
             loop_problem=self._diagnose_closed_loop(metrics if ended or stopped else None),
             underperformance=self._compare_with_baseline(

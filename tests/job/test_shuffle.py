@@ -15,10 +15,11 @@ import pytest
 import trilith
 from tests.ingest.sources.tf_examples import tfrecords
 from trilith.api.model_keys import job_from_keys
-from trilith.base.clock import ManualClock
+from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.coordinator.ownership import Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.sharing import Sharing
+from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources import shuffled
 from trilith.ingest.sources.parts import FilePart, resume_source
@@ -28,6 +29,7 @@ from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.stream import iter_passes, open_stream
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.description import describe_model
+from trilith.tools.report.run import Run
 from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.stream import merge, reader
 from trilith.worker.stream.reader import StreamRequest
@@ -328,3 +330,18 @@ def test_job_on_a_file_sorted_by_label_resumes_and_learns_as_much_as_a_model(tmp
     assert loss(model.fit(path)) == pytest.approx(best, rel=0.02)
     with pytest.warns(trilith.DataWarning, match="order of the rows"):
         assert loss(model.fit(path, shuffle=False)) > 1.1 * best
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("by", "drifts"), [("x", True), ("city", False)])
+def test_the_verdict_reports_a_drift_that_the_shuffle_hides(tmp_path, by, drifts):
+    write(tmp_path / "data" / "a.csv", table(6_000, by))
+    job = job_from_keys(job_keys(tmp_path, store={"url": str(tmp_path / "store")}), tmp_path)
+    for _ in ("first run", "resumed run"):
+        with LocalRun(resolve_plan(job), clock=SystemClock(), serve=False) as run:
+            final = run.run()
+            verdict = Run("table", run.metrics, final, (), "").verdict
+        assert verdict.text.startswith("Better than")
+        assert ("MAY NOT HOLD ON LATER RECORDS" in verdict.text) == drifts
+        assert ("(in x, y)" in verdict.text) == drifts
+        assert verdict.good is (None if drifts else True)

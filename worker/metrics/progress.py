@@ -67,6 +67,7 @@ class RunProgress(TrainingCounters):
     retrieval: The top-k metrics of a job that recommends. has_labels: False if it has no other metrics.
     loop: The metrics of what a closed loop earns, by name. recipe: See job.model_recipe.explained_decisions().
     active_workers: How many of the job's `workers` train. idle_workers_reason: Why the others do not.
+    drifting_columns: The columns whose drift is hidden because the source shuffles its records.
     """
 
     elapsed_s: float = 0.0
@@ -108,6 +109,7 @@ class RunProgress(TrainingCounters):
     workers: int = 1
     active_workers: int = 1
     idle_workers_reason: str = ""
+    drifting_columns: Sequence[str] = ()
 
     def __setstate__(self, state: Any) -> None:
         """Restore a pickle of any release. Fields that it lacks get their defaults."""

@@ -41,6 +41,11 @@ _NEIGHBORS = (
     "request ID (train.metrics.impression), shuffle grouped rows (source.shuffle), or state when labels "
     "arrive (label.delay)."
 )
+_DRIFT = (
+    "THIS GAIN MAY NOT HOLD ON LATER RECORDS: it was measured on shuffled rows, but the data changes "
+    "from its first rows to its last (in {}). Unless the rows are merely sorted, test the model on later "
+    "rows, or set source.shuffle: false."
+)
 OVERFITTED = (
     "it trained on the same rows again, and no held-out rows checked these passes; use `passes` with "
     "early stopping on enough new rows, or test the model on new rows"
@@ -173,9 +178,14 @@ def unreliable_reason(metrics: ProgressiveMetrics) -> str | None:
     )
 
 
-def assess_job_quality(metrics: ProgressiveMetrics) -> Verdict:
-    """Assess a job. A closed loop chooses its own examples, so good predictions alone do not make it good."""
+def assess_job_quality(metrics: ProgressiveMetrics, drifting: Sequence[str] = ()) -> Verdict:
+    """Assess a job. A closed loop chooses its own examples, so good predictions alone do not make it good.
+
+    drifting: The columns whose drift is hidden by a shuffle, so that no metric describes later records.
+    """
     model = _judge_model(metrics)
+    if model.good and drifting and metrics.spec.has_labels:
+        model = Verdict(None, f"{model.text} {_DRIFT.format(', '.join(drifting[:3]))}")
     if metrics.earnings is None or not metrics.earnings.periods():
         return model
     from trilith.worker.metrics.loop_diagnosis import assess_closed_loop

@@ -89,6 +89,9 @@ class FileSource:
                 self._assign_partition_names(())
             return list(self._parts)
 
+    def drifting_columns(self) -> Sequence[str]:
+        return self._shuffler.drifting_columns(self.partitions(), self._read_in_order)
+
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         if event_ts_us is None:
             return  # a partition's name tells a worker which records it covers

@@ -31,15 +31,19 @@ _FILES, _VALUES, _ROWS, _FEWEST_ROWS = 32, 1 << 22, 1 << 18, 256
 _BLOCK_ROWS = 2, 8, 64, 512
 # A random order passes each test except once in 30,000 times. A false alarm only costs the shuffle.
 _SIGMAS = 4
-# Files differ if they explain this share of a column's variance.
-_BETWEEN_FILES = 0.05
+# Files, or the fifths of the sample, differ if they explain this share of a column's variance.
+_BETWEEN_PARTS = 0.05
 
 
 class OrderFindings(NamedTuple):
-    """Whether the position of a record predicts one of its values, and whether its file does."""
+    """Whether the position of a record predicts one of its values, and whether its file does.
+
+    drifting: The columns that differ between the fifths of the records, strongest first.
+    """
 
     is_ordered: bool
     files_differ: bool
+    drifting: tuple[str, ...]
 
 
 def check_order(
@@ -68,17 +72,21 @@ def check_order(
                 )
                 origins += [number] * len(firsts)
     is_ordered = files_differ = False
-    for values in np.hstack(parts) if origins else ():
+    drifts: dict[str, float] = {}
+    for name, values in zip(columns, np.hstack(parts) if origins else (), strict=False):
         _, distinct, counts = np.unique(values, return_inverse=True, return_counts=True)
         ranks = (counts.cumsum() - counts / 2)[distinct]
         if len(counts) > 1:
             scores, places = (ranks - ranks.mean()) / ranks.std(), np.arange(len(ranks))
             share = _explained_share(scores, np.array(origins))
-            files_differ |= share > _BETWEEN_FILES
+            files_differ |= share > _BETWEEN_PARTS
             is_ordered |= share > 0 or any(
                 _explained_share(scores, places // size) for size in _BLOCK_ROWS
             )
-    return OrderFindings(is_ordered, files_differ)
+            if (drift := _explained_share(scores, 5 * places // len(places))) > _BETWEEN_PARTS:
+                drifts[name] = drift
+    drifting = sorted(drifts, key=lambda name: -drifts[name])
+    return OrderFindings(is_ordered, files_differ, tuple(drifting))
 
 
 def _sample(read: Read, file: str, rows: int, length: int) -> Iterator[pa.RecordBatch]:

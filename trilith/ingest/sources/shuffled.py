@@ -91,15 +91,25 @@ class Shuffler:
         self, files: Sequence[str], known: Iterable[str], read: Read
     ) -> RecordOrder | None:
         """Return the order of new records, or None for file order. `files` are those that no run has read."""
-        rule, key = self.rule, tuple(files)
+        rule = self.rule
         if rule is None:
             return None
-        if key not in self._findings:
-            self._findings[key] = check_order(read, files, rule.columns, rule.slate)
-        is_ordered, files_differ = self._findings[key]
+        is_ordered, files_differ, _ = self._check_order(rule, files, read)
         if is_ordered or rule.is_forced or any(FilePart.from_name(name).order for name in known):
             return RecordOrder(rule.seed, 1, files_differ, rule.slate)
         return None
+
+    def drifting_columns(self, partitions: Iterable[str], read: Read) -> Sequence[str]:
+        """Return the columns whose change from the first records to the last is hidden by the shuffle."""
+        files = dict.fromkeys(
+            part.file for part in map(FilePart.from_name, partitions) if part.order
+        )
+        return () if self.rule is None else self._check_order(self.rule, [*files], read).drifting
+
+    def _check_order(self, rule: ShuffleRule, files: Sequence[str], read: Read) -> OrderFindings:
+        if (key := tuple(files)) not in self._findings:
+            self._findings[key] = check_order(read, files, rule.columns, rule.slate)
+        return self._findings[key]
 
     def name_part(self, part: FilePart, order: RecordOrder) -> FilePart:
         """Return a bounded range of new records with its order."""

@@ -246,6 +246,15 @@ class ReadFailures:
 
 
 @runtime_checkable
+class ShufflingSource(Protocol):
+    """A source that may shuffle its records."""
+
+    def drifting_columns(self) -> Sequence[str]:
+        """Return the columns that change from the first records to the last, if those are shuffled."""
+        ...
+
+
+@runtime_checkable
 class PreviewableSource(Protocol):
     """A source that can return the first records of a partition cheaply."""
 

@@ -32,7 +32,7 @@ def run_results(
     totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
     latest, retrieval = recent_metrics(windows), metrics.retrieval
     verdict, freshness, plain = (
-        assess_job_quality(metrics),
+        assess_job_quality(metrics, progress.drifting_columns),
         metrics.freshness(),
         metrics.plain_order(),
     )

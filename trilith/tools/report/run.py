@@ -38,7 +38,8 @@ class Run:
     @property
     def verdict(self) -> Verdict:
         """Whether the model beats the baselines, with the likely cause if it does not."""
-        verdict, found = assess_job_quality(self.metrics), self.final.underperformance
+        verdict = assess_job_quality(self.metrics, self.final.drifting_columns)
+        found = self.final.underperformance
         if found is None:
             return verdict
         return Verdict(verdict.good, f"{verdict.text} Likely cause: {found.cause}.")

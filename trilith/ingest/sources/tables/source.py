@@ -89,6 +89,9 @@ class TableSource:
         notes, self._notes = self._notes, []
         return notes
 
+    def drifting_columns(self) -> Sequence[str]:
+        return self._shuffler.drifting_columns(self.partitions(), self._read_in_order)
+
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         with self._lock:
             gone = {name for name in learned if self._live_file_name(name) not in self._live_files}
