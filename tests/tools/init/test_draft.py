@@ -424,3 +424,12 @@ def test_a_leak_with_a_unit_is_left_out(tmp_path):
 def test_advice_quotes_a_name_with_spaces(tmp_path):
     draft, _ = draft_from_columns(tmp_path, {"daily use": 2 * Y + random(3).normal(size=N)})
     assert any(note.endswith("--drop 'daily use'") for note in draft.notes)
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "is_time"),
+    [("CLIENTNUM", 7 * 10**8, False), ("c4", 8 * 10**8, True), ("Zeit", START, True)],
+)
+def test_unsorted_account_numbers_are_not_times(name, first, is_time):
+    numbers = pa.array(first + random(5).integers(10**8, size=N))
+    assert (parse_times(ColumnProfile(name, numbers)) is not None) == is_time

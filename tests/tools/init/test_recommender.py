@@ -193,3 +193,19 @@ def test_ratings_log_gives_a_recommender_job_only_if_requested(tmp_path):
 def test_errors_name_the_option(tmp_path, columns, options, message):
     with pytest.raises(InitError, match=message):
         draft_from_columns(tmp_path, columns, **options)
+
+
+def test_the_same_item_on_a_later_day_is_a_return_even_without_another_item_between(tmp_path):
+    users = np.arange(N) % 200
+    draft = draft_from_columns(tmp_path, {"user": users, "item": users % 40})
+    assert draft.sections["model"]["repeats"]
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_a_day_of_events_that_is_grouped_by_item_gets_a_note(tmp_path, is_grouped):
+    rows = np.argsort(ITEMS) if is_grouped else np.arange(N)
+    days = 86_400 * (20_000 + np.arange(N) % 3)
+    draft = draft_from_columns(
+        tmp_path, {"ts": days[rows], "user": USERS[rows], "item": ITEMS[rows]}
+    )
+    assert any("grouped by item" in note for note in draft.notes) == is_grouped

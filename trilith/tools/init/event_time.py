@@ -166,6 +166,9 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     is_rising = len(steps) > 0 and (steps >= 0).mean() > 0.99
     low, high = np.nanquantile(numbers, [0.01, 0.99])
     is_narrow = low > 1e8 and high < 1.5 * low and (is_rising or len(column.values) > 20)
+    # Unsorted numbers of nine digits are more often account numbers than times before 2001.
+    if high < 1e9 and not is_rising and re.search(r"[^\W\d_]{2}", column.name):
+        is_narrow = False
     if not is_named and (column.is_id or not is_narrow):
         return []
     formats = ["auto", *DIGIT_PATTERNS.get(len(column.values[0]), ())]

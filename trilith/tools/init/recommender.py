@@ -76,6 +76,8 @@ NOT_OF_ITEM = "it does not describe the item"
 _MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
 _RETURNS = 0.03
+# Events are grouped if this share of them, beyond chance, follows another user's event with the same item.
+_GROUPED = 0.1
 
 
 class RecommenderDrafter(Drafter):
@@ -114,6 +116,8 @@ class RecommenderDrafter(Drafter):
             used.append(event)
         features += self._infer_attributes(has_id, item, model["item"], used)
         self._add_caveats(time, used)
+        if time is not None:
+            self._note_grouped_items(user, item, time)
         self._set_max_unusable(1 - item.present.mean(), "item")
         if (anonymous := 1 - has_id.mean()) > 0.01:
             self._notes.append(
@@ -222,6 +226,21 @@ class RecommenderDrafter(Drafter):
                 "with a basket ID and one item on each line; otherwise, give --user and --item"
             )
 
+    def _note_grouped_items(
+        self, user: ColumnProfile, item: ColumnProfile, time: TimeColumn
+    ) -> None:
+        """Warn if events with equal times are grouped by item, because sorting by time keeps that order."""
+        ties = np.random.default_rng(0).random(len(time.us))
+        in_file, by_chance = (
+            np.sum((np.diff(item.codes[rows]) == 0) & (np.diff(user.codes[rows]) != 0))
+            for rows in (np.argsort(time.us, kind="stable"), np.lexsort((ties, time.us)))
+        )
+        if in_file > by_chance + _GROUPED * len(ties):
+            self._notes.append(
+                f"events with the same {time.column.name} are grouped by {item.name}, which can distort "
+                "the hit rates; shuffle the rows of the file before you train"
+            )
+
     def _add_caveats(self, time: TimeColumn | None, used: Sequence[ColumnProfile]) -> None:
         if time is not None and not (time.valid_times_us % DAY_US).any():
             self._notes.append(
@@ -277,6 +296,8 @@ class RecommenderDrafter(Drafter):
         pairs = user.codes[rows] * len(item.values) + item.codes[rows]
         # A reload or a purchase after a view is not a return to the item.
         is_other = np.diff(pairs, prepend=-1) != 0
+        if time is not None:
+            is_other[1:] |= np.diff(time.us[rows]) >= DAY_US
         if event is not None:
             pairs = pairs * (len(event.values) + 1) + event.codes[rows]
         pairs = pairs[is_other]
