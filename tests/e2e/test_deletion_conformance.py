@@ -156,6 +156,8 @@ def test_a_deleted_user_is_a_stranger(tmp_path, name):
     assert not [path for path in ada if np.array_equal(ada[path], stranger[path])]
     assert ps_admin("forget", "user", ADA, "--yes", "-t", str(tmp_path / "store")).exit_code == 0
     np.testing.assert_equal([responses(job, ADA), responses(job, BOB)], [stranger, bob])
+    shown = repr(trilith.load(tmp_path / "store").metrics)
+    assert (ADA in shown, BOB in shown) == (False, name != "next item")
     if name == "exported":
         assert export(job, "--format", "onnx", "--job", job).exit_code == 0
         exported = exported_predict(job)([{"user": ADA, "item": f"i{n}"} for n in range(8)])

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from trilith.base.units import RoutineMessage
-from trilith.engine.checkpoint_store import CheckpointStore
+from trilith.engine.checkpoint_store import CheckpointStore, without_deleted_groups
 from trilith.engine.engine import Engine
 from trilith.engine.warm_start import StoreStart, plan_warm_start, write_warm_start
 from trilith.ps.block.block import Cursor
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.job.model_spec import ModelSpec
     from trilith.job.opening.checkpoint import Checkpoint
+    from trilith.ps.deletions import Deletions
     from trilith.ps.store.definition import Definition
     from trilith.ps.store.location import Location
 
@@ -48,8 +49,11 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     for shard in shards:  # the model may be saved to another store
         positions = load_retired_offsets(location, shard.positions())
         shard.finish_restore(replace(shard.current_header(), positions=positions))
+    deletions = read_deletions(location)
+    if deletions.ids and manifest.worker:
+        manifest = replace(manifest, worker=without_deleted_groups(manifest.worker, deletions.ids))
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
-    _adopt_deletions(engine, location, manifest)
+    _adopt_deletions(engine, deletions, manifest)
     engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
     engine.withdrawals.current = engine.stored_withdrawals = read_withdrawals(location)
     return engine
@@ -68,7 +72,7 @@ def warm_start_engine(
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
     engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
     if isinstance(start, StoreStart):
-        _adopt_deletions(engine, open_location(start.url), start.manifest)
+        _adopt_deletions(engine, read_deletions(open_location(start.url)), start.manifest)
     else:
         for name in init_from.embeddings or ():
             engine.ids.add_values(name, [ids for _, _, ids, _, _ in start.read(name)])
@@ -156,9 +160,9 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     engine.stored_withdrawals = current
 
 
-def _adopt_deletions(engine: Engine, location: Location, manifest: Manifest) -> None:
+def _adopt_deletions(engine: Engine, listed: Deletions, manifest: Manifest) -> None:
     """Give a store's deleted IDs to the engine of one of its checkpoints, and remove their own rows."""
-    if not (deletions := read_deletions(location).as_of(manifest.at.epoch)).ids:
+    if not (deletions := listed.as_of(manifest.at.epoch)).ids:
         return
     from trilith.model import deleted_ids
 
