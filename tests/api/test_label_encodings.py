@@ -54,7 +54,7 @@ def test_contradicting_encoding_is_rejected_also_by_a_saved_model(values, stray,
             model.learn_one({"item": 1}, stray)
         with pytest.raises(trilith.UnusableDataError, match=reason):
             model.partial_fit(log(stray, values[1]))
-        with warns(f"1 records were skipped.*{reason}"):
+        with warns(f"1 record was skipped.*{reason}"):
             model.partial_fit({"item": [1] * 11, "click": [*values * 5, stray]})
         assert model.metrics["examples"] == ROWS + 10
 

@@ -118,6 +118,15 @@ def test_an_unsorted_file_and_older_data_are_reported(tmp_path):
     assert caught[0].filename == __file__
 
 
+@pytest.mark.parametrize(("count", "subject"), [(1, "1 record is"), (2, "2 records are")])
+def test_records_far_ahead_in_time_are_reported(tmp_path, count, subject):
+    times = BEGIN_S + np.arange(6_000)
+    times[3_000 : 3_000 + count] += 365 * 86_400
+    pq.write_table(clicks().set_column(5, "ts", [times]), tmp_path / "a.parquet")
+    with pytest.warns(trilith.DataWarning, match=f"^{subject} far ahead in time"):
+        model_of().fit(tmp_path / "a.parquet")
+
+
 def test_repeated_table_is_trained_on_but_excluded_from_the_log_loss():
     table = clicks(600).drop_columns("ts")
     model = model_of(time=None).fit(table)
@@ -141,7 +150,7 @@ def test_only_the_new_records_of_a_file_are_read(tmp_path):
 
 def test_invalid_rows_are_counted_in_training_and_get_nan_in_prediction():
     table = clicks().set_column(2, "price", [[np.inf, *clicks()["price"].to_pylist()[1:]]])
-    with pytest.warns(trilith.DataWarning, match="1 records were skipped: .*price"):
+    with pytest.warns(trilith.DataWarning, match="1 record was skipped: .*price"):
         model = model_of(features=[*IDS, "price"]).fit(table)
     assert (model.metrics["examples"], model.metrics["quarantined"]) == (5_999, 1)
     with pytest.warns(trilith.DataWarning, match="row 0: .*price"):

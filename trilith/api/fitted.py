@@ -344,7 +344,8 @@ class Fitted:
             engine.train(source, between_batches, passes=passes, checks_first=not is_first)
         skipped = Counter(ledger.quarantine.reasons) - Counter(reasons)
         for reason, count in limit_reason_counts(skipped):
-            warn(f"{count:,} records were skipped: {reason}")
+            subject = "1 record was" if count == 1 else f"{count:,} records were"
+            warn(f"{subject} skipped: {reason}")
         delay_us = (spec.train.delay and spec.train.delay.delay_us) or 0
         is_short = 0 < engine.event_ts_us - began_us < delay_us
         self.check_metrics(ignores_delay=is_short and not is_resumed)
@@ -354,10 +355,15 @@ class Fitted:
             self._warn_once(f"the model may be overfitted: {OVERFITTED}")
         self.check_memory()
         if new := ledger.counters.retimed - counted.retimed:
-            warn(f"{new:,} records are far ahead in time, and were given their neighbors' time")
+            warn(
+                "1 record is far ahead in time, and was given its neighbors' time"
+                if new == 1
+                else f"{new:,} records are far ahead in time, and were given their neighbors' time"
+            )
         if new := ledger.counters.late - counted.late:
             how = "" if rows else "; to sort a file, pass source={'order_by': COLUMN}"
-            warn(f"{new:,} examples are older than examples that were trained on before{how}")
+            subject = "1 example is" if new == 1 else f"{new:,} examples are"
+            warn(f"{subject} older than examples that were trained on before{how}")
         if engine.shards[0].trained.records == records and not is_resumed:
             warn(
                 "nothing was trained: the model has already read these records, or has reached "
