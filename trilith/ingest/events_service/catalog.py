@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 _DAY_US = 86_400_000_000
 # The number of requests whose changes can wait for the coordinator.
 _MAX_UNSAVED = 10_000
+# The number of recent update calls whose retries change nothing in the list of withdrawals.
+_MAX_APPLIED = 10_000
 
 
 class EventsCoordination(Protocol):
@@ -53,6 +55,7 @@ class JobCatalog:
         self._stream = next(iter(rules.consumed_streams), None)
         self.coordinator = coordinator
         self._unsaved: deque[Sequence[WithdrawalChange]] = deque()
+        self._applied: deque[str] = deque(maxlen=_MAX_APPLIED)
 
     @cached_property
     def _items(self) -> ItemRecords:
@@ -78,8 +81,13 @@ class JobCatalog:
         stamped = self._items.with_time(updates.records, time_us)
         changes = self._items.withdrawal_changes(stamped, time_us)
         producer = SINGLE_USE + xxh3_64_hexdigest(request.json_lines, time_us)
-        streams.stream(self._stream).append(stamped, producer, 1)
-        warning = self._apply_ahead_of_training(changes, *updates.notes)
+        is_new = streams.stream(self._stream).append(stamped, producer, 1)
+        if not is_new and producer in self._applied:
+            # A coarse event_time.format can give a later call the same time, and this retry would then win.
+            changes = []
+        if not (delay := self._apply_ahead_of_training(changes)):
+            self._applied.append(producer)
+        warning = "; ".join(filter(None, (*updates.notes, delay)))
         return pb.ItemsResponse(items=len(records), warning=warning)
 
     def withdraw(self, request: pb.WithdrawItemsRequest, now_us: int) -> pb.ItemsResponse:
