@@ -185,7 +185,7 @@ def assess_job_quality(metrics: ProgressiveMetrics, drifting: Sequence[str] = ()
     """
     model = _judge_model(metrics)
     if model.good and drifting and metrics.spec.has_labels:
-        model = Verdict(None, f"{model.text} {_DRIFT.format(', '.join(drifting[:3]))}")
+        model = Verdict(True, f"{model.text} {_DRIFT.format(', '.join(drifting[:3]))}")
     if metrics.earnings is None or not metrics.earnings.periods():
         return model
     from trilith.worker.metrics.loop_diagnosis import assess_closed_loop
