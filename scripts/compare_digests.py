@@ -4,8 +4,9 @@
     python scripts/compare_digests.py --against REV [--checkout FOLDER] [--json F] [--only NAME ...]
 
 The script compares digests, progressive metrics and the stream positions of the last checkpoint. The jobs (digest_cases.py)
-are the other commit's examples whose data is available, additional synthetic jobs, and jobs that are stopped or changed by
-ps-admin in mid-stream. An interrupted job must also match an uninterrupted job of the same tree.
+are the other commit's examples whose data is available, additional synthetic jobs, recorded closed loops (digest_loops.py),
+and jobs that are stopped or changed by ps-admin in mid-stream. An interrupted job must also match an uninterrupted job
+of the same tree.
 
 Training is paused at an arbitrary batch before a change, because the position must not matter. A rollback returns to
 the end of an earlier run, which is the same position in both trees.
@@ -98,7 +99,7 @@ def compare(case: Case, trees: Sequence[Tree], done: Mapping[str, Outcome]) -> O
             outcome.error = f"the reference job {case.as_in} failed"
             return outcome
         for tree, end, other in zip(trees, ends, (alone.before, alone.after), strict=True):
-            shared = {name: end[name] for name in COMPARED}
+            shared = {name: end[name] for name in COMPARED if name in end}
             outcome.differs += [
                 f"{name} of {tree.name} from {case.as_in}" for name in differences(shared, other)
             ]

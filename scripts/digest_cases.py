@@ -16,6 +16,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
+from digest_loops import LOOPS, Loop, record_loop
+
 from benchmarks.other_tree import DATA_VARIABLE, ChildError, Tree, data_folder, read_metrics
 
 if TYPE_CHECKING:
@@ -40,6 +42,7 @@ _POLL_S = 0.05
 COMPARED = (
     *("digest", "examples", "auc", "log_loss", "normalized_entropy", "calibration", "click_rate"),
     *("event_ts_us", "quarantined_by_reason", "windows", "groups"),
+    *("catalog_updates", "retrieval_requests", "hr@10", "hr@10_popular", "retrieval_ndcg@10"),
 )
 
 JOB = """\
@@ -169,7 +172,7 @@ class Case:
 
 def cases(before: Tree) -> list[Case]:
     """Return all cases. The tree `before` provides the example jobs and the stores that both trees read."""
-    # A closed loop has no end, and trains on what its clients send.
+    # An example with a closed loop trains only on what its clients send, so LOOPS covers these jobs.
     files = sorted(
         file
         for file in (before.root / "examples").glob("*.yaml")
@@ -184,6 +187,10 @@ def cases(before: Tree) -> list[Case]:
         *(
             Case(name, partial(_run_on_base_model, job=job, first=before))
             for name, job in OVER_BASE.items()
+        ),
+        *(
+            Case(name, partial(_run_recorded_loop, loop=loop, first=before))
+            for name, loop in LOOPS.items()
         ),
         Case("resumed", _run_resumed, "undisturbed"),
         Case("resumed-from-before", partial(_run_resumed, first=before), "undisturbed"),
@@ -317,6 +324,13 @@ def _base_folder(tree: Tree, sections: str) -> TemporaryDirectory[str]:
     stored.train()
     tree.ps_admin(stored.store, "snapshot", "create")
     return folder
+
+
+def _run_recorded_loop(tree: Tree, folder: Path, *, loop: Loop, first: Tree) -> End:
+    """Train on the examples that a closed loop of the tree `first` has joined."""
+    shutil.copytree(Path(record_loop(first, loop).name, "events"), folder / "events")
+    job = tree.write_job(folder / "job.yaml", loop.text())
+    return compared_metrics(tree.train(job, "--digest")[1])
 
 
 def _run_resumed(tree: Tree, folder: Path, *, first: Tree | None = None) -> End:
