@@ -113,7 +113,7 @@ _TABLE = {
     ("cli.terminal", "cli.terminal"): "command_line>standard_streams",
     ("serving.multiprocess", "serving.multiprocess"): "sole_child>child",
     ("tools.report", "tools.report"): "axes>intervals",
-    ("worker", "worker"): "rate>heartbeat_thread",
+    ("worker", "worker"): "rate>heartbeat_thread retrieval_learners>retrieval_steps",
     ("worker", "worker.accounting"): "ledger merging quarantine state usability",
     ("worker", "worker.learning"): "alignment delayed_labels enrichment example_learners feed frozen_model grain learners "
     "pipeline recommender_learner retrieval_sampler served_values step",

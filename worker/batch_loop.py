@@ -63,7 +63,7 @@ class BatchLoop:
         settings: WorkerSettings,
         stages: StageTimer,
     ) -> None:
-        self.learners = (settings.make_learners or LearnerFactory)(model, layout, settings, stages)
+        self.learners = LearnerFactory(model, layout, settings, stages)
         # The IDs whose records the next train() skips.
         self.deletions = NO_DELETIONS
         self._open_stream = open_stream

@@ -1,7 +1,8 @@
-"""Build the learner for a model and a worker's settings."""
+"""Build the steps and the learner for a model and a worker's settings."""
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,12 +16,13 @@ from trilith.model.labeling.outliers import clip_outliers
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
-from trilith.worker.learning.alignment import MAX_DRIFT_S, MAX_WAIT_S, AlignedLearner, Alignment
-from trilith.worker.learning.enrichment import EnrichingLearner, drop_examples
+from trilith.worker.learning.alignment import MAX_DRIFT_S, MAX_WAIT_S, Alignment
+from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, supervised_steps
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import Grain, trains_per_example
 from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
 from trilith.worker.learning.step import Compensation, predict_batch, require_labels
+from trilith.worker.learning.step_runner import StepContext, StepRunner
 from trilith.worker.reporting.heartbeat import BEAT_S, Assignment
 
 if TYPE_CHECKING:
@@ -34,13 +36,12 @@ if TYPE_CHECKING:
     from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.learning.learners import Learner, Ready
-    from trilith.worker.learning.retrieval_sampler import Recommends
+    from trilith.worker.learning.retrieval_sampler import Recommends, RetrievalSampler
+    from trilith.worker.learning.step_runner import MakeSteps
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.preparation import PreparedBatch
     from trilith.worker.stream.waiting_folder import WaitingFolder
-
-    MakeLearners = Callable[[Model, FeatureLayout, "WorkerSettings", StageTimer], "LearnerFactory"]
 
 _WHOLE_STREAM = Assignment(0, (), {})
 
@@ -55,7 +56,8 @@ class WorkerSettings:
     lateness_us: The event-time lag at which an example counts as late.
     max_unusable: The largest allowed fraction of rejected records.
     learns_once: Whether to drop duplicate events.
-    make_learners: Builds the steps of the job's task. If None, batches only train the model.
+    make_steps: Returns the steps that the job's task runs on each batch before training.
+    plans_pushes: Whether those steps compute the whole push, so that the learner only sends it.
     compensates: Whether to correct stale gradients (docs/design/parallel-training.md#delay).
     shrinks_batches: Whether a young model's batches are divided among the workers (docs/design/parallel-training.md#alignment).
     make_recommender: For the top-k metrics of a model with serve.recommend (docs/design/retrieval.md#metrics).
@@ -81,17 +83,15 @@ class WorkerSettings:
     shrinks_batches: bool = False
     max_drift_s: float | None = None
     max_wait_s: float = MAX_WAIT_S
-    make_learners: MakeLearners | None = None
+    make_steps: MakeSteps = supervised_steps
+    plans_pushes: bool = False
     make_recommender: Callable[[], Recommends] | None = None
     waiting: WaitingFolder | None = None
     shards: Sequence[ShardSpec] = ()
 
 
 class LearnerFactory:
-    """Chooses and assembles the steps of a batch. A task may supply a subclass. The model must not be shared."""
-
-    # Whether catalog updates give new items their embeddings.
-    _lists_items = False
+    """Builds the steps and the learner of each assignment. The model must not be shared."""
 
     def __init__(
         self, model: Model, layout: FeatureLayout, settings: WorkerSettings, stages: StageTimer
@@ -99,23 +99,22 @@ class LearnerFactory:
         self._model, self._layout, self._settings, self._stages = model, layout, settings, stages
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
+        self._sampler: RetrievalSampler | None = None
+        if settings.make_recommender is not None:
+            from trilith.worker.learning import retrieval_sampler
+
+            recommender, k = settings.make_recommender(), settings.metrics.ndcg_at
+            self._sampler = retrieval_sampler.RetrievalSampler(recommender, k)
 
     def make_learner(
         self,
         client: RoutingClient,
         own: Assignment = _WHOLE_STREAM,
         alignment: Alignment | None = None,
-    ) -> Learner:
-        """Return the learner for an assignment. Only one learner may be used at a time."""
-        learner, enrichers = self._build_steps(client, own, alignment), self._settings.enrichers
-        delayed = None
-        if (waiting := self._settings.waiting) is not None:
-            from trilith.worker.learning.delayed_labels import DelayedLabels
-
-            delayed = DelayedLabels(self._model, client, self._layout, enrichers, waiting)
-        if enrichers or self._lists_items or self._settings.learns_once or delayed is not None:
-            learner = EnrichingLearner(learner, client, self._layout, enrichers, delayed)
-        return learner
+    ) -> StepRunner:
+        """Return the steps and the learner of an assignment. Only one runner may be used at a time."""
+        learner = self._choose_learner(client, own)
+        return self._with_steps(self._settings.make_steps, learner, client, alignment)
 
     def prepare_batches(
         self, batches: Iterable[PreparedBatch], learner: Learner
@@ -124,13 +123,14 @@ class LearnerFactory:
         if any(enricher.id_columns for enricher in self._settings.enrichers):
             # The IDs are not known yet.
             return batches_with_lookups(batches, self._layout, lookups=False)
-        flat = self._is_by_example or not learner.needs_lookups
-        return batches_with_lookups(batches, self._layout, lookups=learner.needs_lookups, flat=flat)
+        return batches_with_lookups(
+            batches, self._layout, lookups=learner.needs_lookups, flat=self._is_by_example
+        )
 
     def max_drift_s(self) -> float | None:
         """Return how far workers may drift apart in event time, or None if they must read state in exact order."""
         settings = self._settings
-        if settings.enrichers or settings.waiting is not None:
+        if settings.enrichers or settings.plans_pushes or settings.waiting is not None:
             return None
         return MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
 
@@ -191,21 +191,41 @@ class LearnerFactory:
         learner: Learner = create_example_learner(
             self._model, self._layout, scratch, 0, self._stages, specs=self._settings.shards
         )
-        learner = EnrichingLearner(learner, scratch, self._layout, self._settings.enrichers)
+        learner = self._with_steps(lambda context: [EnrichmentStep(context)], learner, scratch)
         start = drop_examples(prepared, seen.places[np.isin(seen.groups, slates)])
         learner.enqueue(next(self.prepare_batches([start], learner)))
         learner.train_next()
         return predict(scratch)
 
-    def _build_steps(
-        self, client: RoutingClient, own: Assignment, alignment: Alignment | None
-    ) -> Learner:
-        """Return the steps that follow the enrichment. Those that read state must precede the alignment."""
-        learner = self._build_base_learner(client, own)
-        return learner if alignment is None else AlignedLearner(learner, alignment)
+    def _with_steps(
+        self,
+        make_steps: MakeSteps,
+        learner: Learner,
+        client: RoutingClient,
+        alignment: Alignment | None = None,
+    ) -> StepRunner:
+        in_flight: deque[Ready] = deque()
+        context = StepContext(
+            model=self._model,
+            layout=self._layout,
+            enrichers=self._settings.enrichers,
+            drops_duplicates=self._settings.learns_once,
+            waiting=self._settings.waiting,
+            top_k=self._settings.metrics.ndcg_at,
+            stages=self._stages,
+            client=client,
+            needs_lookups=learner.needs_lookups,
+            in_flight=in_flight,
+            sampler=self._sampler,
+        )
+        return StepRunner(make_steps(context), learner, in_flight, alignment)
 
-    def _build_base_learner(self, client: RoutingClient, own: Assignment) -> Learner:
+    def _choose_learner(self, client: RoutingClient, own: Assignment) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
+        if settings.plans_pushes:
+            from trilith.worker.learning.recommender_learner import RecommenderLearner
+
+            return RecommenderLearner(client, own.generation, stages)
         compensation, is_alone = None, len(own.partitions) >= own.partitions_in_job
         is_alone &= own.members == 1
         if settings.compensates and (settings.staleness or not is_alone):

@@ -25,15 +25,14 @@ from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.fids import make_fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor
-from trilith.worker import learner_factory
-from trilith.worker.learning.enrichment import EnrichingLearner
+from trilith.worker.learning.enrichment import EnrichmentStep
 from trilith.worker.stream import preparation
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.serving.prediction import Prediction
-    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.learning.learners import Ready
 
 pytestmark = pytest.mark.system
 
@@ -45,27 +44,13 @@ GIVEN = "item click rate 1h"
 REQUESTS, CANDIDATES, SHOWN = 200, 12, 8
 
 
-class Watched:
-    """A learner, and what it is given to learn from."""
-
-    def __init__(self, learner: Learner, seen: Bits, width: int) -> None:
-        self._learner, self._seen, self._width = learner, seen, width
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._learner, name)
-
-    def enqueue(self, ready: Ready) -> None:
-        records, batch = ready.prepared.records.columns, ready.prepared.batch
-        if batch.size and records.num_columns:  # none: it is made up to warm up
-            requests, items = (
-                records.column(name).to_pylist() for name in ("request_id", "item_id")
-            )
-            own = batch.dense[:, -self._width :]
-            self._seen |= {
-                key: row.tobytes()
-                for key, row in zip(zip(requests, items, strict=True), own, strict=True)
-            }
-        self._learner.enqueue(ready)
+def statistics_of(ready: Ready, width: int) -> Bits:
+    """Return the statistics that an enriched batch trains on."""
+    records, batch = ready.prepared.records.columns, ready.prepared.batch
+    if not batch.size or not records.num_columns:  # a warm-up batch has no columns
+        return {}
+    keys = zip(records["request_id"].to_pylist(), records["item_id"].to_pylist(), strict=True)
+    return {key: row.tobytes() for key, row in zip(keys, batch.dense[:, -width:], strict=True)}
 
 
 def test_served_statistics_are_logged_and_trained_on_bit_for_bit(
@@ -75,13 +60,15 @@ def test_served_statistics_are_logged_and_trained_on_bit_for_bit(
     names, responded = list[str](), capture_scored_batches(monkeypatch)
     served, learned = Bits(), Bits()
 
-    def counting(
-        learner: Learner, client: Any, layout: Any, enrichers: Any, _: Any
-    ) -> EnrichingLearner:
-        names[:] = enrichers[-1].names
-        return EnrichingLearner(Watched(learner, learned, len(names)), client, layout, enrichers)
+    enrich = EnrichmentStep.__call__
 
-    monkeypatch.setattr(learner_factory, "EnrichingLearner", counting)
+    def enrich_and_record(step: EnrichmentStep, ready: Ready) -> Ready:
+        names[:] = step._enrichers[-1].names
+        enriched = enrich(step, ready)
+        learned.update(statistics_of(enriched, len(names)))
+        return enriched
+
+    monkeypatch.setattr(EnrichmentStep, "__call__", enrich_and_record)
     serve = {**LOOP["serve"], "impressions": {"item": "item_id", "top": SHOWN}}
     with running_loop(tmp_path, statistics="auto", serve=serve) as (run, wait_learned):
         assert run.events_address is not None

@@ -26,7 +26,7 @@ from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.ps.shard.alignment import Window
 from trilith.tools.report.outcome import run_results
-from trilith.worker.learning.enrichment import EnrichingLearner
+from trilith.worker.learning.enrichment import EnrichmentStep
 from trilith.worker.stream.batching import BatchSizeGrowth
 from trilith.worker.stream.reader import StreamRequest
 
@@ -218,13 +218,13 @@ def test_statistics_from_the_future_are_discarded_by_a_delayed_worker(monkeypatc
     stream, seconds = shared_user([300, 300], "impression")
     plan = stream.plan(64, workers=2, shards=2, max_wait="1s")
     inputs, other_ended, hung = Inputs(plan), threading.Event(), []
-    prepare = EnrichingLearner.enqueue
+    prepare = EnrichmentStep.__call__
 
-    def hang_before_reading(learner, ready):
+    def hang_before_reading(step, ready):
         [span] = ready.prepared.batch.spans
         if span.partition == "p0" and span.end > 400 and not hung:
             hung.append(other_ended.wait(30))
-        return prepare(learner, ready)
+        return prepare(step, ready)
 
     def on_batch(records, batch, predictions):
         inputs(records, batch, predictions)
@@ -232,7 +232,7 @@ def test_statistics_from_the_future_are_discarded_by_a_delayed_worker(monkeypatc
         if span.partition == "p1" and span.end == 600:
             other_ended.set()
 
-    monkeypatch.setattr(EnrichingLearner, "enqueue", hang_before_reading)
+    monkeypatch.setattr(EnrichmentStep, "__call__", hang_before_reading)
     progress, _, _ = trained(plan, on_batch)
     assert (hung, progress.examples) == ([True], 2 * len(seconds))
     assert np.isnan(inputs.check_none_is_from_the_future(seconds)).any()

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 def worker_settings(spec: ModelSpec) -> WorkerSettings:
     """Return the settings of a single worker on a finite stream."""
     train = spec.train
-    recommend = spec.recommend
+    # A model that plans its pushes makes its own top-k requests.
+    recommend = None if spec.task.plans_pushes else spec.recommend
     can_stop = train.early_stopping and train.passes > 1
     # The number of prefetched batches is fixed, so it must also suit them after they have grown.
     size = max(train.batch_size, train.full_batch_size // 4)
@@ -39,7 +40,8 @@ def worker_settings(spec: ModelSpec) -> WorkerSettings:
         shrinks_batches=train.active_workers == "all",
         max_drift_s=train.max_drift_s,
         max_wait_s=train.max_wait_s,
-        make_learners=spec.task.learners(spec.examples.features),
+        make_steps=spec.task.batch_steps(spec.examples.features),
+        plans_pushes=spec.task.plans_pushes,
         make_recommender=partial(_make_recommender, spec, recommend) if recommend else None,
         waiting=train.waiting,
         shards=spec.shards,

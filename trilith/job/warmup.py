@@ -38,7 +38,7 @@ from trilith.ps.shard.delay import warm_up_compensation
 from trilith.ps.shard.shard import Shard
 from trilith.ps.state.tables import ensure_embeddings
 from trilith.ps.stream import Span
-from trilith.worker.learner_factory import WorkerSettings
+from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.learning.learners import Ready
 from trilith.worker.learning.step import predict_batch
@@ -117,6 +117,8 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
         learns_once=True,
         shards=specs,
         enrichers=features.enrichers,
+        make_steps=plan.task.batch_steps(features),
+        plans_pushes=plan.task.plans_pushes,
     )
     if features.recommended is not None and plan.examples.catalog_update_rule is not None:
         ensure_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
@@ -126,7 +128,7 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
         ahead = [Shard(spec) for spec in specs]
         ahead[0].push(Push((Span("warm-up", 0, 2 * _ROWS),), 0))
         groups = [shards, ahead] if is_alone else [ahead]
-    factory = plan.task.learners(features)(model, layout, settings, StageTimer(ManualClock()))
+    factory = LearnerFactory(model, layout, settings, StageTimer(ManualClock()))
     heads, numbers = len(plan.examples.label.loss.heads), len(features.averaged_columns)
     for group in groups:
         learner = factory.make_learner(RoutingClient(group))

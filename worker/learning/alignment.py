@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
@@ -13,7 +12,6 @@ from trilith.base.errors import OperationalError
 from trilith.ingest.errors import WorkerError
 from trilith.ingest.stream.events import close_stream
 from trilith.ps.shard.alignment import Report, Window
-from trilith.worker.learning.learners import ForwardingLearner
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.shard.alignment import Membership
     from trilith.ps.shard.handle import AligningShard
-    from trilith.worker.learning.learners import BatchOutcome, Learner, Ready
+    from trilith.worker.learning.learners import Ready
 
 # The defaults of train.max_drift and train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions
 # of a silent worker within this wait, so they seldom fall behind.
@@ -178,48 +176,3 @@ class Alignment:
         response = self._shard.align(replace(report, membership=self._membership), wait_s)
         self._membership, self._reported_s = None, began_s
         return response
-
-
-class AlignedLearner(ForwardingLearner):
-    """A Learner that delays each batch until the other workers have caught up in event time."""
-
-    def __init__(self, learner: Learner, alignment: Alignment) -> None:
-        super().__init__(learner)
-        self._alignment = alignment
-        self._held_batch: Ready | None = None
-        self._queued_records: deque[int] = deque()
-
-    @property
-    def is_full(self) -> bool:
-        return self._held_batch is not None or self._learner.is_full
-
-    @property
-    def has_next(self) -> bool:
-        return self._held_batch is not None or self._learner.has_next
-
-    def enqueue(self, ready: Ready) -> None:
-        self._held_batch = ready
-        self._release_held_batch()
-
-    def train_next(self) -> None:
-        """Train on the next batch, or return if that batch must still wait for the other workers."""
-        if not self._learner.has_next:
-            self._release_held_batch()
-        if self._learner.has_next:
-            self._alignment.advance("started", self._queued_records.popleft())
-            self._learner.train_next()
-
-    def collect(self) -> Sequence[BatchOutcome]:
-        outcomes = self._learner.collect()
-        if outcomes:
-            batches = [outcome.prepared.records for outcome in outcomes]
-            self._alignment.advance(
-                "acknowledged", sum(batch.end - batch.begin for batch in batches)
-            )
-        return outcomes
-
-    def _release_held_batch(self) -> None:
-        if self._held_batch is not None and self._alignment.may_push():
-            ready, self._held_batch = self._held_batch, None
-            self._queued_records.append(ready.prepared.records.end - ready.prepared.records.begin)
-            self._learner.enqueue(ready)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import dataclass, replace
-from functools import cached_property
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -17,19 +15,16 @@ from trilith.model.features.rows import InputRows
 from trilith.model.recommender.impressions import CLICK
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
-from trilith.worker.learning.learners import ForwardingLearner, Ready
+from trilith.worker.learning.learners import PendingUpdate, Ready
 from trilith.worker.learning.step import BatchState, id_string_updates
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import IdTexts
-    from trilith.model.features import FeatureLayout
-    from trilith.model.features.enricher import Enricher
-    from trilith.ps.merge_rules import MergeRule
     from trilith.worker.learning.delayed_labels import DelayedLabels
-    from trilith.worker.learning.learners import BatchOutcome, Learner
+    from trilith.worker.learning.step_runner import BatchStep, StepContext
     from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, PreparedBatch
 
 NOT_SERVED = (
@@ -38,44 +33,37 @@ NOT_SERVED = (
 )
 
 
-@dataclass
-class _InFlightUpdates:
-    """Feature state updates that shards have not acknowledged. `rule` merges them; None overwrites."""
-
-    table: str
-    update: StateUpdate
-    rule: MergeRule | None = None
-
-    @cached_property
-    def fid_sort_order(self) -> I64:
-        return np.argsort(self.update.fids)
+def supervised_steps(context: StepContext) -> list[BatchStep]:
+    """Return the enrichment as the only step, or no step if the job has no state, deduplication or label delay."""
+    if context.enrichers or context.drops_duplicates or context.waiting is not None:
+        return [EnrichmentStep(context)]
+    return []
 
 
-class EnrichingLearner(ForwardingLearner):
-    """A Learner wrapper that drops duplicate events and fills in stateful features before training.
+class EnrichmentStep:
+    """The step that drops duplicate events and fills in stateful features.
 
     State reads include this worker's unacknowledged updates, so pipelining does not change feature values.
     """
 
-    def __init__(
-        self,
-        learner: Learner,
-        client: RoutingClient,
-        layout: FeatureLayout,
-        enrichers: Sequence[Enricher],
-        delayed: DelayedLabels | None = None,
-    ) -> None:
-        super().__init__(learner)
-        self.inner, self._delayed = learner, delayed
-        # A client is not thread-safe, and the inner learner may have a second thread.
-        self._client = RoutingClient(client.shards)
+    def __init__(self, context: StepContext) -> None:
+        enrichers, waiting = context.enrichers, context.waiting
+        self._client = RoutingClient(context.client.shards)
         self._enrichers, self._enrichment = enrichers, Enrichment(enrichers)
         self._changes_ids = any(enricher.id_columns for enricher in enrichers)
-        self._lookups = LookupBuilder(layout.tables)
-        self._in_flight: deque[list[_InFlightUpdates]] = deque()
+        self._lookups = LookupBuilder(context.layout.tables)
+        self._needs_lookups = context.needs_lookups
+        self._in_flight = context.in_flight
+        self._delayed: DelayedLabels | None = None
+        if waiting is not None:
+            from trilith.worker.learning import delayed_labels
 
-    def enqueue(self, ready: Ready) -> None:
-        """Deduplicate a batch, fill in its stateful features, and queue it in the wrapped learner."""
+            self._delayed = delayed_labels.DelayedLabels(
+                context.model, context.client, context.layout, enrichers, waiting
+            )
+
+    def __call__(self, ready: Ready) -> Ready:
+        """Return a batch without its duplicates, and with its stateful features and state updates."""
         prepared, keys, are_stale = ready.prepared, ready.prepared.keys, self._changes_ids
         # Duplicates decide which rows the enrichers need, so they are read first.
         if (
@@ -87,7 +75,7 @@ class EnrichingLearner(ForwardingLearner):
             prepared = replace(prepared, repeated=int(found.sum()))
             keys = keys.subset(np.flatnonzero(~found))
         updates = {} if keys is None else keys.state_updates()
-        in_flight = [_InFlightUpdates(table, update) for table, update in updates.items()]
+        in_flight = [PendingUpdate(table, update) for table, update in updates.items()]
         state = BatchState(updates)
         delayed, arrivals = self._delayed, prepared.arrivals
         if delayed is not None and arrivals is not None:
@@ -116,21 +104,15 @@ class EnrichingLearner(ForwardingLearner):
             prepared = replace(prepared, batch=batch, seen=seen)
         lookups, flat = ready.lookups, ready.flat
         if are_stale:
-            lookups, flat = self._lookups.build(prepared.batch) if self.needs_lookups else {}, None
-        self._in_flight.append(in_flight)
-        self._learner.enqueue(Ready(prepared, lookups, state, flat))
-
-    def collect(self) -> Sequence[BatchOutcome]:
-        outcomes = self._learner.collect()
-        for _ in outcomes:
-            self._in_flight.popleft()
-        return outcomes
+            lookups = self._lookups.build(prepared.batch) if self._needs_lookups else {}
+            flat = None
+        return Ready(prepared, lookups, state, flat, pending=in_flight)
 
     def _enrich(
         self,
         seen: CountedExamples,
         updates: dict[str, StateUpdate],
-        in_flight: list[_InFlightUpdates],
+        in_flight: list[PendingUpdate],
         *,
         needs_all: bool,
     ) -> tuple[Examples, int]:
@@ -161,14 +143,14 @@ class EnrichingLearner(ForwardingLearner):
             # A shard may already have an update in flight. Only an idempotent rule can merge it again.
             rule = enricher.rule if enricher.rule.is_idempotent else None
             later = update if rule else StateUpdate(found.fids, found.rows)
-            in_flight.append(_InFlightUpdates(enricher.table, later, rule))
+            in_flight.append(PendingUpdate(enricher.table, later, rule))
         times_us = [found.event_ts_us for _, found in results]
         return examples, max(times_us or [int(seen.batch.event_ts_us.max())])
 
     def _pull_state_rows(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
         pulled = self._client.pull(wanted)
-        for pending in (pending for batch in self._in_flight for pending in batch):
+        for pending in (pending for batch in self._in_flight for pending in batch.pending):
             table, later, rule = pending.table, pending.update, pending.rule
             if table in wanted and len(order := pending.fid_sort_order):
                 at = np.searchsorted(later.fids, wanted[table], sorter=order)

@@ -19,8 +19,6 @@ from trilith.model.recommender.ranker import RANKER
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import USERS
 from trilith.model.recommender.updates import concat_updates
-from trilith.ps.client import RoutingClient
-from trilith.worker.learning.learners import ForwardingLearner
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,9 +27,10 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.exposure import Exposure
     from trilith.model.recommender.retrieval import Retrieval
+    from trilith.ps.client import RoutingClient
     from trilith.ps.messages import StateUpdate
     from trilith.worker.learning.batch_reads import BatchReads
-    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
 _US = 1_000_000
@@ -49,27 +48,23 @@ def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
     return Shown(users, items, batch.event_ts_us, views, is_click.astype(np.float32))
 
 
-class ExposureLearner(ForwardingLearner):
-    """A Learner wrapper that counts views and clicks for the selection rules of a model with embeddings."""
+class ViewCountStep:
+    """The step that counts views and clicks for the selection rules of a model with embeddings."""
 
-    def __init__(
-        self, learner: Learner, client: RoutingClient, exposure: Exposure, item: str
-    ) -> None:
-        super().__init__(learner)
-        # A client is not thread-safe, and the inner learner may have a second thread.
-        self._pull, self._exposure, self._item = RoutingClient(client.shards).pull, exposure, item
+    def __init__(self, client: RoutingClient, exposure: Exposure, item: str) -> None:
+        self._pull, self._exposure, self._item = client.pull, exposure, item
         # With pipelining, the shards' count lacks the arrivals of the batches in flight.
         self._arrivals = 0
 
-    def enqueue(self, ready: Ready) -> None:
-        seen, state = ready.prepared.seen, ready.state
-        if seen is not None and seen.batch.size:
-            names = self._exposure.rules.user or self._item, self._item
-            shown = extract_exposures(seen, *(seen.batch.columns[name].fids for name in names))
-            counted = self._exposure.count_impressions(shown, self._pull, self._arrivals)
-            self._arrivals = counted.arrivals
-            state = state._replace(updates={**state.updates, **counted.updates})
-        self._learner.enqueue(ready._replace(state=state))
+    def __call__(self, ready: Ready) -> Ready:
+        seen = ready.prepared.seen
+        if seen is None or not seen.batch.size:
+            return ready
+        names = self._exposure.rules.user or self._item, self._item
+        shown = extract_exposures(seen, *(seen.batch.columns[name].fids for name in names))
+        counted = self._exposure.count_impressions(shown, self._pull, self._arrivals)
+        self._arrivals = counted.arrivals
+        return ready.with_updates(counted.updates)
 
 
 def feed_updates(

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import numpy as np
 
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.stream.events import close_stream
@@ -23,27 +26,61 @@ from trilith.worker.learning.step import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+    from trilith.base.arrays import I64
     from trilith.model.batch import Lookup
     from trilith.model.features import FeatureLayout
     from trilith.model.features.flatten import Flat
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import PulledWeights, PushReceipt
+    from trilith.ps.merge_rules import MergeRule
+    from trilith.ps.messages import PulledWeights, PushReceipt, StateUpdate
     from trilith.worker.learning.step import Compensation, TrainingStep
+    from trilith.worker.metrics.retrieval import RetrievalSample
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.preparation import PreparedBatch
+
+
+@dataclass
+class PendingUpdate:
+    """Feature state updates that shards have not acknowledged. `rule` merges them; None overwrites."""
+
+    table: str
+    update: StateUpdate
+    rule: MergeRule | None = None
+
+    @cached_property
+    def fid_sort_order(self) -> I64:
+        return np.argsort(self.update.fids)
+
+
+class PlannedPush(NamedTuple):
+    """A batch's gradients and state updates, and the top-k requests that were made from it."""
+
+    step: TrainingStep
+    updates: dict[str, StateUpdate]
+    sample: RetrievalSample | None
 
 
 class Ready(NamedTuple):
     """A batch that is ready for training, with its deduplicated feature IDs by table (`lookups`).
 
     state: State table updates to send with the gradients. flat: The feature IDs ordered by example.
+    pending: The state updates that later batches must see until the shards have acknowledged this one.
+    sample: The top-k requests that were made from this batch, for the metrics.
+    plan: A recommender's push, which a step computes in advance.
     """
 
     prepared: PreparedBatch
     lookups: Mapping[str, Lookup]
     state: BatchState = NO_STATE
     flat: Flat | None = None
+    pending: Sequence[PendingUpdate] = ()
+    sample: RetrievalSample | None = None
+    plan: PlannedPush | None = None
+
+    def with_updates(self, updates: Mapping[str, StateUpdate]) -> Ready:
+        """Return a copy that also pushes these updates, which replace earlier ones for the same tables."""
+        return self._replace(state=self.state._replace(updates={**self.state.updates, **updates}))
 
 
 class BatchOutcome(NamedTuple):
@@ -110,40 +147,6 @@ class Learner(Protocol):
     def wait_closed(self, deadline_s: float) -> bool:
         """After close(), wait until no gradient update is on its way to the shards. Return False on timeout."""
         ...
-
-
-class ForwardingLearner:
-    """A Learner that forwards every call to another one. Subclasses override the calls that they change."""
-
-    def __init__(self, learner: Learner) -> None:
-        self._learner = learner
-        self.needs_lookups = learner.needs_lookups
-
-    @property
-    def is_full(self) -> bool:
-        return self._learner.is_full
-
-    @property
-    def has_next(self) -> bool:
-        return self._learner.has_next
-
-    def enqueue(self, ready: Ready) -> None:
-        self._learner.enqueue(ready)
-
-    def train_next(self) -> None:
-        self._learner.train_next()
-
-    def collect(self) -> Sequence[BatchOutcome]:
-        return self._learner.collect()
-
-    def flush(self) -> None:
-        self._learner.flush()
-
-    def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
-        return self._learner.close()
-
-    def wait_closed(self, deadline_s: float) -> bool:
-        return self._learner.wait_closed(deadline_s)
 
 
 class SynchronousLearner:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections import deque
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -30,23 +29,24 @@ from trilith.ps.shard.handle import BundlingShard
 from trilith.ps.state.names import untruncated_name_mask
 from trilith.worker.learning.batch_reads import BatchReads
 from trilith.worker.learning.feed import click_model_step, feed_updates
-from trilith.worker.learning.learners import BatchOutcome, ForwardingLearner, SynchronousLearner
+from trilith.worker.learning.learners import BatchOutcome, PlannedPush, SynchronousLearner
 from trilith.worker.learning.step import BatchState, empty_step, id_string_updates, require_labels
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.batch import Batch
-    from trilith.model.features.enricher import Enricher, Pull
+    from trilith.model.features.enricher import Pull
     from trilith.model.models.recommender import RecommenderCore
     from trilith.model.recommender.retrieval import RetrievedCandidates
     from trilith.model.recommender.updates import BatchChanges
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import PulledWeights
-    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.learning.learners import Ready
     from trilith.worker.learning.step import BatchResult, TrainingStep
+    from trilith.worker.learning.step_runner import StepContext
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
@@ -61,28 +61,13 @@ _ADDED_STEPS = 16
 _MOST_UNLISTED = 20
 
 
-class _PlannedStep(NamedTuple):
-    step: TrainingStep
-    updates: dict[str, StateUpdate]
-    sample: RetrievalSample | None
+class PushPlanner:
+    """The steps that compute a recommender's push. Counts need no gradients, so the learner only sends it."""
 
-
-class RecommenderLearner(SynchronousLearner):
-    """A learner that pushes what wrap_with_push_planning() computes. Planning reads state, so it must precede the alignment."""
-
-    needs_lookups = False
-
-    def __init__(
-        self,
-        model: RecommenderCore,
-        client: RoutingClient,
-        generation: int,
-        stages: StageTimer,
-        k: int,
-        enrichers: Sequence[Enricher] = (),
-    ) -> None:
-        """Create the learner, which uses `model` exclusively. The metrics are those of the top `k`."""
-        super().__init__(generation, stages)
+    def __init__(self, model: RecommenderCore, context: StepContext) -> None:
+        """Create the planner, which uses `model` exclusively."""
+        client, enrichers = context.client, context.enrichers
+        self._stages = context.stages
         self._options, self._retrieval = model.options, model.retrieval
         self._slots = {
             table: [field.slot for field in model.layout.fields if field.table == table]
@@ -93,24 +78,20 @@ class RecommenderLearner(SynchronousLearner):
             from trilith.worker.learning.feed_scorer import ScorerTraining
 
             self._scorer = ScorerTraining(model.scorer, model.retrieval.clicks, client, enrichers)
-        self._client, self._k = client, k
+        self._client, self._k = client, context.top_k
         self._is_remote = any(isinstance(shard, BundlingShard) for shard in client.shards)
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
-        self._planned: deque[_PlannedStep] = deque()
         self._unlisted: set[bytes] = set()
 
-    def wrap_with_push_planning(self, learner: Learner) -> Learner:
-        """Wrap this learner, or a wrapper of it, so that each batch is planned when it is offered."""
-        return _PlanningLearner(learner, self)
-
-    def check_catalog(self, prepared: PreparedBatch) -> PreparedBatch:
+    def check_catalog(self, ready: Ready) -> Ready:
         """Add a warning for each item that no catalog update has listed.
 
         With catalog_only, also drop its name. Its events still count, but servers skip items without a name.
         """
-        batch, options = prepared.batch, self._options
+        prepared, options = ready.prepared, self._options
+        batch = prepared.batch
         if not (options.catalog_only or options.has_catalog) or batch.names is None:
-            return prepared
+            return ready
         users, _, items = self._user_guest_item_ids(batch)
         is_update = is_anonymous(users) & (batch.labels == 0)
         if batch.impressions is not None:
@@ -130,7 +111,7 @@ class RecommenderLearner(SynchronousLearner):
             self._client.wait_for_others()  # their batches may list the items
             is_listed = find()
         if is_listed.all():
-            return prepared
+            return ready
         effect = (
             "is not recommended; correct the ID, or add the item"
             if options.catalog_only
@@ -144,10 +125,10 @@ class RecommenderLearner(SynchronousLearner):
         if options.catalog_only:
             names = batch.names.subset(np.setdiff1d(batch.names.fids, unlisted.fids))
             batch = replace(batch, names=names)
-        return replace(prepared, batch=batch, notes=tuple(notes))
+        return ready._replace(prepared=replace(prepared, batch=batch, notes=tuple(notes)))
 
-    def plan(self, ready: Ready) -> None:
-        """Read the state that a batch needs, and compute its push."""
+    def plan(self, ready: Ready) -> Ready:
+        """Read the state that a batch needs, and return the batch with its push."""
         prepared = ready.prepared
         if prepared.updates is not None and (seen := prepared.seen) is not None:
             # The updates of profiles have been stored, and are no events.
@@ -156,8 +137,7 @@ class RecommenderLearner(SynchronousLearner):
                 prepared, seen=seen.without_examples(places, np.arange(prepared.batch.size))
             )
         if not prepared.batch.size and (prepared.seen is None or self._retrieval.clicks is None):
-            self._planned.append(_PlannedStep(empty_step(prepared.batch), {}, sample=None))
-            return
+            return ready._replace(plan=PlannedPush(empty_step(prepared.batch), {}, sample=None))
         with self._stages.measure("compute"):
             planned = self._plan_step(prepared)
         if (names := prepared.batch.names) is not None:
@@ -171,7 +151,7 @@ class RecommenderLearner(SynchronousLearner):
                 planned = planned._replace(
                     updates=concat_updates(planned.updates, self._renewals(values))
                 )
-        self._planned.append(planned)
+        return ready._replace(plan=planned)
 
     def _renewals(self, fids: U64) -> dict[str, StateUpdate]:
         """Return the updates that create or renew the embeddings of some distinct IDs."""
@@ -197,7 +177,7 @@ class RecommenderLearner(SynchronousLearner):
             users = np.append(users, self._owner_and_item_ids(batch)[0][lacks_inputs])
         yield from self._retrieval.batch_keys(users, items)
 
-    def _plan_step(self, prepared: PreparedBatch) -> _PlannedStep:
+    def _plan_step(self, prepared: PreparedBatch) -> PlannedPush:
         batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval
         reads = BatchReads(self._client, is_remote=self._is_remote)
         pulled = reads.prefetch(self._known_keys(prepared), dense=True)
@@ -233,7 +213,7 @@ class RecommenderLearner(SynchronousLearner):
                 )
                 step = replace(step, dense={**step.dense, **samples})
         if seen is None or not seen.batch.size:
-            return _PlannedStep(step, updates, sample=None)
+            return PlannedPush(step, updates, sample=None)
         planned = self._count_and_train_ranker(step, seen.batch, seen, pulled, reads)
         return planned._replace(updates=concat_updates(planned.updates, updates))
 
@@ -255,7 +235,7 @@ class RecommenderLearner(SynchronousLearner):
         seen: CountedExamples | None,
         pulled: PulledWeights,
         reads: BatchReads,
-    ) -> _PlannedStep:
+    ) -> PlannedPush:
         """Add the counts of a batch to a step, and train the ranker on its events. A feed counts `seen`."""
         users, guests, items = self._user_guest_item_ids(batch)
         trained = self._retrieval.total_event_weight(reads.pull)
@@ -287,7 +267,7 @@ class RecommenderLearner(SynchronousLearner):
         else:
             updates |= self._renewals(fids)
         if not len(changes.rows):
-            return _PlannedStep(step, updates, sample=None)
+            return PlannedPush(step, updates, sample=None)
         before = pulled.dense[RANKER]
         after = before.copy()
         reads.prefetch(self._retrieval.request_keys(changes.requests, reads.pull))
@@ -303,7 +283,7 @@ class RecommenderLearner(SynchronousLearner):
         origin = step.origin or Origin(pulled.versions, weight, 1)
         change = {**step.dense, RANKER: (before - after) / np.float32(origin.weight)}
         step = replace(step, dense=change, origin=origin)
-        return _PlannedStep(step, updates, sample)
+        return PlannedPush(step, updates, sample)
 
     def _train_ranker(
         self, dense: Mapping[str, F32], batch: Batch, changes: BatchChanges, items: U64, pull: Pull
@@ -353,8 +333,19 @@ class RecommenderLearner(SynchronousLearner):
         top[is_there] = self._retrieval.state.item_fids(listed.items[at])
         return top
 
+
+class RecommenderLearner(SynchronousLearner):
+    """A learner that sends the pushes of a PushPlanner."""
+
+    needs_lookups = False
+
+    def __init__(self, client: RoutingClient, generation: int, stages: StageTimer) -> None:
+        super().__init__(generation, stages)
+        self._client = client
+
     def _train_batch(self, ready: Ready) -> BatchResult:
-        step, updates, sample = self._planned.popleft()
+        assert ready.plan is not None  # noqa: S101  # planning is the last step
+        step, updates, sample = ready.plan
         state = BatchState({**ready.state.updates, **updates}, ready.state.event_ts_us)
         result = replace(step.to_result(applied=True), retrieval=sample, gradients=None)
         is_catalog_update = require_labels(ready.prepared.batch) == 0
@@ -368,14 +359,3 @@ class RecommenderLearner(SynchronousLearner):
         with self._stages.measure("push"):
             receipt = self._client.push(push)
         return result if receipt.applied else step.to_result(applied=False)
-
-
-class _PlanningLearner(ForwardingLearner):
-    def __init__(self, learner: Learner, planner: RecommenderLearner) -> None:
-        super().__init__(learner)
-        self._planner = planner
-
-    def enqueue(self, ready: Ready) -> None:
-        ready = ready._replace(prepared=self._planner.check_catalog(ready.prepared))
-        self._planner.plan(ready)
-        self._learner.enqueue(ready)

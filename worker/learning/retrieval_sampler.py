@@ -7,16 +7,12 @@ never modifies a shard.
 from __future__ import annotations
 
 import math
-from collections import deque
-from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import is_anonymous
-from trilith.ps.client import RoutingClient
-from trilith.worker.learning.learners import BatchOutcome, ForwardingLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
@@ -24,7 +20,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.model.batch import Batch
-    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.ps.client import RoutingClient
+    from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.preparation import PreparedBatch
 
 # The budget, in units of the cost of training on one example: a share of all examples, and an allowance that
@@ -156,10 +153,9 @@ class RetrievalSampler:
         # The positive examples since the last round of requests, which the next round stands for.
         self._events = 0
 
-    def wrap_learner(self, learner: Learner, client: RoutingClient) -> Learner:
-        """Wrap a learner, so that its results have samples. Its batches must have their stateful features."""
-        # A client is not thread-safe, and the learner may have a second thread.
-        return _SamplingLearner(learner, self, RoutingClient(client.shards))
+    def attach_sample(self, client: RoutingClient, ready: Ready) -> Ready:
+        """Return a batch with its sample, if it has one. The batch must have its stateful features."""
+        return ready._replace(sample=self.sample(ready.prepared, client))
 
     def sample(self, prepared: PreparedBatch, client: RoutingClient) -> RetrievalSample | None:
         """Observe a batch that is about to be trained on, and return its sample if it has one."""
@@ -213,29 +209,3 @@ class RetrievalSampler:
         return RetrievalSample(
             rows[own], wanted[own], found.top[own], popular[own], weight, found.items
         )
-
-
-class _SamplingLearner(ForwardingLearner):
-    def __init__(self, learner: Learner, sampler: RetrievalSampler, client: RoutingClient) -> None:
-        super().__init__(learner)
-        self._sampler, self._client = sampler, client
-        self._samples: deque[RetrievalSample | None] = deque()
-
-    def enqueue(self, ready: Ready) -> None:
-        self._samples.append(self._sampler.sample(ready.prepared, self._client))
-        self._learner.enqueue(ready)
-
-    def collect(self) -> Sequence[BatchOutcome]:
-        return self._attach_samples(self._learner.collect())
-
-    def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
-        settled, doubtful = self._learner.close()
-        return self._attach_samples(settled), self._attach_samples(doubtful)
-
-    def _attach_samples(self, outcomes: Sequence[BatchOutcome]) -> list[BatchOutcome]:
-        return [
-            outcome
-            if (sample := self._samples.popleft()) is None
-            else BatchOutcome(outcome.prepared, replace(outcome.learned, retrieval=sample))
-            for outcome in outcomes
-        ]

@@ -37,7 +37,6 @@ from trilith.model.stages.stacking import STACKING
 from trilith.ps.optimizers import Kalman
 from trilith.ps.optimizers.kernels.floor import LABEL, PREDICTION, SLOPE, WEIGHT, train_floor
 from trilith.ps.stream import Span
-from trilith.worker.learning.enrichment import EnrichingLearner
 from trilith.worker.learning.example_learners import ExampleLearner
 
 if TYPE_CHECKING:
@@ -102,7 +101,7 @@ class PlainRecords:
         )
         extras = (
             *(examples.explode, examples.named, examples.weight, examples.sampling),
-            *(examples.checks, features.computed, features.held),
+            *(examples.checks, features.computed, features.held, features.recommended),
             *(enricher is not features.pair_counts for enricher in features.enrichers),
             features.slate_columns and not spec.recipe.inferred_slates.value,
             *(spec.train.unique, model.offsets),
@@ -128,7 +127,6 @@ class PlainRecords:
         )
         if not is_plain or not isinstance(label, LabelSpec) or label.positive_if is not None:
             return None
-        learner = learner.inner if isinstance(learner, EnrichingLearner) else learner
         # A model with layers needs whole batches.
         if type(learner) is not ExampleLearner or learner.needs_lookups:
             return None

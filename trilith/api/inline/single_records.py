@@ -59,7 +59,7 @@ class SingleRecords:
         # The previous record's time, if it jumped so far ahead that a second record must confirm it.
         self._doubted_us: int | None = None
         self._offset = engine.client.positions().get(_PARTITION, 0)
-        self._plain = PlainRecords.from_engine(engine, self._learner)
+        self._plain = PlainRecords.from_engine(engine, self._learner.learner)
         # The records of the fast path that are not in the metrics yet, with their times and predictions.
         # The list is flat, because thousands of tuples would trigger full garbage collections.
         self._unscored: list[Any] = []

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.model.stages.stage import PipelineSpec
     from trilith.ps.shard.shard import Shard
     from trilith.ps.table.spec import TableSpec
-    from trilith.worker.learner_factory import MakeLearners
+    from trilith.worker.learning.step_runner import MakeSteps
     from trilith.worker.metrics.spec import MetricsSpec
 
 
@@ -33,6 +33,7 @@ class NextItem(Task):
 
     calls = ("Recommend",)
     blas_threads = 1  # its matrix products are always small
+    plans_pushes = True
     # The section of the job that has the keys of the sources.
     _section = "model"
 
@@ -209,10 +210,10 @@ class NextItem(Task):
     def train_settings(self, train: TrainSection) -> TrainSection:
         return replace(train, compensates=False)
 
-    def learners(self, features: FeatureSpec) -> MakeLearners:
-        from trilith.worker.retrieval_learners import RecommenderLearners
+    def batch_steps(self, features: FeatureSpec) -> MakeSteps:
+        from trilith.worker.retrieval_steps import recommender_steps
 
-        return RecommenderLearners
+        return recommender_steps
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
         return replace(

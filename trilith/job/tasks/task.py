@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.shard.shard import Shard
     from trilith.ps.table.spec import TableSpec
-    from trilith.worker.learner_factory import MakeLearners
     from trilith.worker.learning.grain import Grain
+    from trilith.worker.learning.step_runner import MakeSteps
     from trilith.worker.metrics.diagnosis import Underperformance
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.stream.batching import BatchSizeGrowth
@@ -84,6 +84,7 @@ class Task:
 
     calls: The prediction calls that the model answers, whatever its other settings.
     default_kind, shuffles_updates, blas_threads: The defaults of the Python API.
+    plans_pushes: Whether the steps of a batch compute its whole push, so that no learner computes gradients.
     """
 
     _job: LoadedJob | None = field(default=None, repr=False)
@@ -92,6 +93,7 @@ class Task:
     default_kind: ClassVar[str] = "fm"
     shuffles_updates: ClassVar[bool] = True
     blas_threads: ClassVar[int | None] = None
+    plans_pushes: ClassVar[bool] = False
 
     # The job's keys.
 
@@ -256,15 +258,15 @@ class Task:
         """Return the settings of training, given the general ones."""
         return train
 
-    def learners(self, features: FeatureSpec) -> MakeLearners:
-        """Return the builder of the steps that a worker runs for each batch."""
-        from trilith.worker.learner_factory import LearnerFactory
+    def batch_steps(self, features: FeatureSpec) -> MakeSteps:
+        """Return the function that lists the steps that a worker runs on each batch before training."""
+        from trilith.worker.learning.enrichment import supervised_steps
 
         if features.recommended is None:
-            return LearnerFactory
-        from trilith.worker.retrieval_learners import RetrievalLearners
+            return supervised_steps
+        from trilith.worker.retrieval_steps import retrieval_steps
 
-        return partial(RetrievalLearners, features)
+        return partial(retrieval_steps, features)
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
         """Return the metrics, given the general ones. `is_timed` means that events have timestamps."""

@@ -1,0 +1,51 @@
+"""The steps that precede training in the jobs that recommend."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from trilith.model.recommender.exposure import Exposure
+from trilith.model.recommender.retrieval_logs import retrieval_logs, retrieval_updates
+from trilith.ps.client import RoutingClient
+from trilith.worker.learning.arrivals import number_arrivals_in_turn
+from trilith.worker.learning.enrichment import EnrichmentStep, supervised_steps
+
+if TYPE_CHECKING:
+    from trilith.model.features import FeatureSpec
+    from trilith.model.models.recommender import RecommenderCore
+    from trilith.model.recommender.retrieval_logs import RetrievalLog
+    from trilith.worker.learning.learners import Ready
+    from trilith.worker.learning.step_runner import BatchStep, StepContext
+
+
+def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchStep]:
+    """Return the steps of a model that retrieves by its embeddings: enrich, log positives, count views, sample."""
+    client = RoutingClient(context.client.shards)
+    # Even a model without state needs the enrichment, which gives the items of catalog updates their embeddings.
+    steps: list[BatchStep] = [EnrichmentStep(context)]
+    if logs := retrieval_logs(features):
+        steps.append(partial(_log_positives, logs))
+    if (exposure := Exposure.from_spec(features)) is not None:
+        from trilith.worker.learning.feed import ViewCountStep
+
+        steps.append(ViewCountStep(client, exposure, str(features.recommended)))
+        number_arrivals_in_turn(context.client, exposure)
+    if context.sampler is not None:
+        steps.append(partial(context.sampler.attach_sample, client))
+    return steps
+
+
+def recommender_steps(context: StepContext) -> list[BatchStep]:
+    """Return the steps of a model with candidate sources: enrich, check the catalog, and compute the push."""
+    from trilith.worker.learning.recommender_learner import PushPlanner
+
+    model = cast("RecommenderCore", context.model)
+    number_arrivals_in_turn(context.client, model.retrieval.exposure)
+    planner = PushPlanner(model, context)
+    return [*supervised_steps(context), planner.check_catalog, planner.plan]
+
+
+def _log_positives(logs: tuple[RetrievalLog, ...], ready: Ready) -> Ready:
+    """Add a batch's positive examples to the state that top-k retrieval reads."""
+    return ready.with_updates(retrieval_updates(logs, ready.prepared.without_replayed.batch))
