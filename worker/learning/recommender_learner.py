@@ -62,7 +62,7 @@ _MOST_UNLISTED = 20
 
 
 class PushPlanner:
-    """The steps that compute a recommender's push. Counts need no gradients, so the learner only sends it."""
+    """The steps that compute a recommender's push, which its learner then only sends."""
 
     def __init__(self, model: RecommenderCore, context: StepContext) -> None:
         """Create the planner, which uses `model` exclusively."""

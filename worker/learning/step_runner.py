@@ -27,9 +27,10 @@ if TYPE_CHECKING:
 class StepContext(NamedTuple):
     """The objects from which a task builds its steps.
 
-    waiting: The folder for what was served until its label arrives, if the job delays labels.
+    waiting: The folder that keeps served features and predictions until their labels arrive, or None.
     top_k: The number of recommendations that the metrics judge.
     client: The learner's client. It is not thread-safe, and a pipelined learner also uses it in a second thread.
+        A step that may run with pipelining therefore needs its own RoutingClient.
     needs_lookups: Whether the learner takes batches with deduplicated feature IDs.
     in_flight: The earlier batches that the shards have not acknowledged yet, oldest first.
     sampler: The source of the top-k metrics of a model that retrieves by its embeddings, or None.
@@ -106,7 +107,8 @@ class StepRunner:
 
     def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         settled, doubtful = self.learner.close()
-        self._alignment = None  # the shards may never have received the doubtful batches
+        # Do not report these batches as acknowledged, because the shards may lack them.
+        self._alignment = None
         return self._complete(settled), self._complete(doubtful)
 
     def wait_closed(self, deadline_s: float) -> bool:
