@@ -11,7 +11,7 @@ of the same tree.
 Training is paused at an arbitrary batch before a change, because the position must not matter. A rollback returns to
 the end of an earlier run, which is the same position in both trees.
 
-The exit code is 1 if results differ or a job fails. All jobs take about five minutes on two cores. Compiling the other
+The exit code is 1 if results differ or a job fails. All jobs take over ten minutes on two cores. Compiling the other
 commit's kernels takes a few more minutes, and --checkout keeps them for the next run.
 """
 
