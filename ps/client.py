@@ -162,8 +162,9 @@ class RoutingClient(ShardHandle):
         """Return a context in which the examples that it yields may train a local shard without a push."""
         return nullcontext(examples)
 
-    def wait_for_others(self) -> None:
-        """Wait for the earlier batches of the workers that take turns with this one, if there are any."""
+    def wait_for_others(self) -> bool:
+        """Wait for the earlier batches of the workers that take turns with this one. Return False if there are none."""
+        return False
 
     def _checked_parts(self, push: Push) -> Iterable[tuple[ShardHandle, Push]]:
         if len(self.shards) == 1:

@@ -114,6 +114,9 @@ _TABLE = {
     ("serving.multiprocess", "serving.multiprocess"): "sole_child>child",
     ("tools.report", "tools.report"): "axes>intervals",
     ("worker", "worker"): "rate>heartbeat_thread retrieval_learners>retrieval_steps",
+    ("worker", "worker.pacing"): "rotation>turns",
+    ("worker.learning", "worker.pacing"): "alignment>windows arrivals>item_arrivals turns>turn_client",
+    ("worker.stream", "worker.pacing"): "aligned>window_buffer",
     ("worker", "worker.accounting"): "ledger merging quarantine state usability",
     ("worker", "worker.learning"): "alignment delayed_labels enrichment example_learners feed frozen_model grain learners "
     "pipeline recommender_learner retrieval_sampler served_values step",

@@ -9,15 +9,13 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.jit.compilation import is_compiling
 from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import close_stream
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.kernels.counters import TICK_S
-from trilith.ps.shard.alignment import Membership
-from trilith.ps.shard.handle import AligningShard
-from trilith.ps.stream import current_stream_stage, max_positions, parse_stage_partition
+from trilith.ps.stream import current_stream_stage, parse_stage_partition
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
-from trilith.worker.learning.alignment import Alignment, LeftBehindError
 from trilith.worker.lookahead import Lookahead
+from trilith.worker.pacing import choose_pacing
 from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
@@ -31,10 +29,9 @@ if TYPE_CHECKING:
     from trilith.worker.early_stopping import EarlyStopping
     from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.metrics.stages import StageTimer
-    from trilith.worker.reporting.heartbeat import Assignment
-    from trilith.worker.rotation import RotationMember
+    from trilith.worker.pacing import StartPacing
+    from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.preparation import PreparedBatch
-    from trilith.worker.stream.reader import Turns
 
     # The remaining passes, each as its number and its training batches.
     Passes = Iterator[tuple[int, Iterator[PreparedBatch]]]
@@ -72,7 +69,8 @@ class BatchLoop:
         # When the stream was last idle.
         self._last_idle_s = 0.0
         self._prefetcher: Prefetcher[Ready] | None = None
-        self._member: RotationMember | None = None
+        # The latest assignment's stream, and the pacing that was chosen for it.
+        self._chosen: tuple[AssignedStream, StartPacing] | None = None
 
     def wake(self) -> None:
         """Make a loop that waits for the stream call interruption() now. Thread-safe."""
@@ -89,16 +87,11 @@ class BatchLoop:
     ) -> bool:
         """Train until the stream partitions end (return True) or training is interrupted (return False).
 
-        Call this once after each take_up(). Shard errors propagate, and read errors propagate after all
+        Call this once after each claim_partitions(). Shard errors propagate, and read errors propagate after all
         earlier batches are trained on. Raises UnusableDataError if too many records are unusable.
         only_uneven: Train only on the records that some shards have applied and others have not.
         """
         own, learn = stream.assignment, partial(self._train_stream, stream, client)
-        if own.members > 1 and not only_uneven:
-            return self._train_in_turns(stream, client, interruption)
-        if own.members > 1:
-            # Any number of workers may catch up a shard. The worker that first pushed a batch counts it.
-            stream.skip_counted_records(max_positions(stream.states))
         is_live = all(
             (stage := parse_stage_partition(name)) and stage[0] == "live" for name in own.partitions
         )
@@ -123,21 +116,10 @@ class BatchLoop:
             return False
         return learn(interruption, stopping.skip_to_end())
 
-    def _train_in_turns(
-        self,
-        stream: AssignedStream,
-        client: RoutingClient,
-        interruption: Callable[[], Interruption | None],
-    ) -> bool:
-        from trilith.worker.rotation import RotationMember
-
-        if self._member is None or self._member.stream is not stream:
-            self._member = RotationMember(stream, self._stages, self._settings.max_wait_s)
-        return self._member.train(
-            client.shards,
-            lambda turns: self._train_stream(stream, turns, interruption, turns=turns),
-            interruption,
-        )
+    def _pacing_of(self, stream: AssignedStream) -> StartPacing:
+        if self._chosen is None or self._chosen[0] is not stream:
+            self._chosen = stream, choose_pacing(stream, self._settings, self._stages)
+        return self._chosen[1]
 
     def _scan_first_pass(
         self,
@@ -148,7 +130,7 @@ class BatchLoop:
     ) -> bool:
         """Read the rest of the first pass to find its last batches. Return False if interrupted."""
         own = stream.assignment
-        alignment = self._build_alignment(own, client, lambda: False)
+        pacing = self._pacing_of(stream)(client, interruption, lambda: False)
         request = StreamRequest(
             own.partitions, stream.offsets_with_retired, own.skips, deletions=self.deletions
         )
@@ -157,8 +139,7 @@ class BatchLoop:
                 if (prepared := ahead.next_with_timeout(_QUIET_S)) is not IDLE:
                     stopping.add(prepared)
                     self._stages.record_progress()
-                    if alignment is not None:
-                        alignment.keep_alive()
+                    pacing.keep_alive()
             return False
         return True
 
@@ -170,9 +151,9 @@ class BatchLoop:
         until: Positions | None = None,
         *,
         only_uneven: bool = False,
-        turns: Turns | None = None,
     ) -> bool:
-        own, is_left = stream.assignment, threading.Event()
+        """Open the stream with a new pacing, and train on it up to the offsets `until`, or else to its end."""
+        own, is_left, backlog = stream.assignment, threading.Event(), self._stages.backlog
 
         def is_over() -> bool:
             self._last_idle_s = self._stages.clock.monotonic_s()
@@ -183,80 +164,66 @@ class BatchLoop:
             backlog.record_idle(self._stages.clock.monotonic_s())
             return is_over()
 
-        backlog = self._stages.backlog
-        backlog.reset()
-        is_history = current_stream_stage(dict.fromkeys(own.partitions, 0)) == "history"
-        is_loop = self._settings.metrics.loop is not None
-        backlog.is_live = (backlog.is_live or is_loop) and not is_history
-        alignment = None if only_uneven else self._build_alignment(own, client, is_over)
+        pacing = self._pacing_of(stream)(client, interruption, is_over)
         request = StreamRequest(
             own.partitions,
             stream.offsets_with_retired,
             own.skips,
             only_uneven=only_uneven,
             is_over=is_over_when_idle,
-            windows=alignment,
-            turns=turns,
+            pacing=pacing.for_catching_up() if only_uneven else pacing,
             until=until,
             deletions=self.deletions,
         )
-        for number, batches in self._open_stream(request):  # 3
+        train = partial(self._train_passes, stream, request, interruption, is_left)
+        return request.pacing.run(client, train)
+
+    def _train_passes(
+        self,
+        stream: AssignedStream,
+        request: StreamRequest,
+        interruption: Callable[[], Interruption | None],
+        is_left: threading.Event,
+        client: RoutingClient,
+    ) -> bool:
+        """Train on each remaining pass. `is_left` is set to make the reader thread stop waiting."""
+        own, pacing, until = stream.assignment, request.pacing, request.until
+        backlog = self._stages.backlog
+        backlog.reset()
+        is_history = current_stream_stage(dict.fromkeys(own.partitions, 0)) == "history"
+        is_loop = self._settings.metrics.loop is not None
+        backlog.is_live = (backlog.is_live or is_loop) and not is_history
+        for number, batches in self._open_stream(request):
             # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
             stream.is_unchecked = number > 0 and not until
             lookahead = None
             if number == 0 and self._settings.metrics.checks_frozen and (is_history or not is_loop):
                 lookahead = Lookahead(self.learners, client, stream.ledger.examples)
-            learner = self.learners.make_learner(client, own, alignment)
+            learner = self.learners.make_learner(client, own.generation, pacing)
             try:
-                ready = self.learners.prepare_batches(batches, learner)
-                if alignment is not None:
-                    ready = alignment.prevent_future_leakage(ready)
+                ready = _hide_future_state(self.learners.prepare_batches(batches, learner), pacing)
                 with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
                     self._prefetcher = ahead
                     try:
                         has_ended = self._train_prefetched(
-                            stream, ahead, learner, interruption, lookahead
+                            stream, ahead, learner, interruption, lookahead, pacing
                         )
                     finally:
                         self._prefetcher = None
                         is_left.set()  # before the prefetcher waits for its thread
-            except LeftBehindError:
-                return False
             finally:
                 stream.close_learner(learner)
             if not has_ended:
                 return False  # is_left stays set, so that an abandoned thread ends when its read returns
             is_left.clear()
-        if only_uneven:
+        if request.only_uneven:
             return False
         if until and own.partitions[0] in until:
             return True  # the held-out records follow
-        if alignment is not None:
-            alignment.report_finished()
+        pacing.report_finished()
         stream.ledger.check_unusable_share(has_ended=True)
         return True
-
-    def _build_alignment(
-        self, own: Assignment, client: RoutingClient, is_over: Callable[[], bool]
-    ) -> Alignment | None:
-        """Return a helper that keeps the workers in step by event time, or None if none is needed."""
-        shard = client.shards[0]
-        if not 0 < len(own.partitions) < own.partitions_in_job or not isinstance(
-            shard, AligningShard
-        ):
-            return None
-        settings, stage = self._settings, parse_stage_partition(own.partitions[0])
-        drift_s = self.learners.max_drift_s()
-        membership = Membership(
-            own.partitions,
-            own.partitions_in_job,
-            stage=int(stage is not None and stage[0] == "live"),
-            batch_size=settings.batch_size if settings.shrinks_batches else None,
-            drift_ticks=None if drift_s is None else int(drift_s // TICK_S),
-            timeout_s=settings.max_wait_s,
-        )
-        return Alignment(shard, own.generation, membership, self._stages.clock, is_over)
 
     def _train_prefetched(
         self,
@@ -265,11 +232,12 @@ class BatchLoop:
         learner: Learner,
         interruption: Callable[[], Interruption | None],
         lookahead: Lookahead | None,
+        pacing: Pacing,
     ) -> bool:
         """Train on prefetched batches until they end (return True) or an interruption occurs."""
-        in_flight, assignment = 0, stream.assignment
-        # The reader of an aligned worker may itself be waiting for the next batch to be trained on.
-        may_wait = len(assignment.partitions) >= assignment.partitions_in_job
+        in_flight = 0
+        # If the reader waits for this thread, this thread must not wait for upcoming batches.
+        may_wait = not pacing.cuts_batches
         held, held_s = None, 0.0  # a batch whose frozen check waits for the next ones
         while (reason := interruption()) is None:
             try:
@@ -299,7 +267,7 @@ class BatchLoop:
                 if not learner.is_full:
                     continue
             if learner.has_next:
-                learner.train_next()  # 4
+                learner.train_next()
             learned = learner.collect()
             stream.record_outcomes(learned)
             in_flight -= len(learned)
@@ -326,6 +294,15 @@ class BatchLoop:
         if (batch := (ready.prepared.seen or ready.prepared).batch).size:
             self._stages.backlog.record_batch(int(batch.event_ts_us.max()), clock.monotonic_s())
         return ready
+
+
+def _hide_future_state(batches: Iterator[Ready], pacing: Pacing) -> Iterator[Ready]:
+    """Yield the batches. Those that are late get no stateful features, which could include future events."""
+    try:
+        for ready in batches:
+            yield ready._replace(prepared=ready.prepared.mark_late()) if pacing.is_behind else ready
+    finally:
+        close_stream(batches)
 
 
 def _drain_learner(stream: AssignedStream, learner: Learner) -> None:

@@ -16,14 +16,14 @@ from trilith.model.labeling.outliers import clip_outliers
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
-from trilith.worker.learning.alignment import MAX_DRIFT_S, MAX_WAIT_S, Alignment
 from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, supervised_steps
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import Grain, trains_per_example
 from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
 from trilith.worker.learning.step import Compensation, predict_batch, require_labels
 from trilith.worker.learning.step_runner import StepContext, StepRunner
-from trilith.worker.reporting.heartbeat import BEAT_S, Assignment
+from trilith.worker.reporting.heartbeat import BEAT_S
+from trilith.worker.stream.pacing import ALONE, MAX_WAIT_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -40,10 +40,9 @@ if TYPE_CHECKING:
     from trilith.worker.learning.step_runner import MakeSteps
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.metrics.stages import StageTimer
+    from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.preparation import PreparedBatch
     from trilith.worker.stream.waiting_folder import WaitingFolder
-
-_WHOLE_STREAM = Assignment(0, (), {})
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,14 +106,11 @@ class LearnerFactory:
             self._sampler = retrieval_sampler.RetrievalSampler(recommender, k)
 
     def make_learner(
-        self,
-        client: RoutingClient,
-        own: Assignment = _WHOLE_STREAM,
-        alignment: Alignment | None = None,
+        self, client: RoutingClient, generation: int = 0, pacing: Pacing = ALONE
     ) -> StepRunner:
         """Return the steps and the learner of an assignment. Only one runner may be used at a time."""
-        learner = self._choose_learner(client, own)
-        return self._with_steps(self._settings.make_steps, learner, client, alignment)
+        learner = self._choose_learner(client, generation, pacing)
+        return self._with_steps(self._settings.make_steps, learner, client, pacing)
 
     def prepare_batches(
         self, batches: Iterable[PreparedBatch], learner: Learner
@@ -126,13 +122,6 @@ class LearnerFactory:
         return batches_with_lookups(
             batches, self._layout, lookups=learner.needs_lookups, flat=self._is_by_example
         )
-
-    def max_drift_s(self) -> float | None:
-        """Return how far workers may drift apart in event time, or None if they must read state in exact order."""
-        settings = self._settings
-        if settings.enrichers or settings.plans_pushes or settings.waiting is not None:
-            return None
-        return MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
 
     def compute_loss(self, client: RoutingClient, batches: Iterable[PreparedBatch]) -> float:
         """Return the served model's log loss or squared error, or their geometric mean over several labels."""
@@ -202,7 +191,7 @@ class LearnerFactory:
         make_steps: MakeSteps,
         learner: Learner,
         client: RoutingClient,
-        alignment: Alignment | None = None,
+        pacing: Pacing = ALONE,
     ) -> StepRunner:
         in_flight: deque[Ready] = deque()
         context = StepContext(
@@ -218,21 +207,19 @@ class LearnerFactory:
             in_flight=in_flight,
             sampler=self._sampler,
         )
-        return StepRunner(make_steps(context), learner, in_flight, alignment)
+        return StepRunner(make_steps(context), learner, in_flight, pacing)
 
-    def _choose_learner(self, client: RoutingClient, own: Assignment) -> Learner:
+    def _choose_learner(self, client: RoutingClient, generation: int, pacing: Pacing) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
         if settings.plans_pushes:
             from trilith.worker.learning.recommender_learner import RecommenderLearner
 
-            return RecommenderLearner(client, own.generation, stages)
-        compensation, is_alone = None, len(own.partitions) >= own.partitions_in_job
-        is_alone &= own.members == 1
+            return RecommenderLearner(client, generation, stages)
+        compensation, is_alone = None, pacing.share == 1
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.feature_count)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
-        share = len(own.partitions) / own.partitions_in_job if own.partitions_in_job else 1
-        Pipeline.from_model(model).set_stream_share(share / own.members)
+        Pipeline.from_model(model).set_stream_share(pacing.share)
         shards, is_local = len(client.shards), has_local_shard(client)
         self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
         if self._is_by_example:
@@ -241,21 +228,20 @@ class LearnerFactory:
                 model,
                 self._layout,
                 client,
-                own.generation,
+                generation,
                 stages,
                 compensation=shared,
                 specs=settings.shards,
             )
-        # Workers that take turns already overlap each other's round trips.
-        if settings.staleness == 0 or own.members > 1:
-            return BatchLearner(model, client, own.generation, stages, compensation)
+        if settings.staleness == 0 or not pacing.may_pipeline:
+            return BatchLearner(model, client, generation, stages, compensation)
         from trilith.worker.learning.pipeline import PipelinedLearner
 
         return PipelinedLearner(
             model,
             client,
             staleness=settings.staleness,
-            generation=own.generation,
+            generation=generation,
             stages=stages,
             compensation=compensation,
         )

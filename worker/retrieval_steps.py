@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, cast
 from trilith.model.recommender.exposure import Exposure
 from trilith.model.recommender.retrieval_logs import retrieval_logs, retrieval_updates
 from trilith.ps.client import RoutingClient
-from trilith.worker.learning.arrivals import number_arrivals_in_turn
 from trilith.worker.learning.enrichment import EnrichmentStep, supervised_steps
+from trilith.worker.pacing.item_arrivals import number_arrivals_in_turn
 
 if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec

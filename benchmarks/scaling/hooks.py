@@ -26,9 +26,9 @@ from trilith.ps.server.turns import TurnOrder
 from trilith.ps.shard.alignment import Aligner
 from trilith.worker import batch_loop
 from trilith.worker.accounting.ledger import Ledger
-from trilith.worker.learning import alignment
-from trilith.worker.learning.alignment import Alignment
 from trilith.worker.learning.pipeline import PipelinedLearner
+from trilith.worker.pacing import windows
+from trilith.worker.pacing.windows import Windows
 from trilith.worker.stream.batching import BatchSizeGrowth
 
 if TYPE_CHECKING:
@@ -252,7 +252,7 @@ def _hook_reports(recorder: Recorder) -> None:
     """Make a worker wait for its windows of event time, and its reader for the training of earlier windows."""
     reports, totals = _Reports(), {"started": [0], "acknowledged": [0]}
     # Keep-alive reports and repeated polls would grow with this machine's load, so neither counts.
-    mock.patch.object(alignment, "_REPORT_EVERY_S", math.inf).start()
+    mock.patch.object(windows, "_REPORT_EVERY_S", math.inf).start()
     draining, poll_s = threading.Event(), batch_loop._QUIET_S
     mock.patch.object(batch_loop, "_QUIET_S", poll_s * (recorder.slowdown or 1)).start()
 
@@ -265,8 +265,8 @@ def _hook_reports(recorder: Recorder) -> None:
             recorder.append(TRAINER, Step(0.0, sleep_s=poll_s))
         return ready
 
-    @_wraps(Alignment)
-    def _report_progress(call: Call, aligned: Alignment, report: Report, wait_s: float) -> Any:
+    @_wraps(Windows)
+    def _report_progress(call: Call, aligned: Windows, report: Report, wait_s: float) -> Any:
         recorder.end_step(_worker_thread(), reports.sent(report))
         if (window := call(aligned, report, wait_s)) is None:
             recorder.discard_cpu_time()
@@ -274,14 +274,14 @@ def _hook_reports(recorder: Recorder) -> None:
             recorder.step.awaits.append(reports.grant(report))
         return window
 
-    @_wraps(Alignment)
-    def advance(call: Call, aligned: Alignment, stage: str, records: int) -> None:
+    @_wraps(Windows)
+    def advance(call: Call, aligned: Windows, stage: str, records: int) -> None:
         totals[stage].append(totals[stage][-1] + records)
         recorder.end_step(TRAINER, (stage, recorder.process, totals[stage][-1]))
         call(aligned, stage, records)
 
-    @_wraps(Alignment)
-    def _wait_for(call: Call, aligned: Alignment, stage: str, wanted: int) -> Any:
+    @_wraps(Windows)
+    def _wait_for(call: Call, aligned: Windows, stage: str, wanted: int) -> Any:
         recorder.end_step(READER)
         if stage == "acknowledged":
             draining.set()

@@ -31,7 +31,7 @@ for _module in (
         "ingest.sources.files",
         "tools.backtest.schedule",
         "tools.init.errors",
-        "worker.learning.alignment",
+        "worker.pacing.windows",
     ),
 ):
     import_module(f"trilith.{_module}")

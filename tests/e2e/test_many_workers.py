@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from dataclasses import replace
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,6 +12,7 @@ from tests.conditions import until
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.logged_statistics import write_logged
 from tests.worker.counted import FIRST_S, Page, Stream
+from tests.worker.pacing import OpenWindows
 from trilith.base.clock import SystemClock
 from trilith.cli.outcome import show_run_results
 from trilith.cluster.coordinator import parallelism
@@ -24,7 +24,6 @@ from trilith.job.errors import JobFileError
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
-from trilith.ps.shard.alignment import Window
 from trilith.tools.report.outcome import run_results
 from trilith.worker.learning.enrichment import EnrichmentStep
 from trilith.worker.stream.batching import BatchSizeGrowth
@@ -155,10 +154,9 @@ def test_batches_with_statistics_grow_with_several_workers():
         resolve_plan(parse_job(job_text(source=source, statistics="auto", train=train))),
         [],
     )
-    windows = Mock(wait_for_window=lambda *_: Window(1 << 40), share=0.5)
     plan = replace(plan, train=replace(plan.train, growth=BatchSizeGrowth(8, 2)))
     for _, batches in open_stream(
-        plan, SystemClock(), StreamRequest(["synthetic-0"], [{}], windows=windows)
+        plan, SystemClock(), StreamRequest(["synthetic-0"], [{}], pacing=OpenWindows())
     ):
         sizes += [prepared.batch.size for prepared in batches]
     assert sizes[:14] == [32] * 4 + [64] * 2 + [128] * 8

@@ -1,7 +1,6 @@
 """The default batch size grows only if that changes no prediction, or for the layers of an older model."""
 
 from dataclasses import replace
-from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -9,6 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.e2e.jobs import job_text
+from tests.worker.pacing import OpenWindows
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
@@ -110,9 +110,7 @@ def test_batches_of_deepfm_grow_after_a_thousand_batches(spread):
 
 def test_batches_grow_with_the_records_of_all_workers():
     plan, states = plan_of(model={"kind": "deepfm"}), [{"a": 40_000, "b": 25_536}]
-    size_at = _batch_sizes(
-        plan, StreamRequest(["a"], states, windows=SimpleNamespace(share=0.25)), 0
-    )
+    size_at = _batch_sizes(plan, StreamRequest(["a"], states, pacing=OpenWindows(4)), 0)
     assert [size_at(65_536 + own) for own in (0, 16_383, 16_384)] == [256, 256, 512]
 
 

@@ -7,13 +7,12 @@ import random
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
-from typing import NamedTuple
 
 import numpy as np
 import pytest
 
 from tests.seeds import seed_of
+from tests.worker.pacing import EveryNth
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import RecordParser
@@ -24,6 +23,7 @@ from trilith.job import parse_job
 from trilith.job.opening import stream
 from trilith.job.planner import resolve_plan
 from trilith.model.fids import column_fids
+from trilith.worker.stream.pacing import ALONE
 from trilith.worker.stream.reader import StreamRequest
 
 NAMES = ["user", "item", "page", "price", "unused", "click", "ts"]
@@ -46,14 +46,6 @@ SECTIONS = {
     "hive": {"features": [*FEATURES, {"name": "day", "kind": "categorical"}]},
     "localized": {"source": {"thousands": "'"}},
 }
-
-
-class EveryNth(NamedTuple):
-    workers: int
-    rank: int
-
-    def select(self, batches):
-        return islice(batches, self.rank, None, self.workers)
 
 
 @pytest.fixture(autouse=True)
@@ -111,9 +103,9 @@ def csv_text(rng, names, count=150, *, is_clean=False):
     return rng.choice(["\n", "\r\n"]).join([*lines, ""]).encode(errors="surrogateescape")
 
 
-def read_passes(plan, turns=None, states=({},)):
+def read_passes(plan, turns=ALONE, states=({},)):
     source, _ = source_for_partitions(plan.source, plan.source.partitions())
-    request = StreamRequest(source.partitions(), states, turns=turns)
+    request = StreamRequest(source.partitions(), states, pacing=turns)
     return [[*map(describe, batches)] for _, batches in stream.iter_passes(plan, request)]
 
 
@@ -158,8 +150,8 @@ def test_held_batches_come_before_the_error_of_a_damaged_file(tmp_path, monkeypa
     monkeypatch.setattr("trilith.worker.stream.reader._PARSED_AT_ONCE", 1_000)
     (tmp_path / "a.csv.gz").write_bytes(gzip.compress(csv_text(make_rng(1), NAMES))[:-99])
     plan, alone, own = plan_of(tmp_path), [], []
-    for turns, received in (None, alone), (EveryNth(2, 1), own):
-        request = StreamRequest(plan.source.partitions(), [{}], turns=turns)
+    for turns, received in (ALONE, alone), (EveryNth(2, 1), own):
+        request = StreamRequest(plan.source.partitions(), [{}], pacing=turns)
         [(_, batches)] = stream.iter_passes(plan, request)
         with pytest.raises(SourceError, match="truncated"):
             received.extend(map(describe, batches))

@@ -10,8 +10,8 @@ import pytest
 
 import trilith
 from tests.e2e.jobs import TORCH
-from tests.job.test_skimming import EveryNth
 from tests.more import extra_cases
+from tests.worker.pacing import EveryNth
 from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import ManualClock
 from trilith.ingest.sources.memory import MemorySource
@@ -300,7 +300,7 @@ def test_worker_that_takes_turns_forgets_the_blocks_that_others_end(tmp_path, mo
     monkeypatch.setattr(
         repeats.Counting, "apply_to", lambda own, stream: made.append(own) or apply_to(own, stream)
     )
-    request = StreamRequest(plan.source.partitions(), [{}], turns=EveryNth(2, 0))
+    request = StreamRequest(plan.source.partitions(), [{}], pacing=EveryNth(2, 0))
     [(_, stream)] = open_stream(plan, ManualClock(0), request)
     assert sum(prepared.replayed for prepared in stream) > 0
     assert len(made[0]._blocks) == 2

@@ -139,7 +139,7 @@ class Stream:
             yield prepared
 
     def _split_at_limit(self, whole: PreparedBatch) -> Iterator[PreparedBatch]:
-        """Alignment cuts batches anywhere, so the one that straddles the limit is split there."""
+        """Windows cut batches anywhere, so the one that straddles the limit is split there."""
         records = whole.records
         offsets = records.offsets_at(np.arange(records.end - records.begin))
         before = 0 if self.limit is None else int((offsets < self.limit).sum())

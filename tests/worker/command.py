@@ -144,7 +144,7 @@ def make_open_stream(
                 batch_size=batch_size,
                 is_over=request.is_over,
                 until=request.until,
-                windows=request.windows,
+                pacing=request.pacing,
                 pass_number=number,
             )
             names = [partition_name_in_pass(partition, number) for partition in request.partitions]

@@ -9,7 +9,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ps.messages import Push, PushReceipt, Rotation
 from trilith.ps.shard.handle import CompletedCall
 from trilith.worker.metrics.stages import StageTimer
-from trilith.worker.rotation import RotationMember
+from trilith.worker.pacing.turns import RotationMember, Turns
 from trilith.worker.stream.micro_batch import MicroBatch
 
 BATCH = MicroBatch(0, 5, ("p",), (0,), None, places=None, columns=None, event_ts_us=None)
@@ -27,7 +27,7 @@ def shard(is_early):
 
 @pytest.fixture
 def member():
-    stream = Mock(states=[], batches=0, ledger=Mock(positions={}))
+    stream = Mock(states=[], batches=0, ledger=Mock(positions={}), assignment=Mock(members=2))
     return RotationMember(stream, StageTimer(ManualClock()), max_wait_s=1.0)
 
 
@@ -37,7 +37,7 @@ def test_worker_reports_a_read_error_without_waiting_for_its_own_batch(member):
         raise SourceError("p", 0, "damaged")
 
     with pytest.raises(SourceError, match="damaged"):
-        member.train([shard(lambda turn: turn.after != 0)], train, lambda: None)
+        Turns(member, lambda: None).run(Mock(shards=[shard(lambda turn: turn.after != 0)]), train)
 
 
 @pytest.mark.parametrize("is_partly_applied", [False, True])
@@ -46,5 +46,5 @@ def test_push_that_no_shard_applied_is_left_to_the_next_rotation(member, is_part
         client.push(Push(next(client.select(iter([BATCH]))).spans, 0))
 
     shards = [shard(lambda _: not is_partly_applied), shard(lambda _: True)]
-    assert not member.train(shards, train, lambda: None)
+    assert not Turns(member, lambda: None).run(Mock(shards=shards), train)
     assert member.stream.forget_uncertain_pushes.called != is_partly_applied

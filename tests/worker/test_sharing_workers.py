@@ -12,8 +12,8 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.shard.alignment import Membership, Window
 from trilith.ps.shard.shard import Shard
 from trilith.worker.learner_factory import LearnerFactory
-from trilith.worker.learning import alignment
 from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.pacing import choose_pacing, windows
 from trilith.worker.reporting.heartbeat import Assignment
 
 
@@ -26,22 +26,26 @@ from trilith.worker.reporting.heartbeat import Assignment
     ],
 )
 def test_only_a_dense_window_ends_before_its_push_is_acknowledged(monkeypatch, window, last_stage):
-    monkeypatch.setattr(alignment, "_TRAINER_WAIT_S", 0)
+    monkeypatch.setattr(windows, "_TRAINER_WAIT_S", 0)
     shard, member = Mock(align=lambda *_: window), Membership(("p",), 2, 0, None, None, 15.0)
-    aligned = alignment.Alignment(shard, 1, member, ManualClock(), is_over=lambda: True)
-    aligned.wait_for_window([5], 5)
-    aligned.count_queued_records(10)
+    aligned = windows.Windows(shard, 1, member, ManualClock(), is_over=lambda: True)
+    aligned._wait_for_window([5], 5)
+    aligned._handed_over = 10
     for stage in dict.fromkeys(["started", last_stage]):
-        assert aligned.wait_for_window([6], 6) is None
+        assert aligned._wait_for_window([6], 6) is None
         aligned.advance(stage, 10)
-    assert aligned.wait_for_window([6], 6) == window
+    assert aligned._wait_for_window([6], 6) == window
 
 
 @pytest.mark.parametrize(("in_job", "members", "share"), [(1, 1, 1), (4, 1, 0.25), (1, 8, 0.125)])
 def test_output_stages_know_the_workers_share(in_job, members, share):
     plan = shared_user([5], "explode")[0].plan(64)
     model, layout = plan.make_model(), plan.examples.features.layout
-    factory = LearnerFactory(model, layout, worker_settings(plan), StageTimer(ManualClock()))
+    settings, stages = worker_settings(plan), StageTimer(ManualClock())
     own = Assignment(1, ("p",), {}, partitions_in_job=in_job, members=members)
-    factory.make_learner(RoutingClient([Shard(plan.shards[0])]), own)
+    client = RoutingClient([Shard(plan.shards[0])])
+    pacing = choose_pacing(Mock(assignment=own), settings, stages)(
+        client, lambda: None, lambda: False
+    )
+    LearnerFactory(model, layout, settings, stages).make_learner(client, 1, pacing)
     assert {stage.stream_share for stage in Pipeline.from_model(model).outputs} == {share}

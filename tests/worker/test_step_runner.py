@@ -62,13 +62,13 @@ def test_steps_run_in_order_and_see_only_the_unacknowledged_batches():
 
 
 def test_a_batch_waits_for_the_other_workers_after_its_steps():
-    learner, alignment, step = SlowShards(), Mock(), Mock(side_effect=lambda ready: ready)
-    alignment.may_push.return_value = False
-    runner = StepRunner([step], learner, deque(), alignment)
+    learner, pacing, step = SlowShards(), Mock(), Mock(side_effect=lambda ready: ready)
+    pacing.may_push.return_value = False
+    runner = StepRunner([step], learner, deque(), pacing)
     runner.enqueue(batch_of(5))
     runner.train_next()
     assert (step.call_count, runner.is_full, learner.queued, learner.pushed) == (1, True, [], [])
-    alignment.may_push.return_value = True
+    pacing.may_push.return_value = True
     runner.train_next()
     runner.enqueue(batch_of(7))
     runner.train_next()
@@ -77,7 +77,7 @@ def test_a_batch_waits_for_the_other_workers_after_its_steps():
     runner.close()
     assert step.call_count == 2
     expected = [call("started", 5), call("started", 7), call("acknowledged", 5)]
-    assert alignment.advance.call_args_list == expected
+    assert pacing.advance.call_args_list == expected
 
 
 def test_unconfirmed_batches_keep_their_own_samples():

@@ -103,12 +103,9 @@ class PushPlanner:
             lambda table, fids: self._client.pull({table: fids})[table],
         )
         is_listed = find()
-        if (
-            self._client.workers > 1
-            and not is_listed.all()
-            and len(self._unlisted) < _MOST_UNLISTED
-        ):
-            self._client.wait_for_others()  # their batches may list the items
+        # An earlier batch that another worker has not pushed yet may list the items.
+        may_warn = not is_listed.all() and len(self._unlisted) < _MOST_UNLISTED
+        if may_warn and self._client.wait_for_others():
             is_listed = find()
         if is_listed.all():
             return ready

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from trilith.worker.stream.pacing import ALONE
+
 if TYPE_CHECKING:
     from collections import deque
     from collections.abc import Callable, Sequence
@@ -13,10 +15,10 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.worker.learning.alignment import Alignment
     from trilith.worker.learning.learners import BatchOutcome, Learner, Ready
     from trilith.worker.learning.retrieval_sampler import RetrievalSampler
     from trilith.worker.metrics.stages import StageTimer
+    from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.waiting_folder import WaitingFolder
 
     # A step may read the shards, but never changes them. It adds its updates to the batch that it returns.
@@ -61,14 +63,14 @@ class StepRunner:
         steps: Sequence[BatchStep],
         learner: Learner,
         in_flight: deque[Ready],
-        alignment: Alignment | None = None,
+        pacing: Pacing = ALONE,
     ) -> None:
         """Create the runner. It keeps the unacknowledged batches in `in_flight`, which must be empty."""
         self.learner = learner
         self.needs_lookups = learner.needs_lookups
         self._steps = steps
         self._in_flight = in_flight
-        self._alignment = alignment
+        self._pacing = pacing
         # Whether the newest batch in flight still waits for the other workers.
         self._is_holding = False
         # The number of batches in flight on which the learner has begun to train.
@@ -94,8 +96,7 @@ class StepRunner:
         if not self.learner.has_next:
             self._release_held_batch()
         if self.learner.has_next:
-            if self._alignment is not None:
-                self._alignment.advance("started", _count_records(self._in_flight[self._started]))
+            self._pacing.advance("started", _count_records(self._in_flight[self._started]))
             self._started += 1
             self.learner.train_next()
 
@@ -108,14 +109,14 @@ class StepRunner:
     def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         settled, doubtful = self.learner.close()
         # Do not report these batches as acknowledged, because the shards may lack them.
-        self._alignment = None
+        self._pacing = ALONE
         return self._complete(settled), self._complete(doubtful)
 
     def wait_closed(self, deadline_s: float) -> bool:
         return self.learner.wait_closed(deadline_s)
 
     def _release_held_batch(self) -> None:
-        if self._is_holding and (self._alignment is None or self._alignment.may_push()):
+        if self._is_holding and self._pacing.may_push():
             self._is_holding = False
             self.learner.enqueue(self._in_flight[-1])
 
@@ -125,8 +126,7 @@ class StepRunner:
         for outcome in outcomes:
             ready = self._in_flight.popleft()
             self._started -= 1
-            if self._alignment is not None:
-                self._alignment.advance("acknowledged", _count_records(ready))
+            self._pacing.advance("acknowledged", _count_records(ready))
             if ready.sample is not None:
                 outcome = outcome._replace(learned=replace(outcome.learned, retrieval=ready.sample))
             completed.append(outcome)

@@ -130,8 +130,8 @@ class DelayedReader(StreamReader):
         keys = None if slate_keys is None else self._slate_keys_by_arrival
         super().__init__(source, event_time, slate_keys=keys, **options)
         self._delay, self._folder, self._keys_of = delay, folder, slate_keys
-        # Alignment relies on one batch per window, and keeps windows short itself.
-        self._cut_at = _batch_end_limit if self._windows is None else None
+        # A window of event time must stay one batch, and is already short.
+        self._cut_at = None if self._pacing.cuts_batches else _batch_end_limit
         self._ends: dict[str, list[int]] = {}
         self._open_count = 0
 

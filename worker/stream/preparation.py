@@ -159,6 +159,13 @@ class PreparedBatch:
             seen = seen._replace(learned=np.append(learned, np.full_like(rows[first:], -1)))
         return replace(self, batch=replace(self.batch, repeats=rows >= first), seen=seen)
 
+    def mark_late(self) -> PreparedBatch:
+        """Mark the stored state as possibly later than this batch, so that no example uses it."""
+        if self.seen is None:
+            return self
+        seen = self.seen._replace(learned=np.full(self.batch.size, -1), is_late=True)
+        return replace(self, seen=seen)
+
     @property
     def slates(self) -> I64 | None:
         """Each example's slate number, or None if each example is its own slate."""

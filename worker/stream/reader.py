@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -37,7 +37,6 @@ from trilith.ingest.stream.events import (
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.stream import min_positions
-from trilith.worker.stream.aligned import TICKS_PER_PASS, BatchingRules, align_to_windows
 from trilith.worker.stream.batching import iter_batches, iter_slate_batches
 from trilith.worker.stream.merge import (
     MOST_MIXED,
@@ -47,6 +46,7 @@ from trilith.worker.stream.merge import (
     mix_in_groups,
 )
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
+from trilith.worker.stream.pacing import ALONE, BatchingRules
 from trilith.worker.stream.slates import identify_slates
 from trilith.worker.stream.transient_errors import read_with_retries
 
@@ -63,8 +63,8 @@ if TYPE_CHECKING:
     from trilith.ps.deletions import Deletions
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
-    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.batching import DensityLimit, OffsetSizes
+    from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.slates import SlateKeys
 
 # How long an idle live stream waits before it checks whether to stop: at first, and after so many waits.
@@ -77,14 +77,6 @@ _PARSED_AT_ONCE = 4_096
 LOST = "could not be read again, after a restart or a shard's failure"
 
 
-class Turns(Protocol):
-    """A worker's share of a stream that `workers` workers read and cut into the same batches."""
-
-    workers: int
-
-    def select(self, stream: Iterator[MicroBatch]) -> Iterator[MicroBatch]: ...
-
-
 @dataclass(frozen=True, slots=True)
 class StreamRequest:
     """The part of a stream that a worker opens for training.
@@ -94,9 +86,8 @@ class StreamRequest:
     skips, deletions: The offset ranges and the IDs whose records to leave out.
     only_uneven: Read only the records that some shards have applied and others have not.
     is_over: Returns whether to end a live stream.
-    windows: Aligns the stream with the streams of other workers, if there are any.
+    pacing: Keeps this worker in step with the others.
     until: The offsets at which to end, by the partitions' names in each pass.
-    turns: Set if other workers read the same partitions.
     """
 
     partitions: Sequence[str]
@@ -104,10 +95,9 @@ class StreamRequest:
     skips: Skips = field(default_factory=dict)
     only_uneven: bool = False
     is_over: Callable[[], bool] = lambda: False
-    windows: Windows | None = None
+    pacing: Pacing = ALONE
     until: Positions | None = None
     deletions: Deletions = NO_DELETIONS
-    turns: Turns | None = None
 
 
 class StreamReader:
@@ -119,7 +109,7 @@ class StreamReader:
     is_over: Returns whether to end a live stream. It is polled while the stream is idle.
     slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
     inferred_slates: Set if equal keys are one slate only in nearby records.
-    windows: Keeps the stream aligned with other workers in event time. until: Offsets at which partitions end.
+    pacing: Keeps this worker in step with the others. until: Offsets at which partitions end.
     skim: Lets the source defer columns, which complete_batches() then adds.
     """
 
@@ -143,7 +133,7 @@ class StreamReader:
         inferred_slates: InferredSlates | None = None,
         size_at: Callable[[int], int] | None = None,
         density: DensityLimit | None = None,
-        windows: Windows | None = None,
+        pacing: Pacing = ALONE,
         pass_number: int = 0,
         clock: Clock | None = None,
         until: Positions | None = None,
@@ -163,14 +153,14 @@ class StreamReader:
         self._inferred_slates = inferred_slates
         self._size_at = size_at or (lambda _: batch_size)
         self._density = density
-        self._windows = windows
+        self._pacing = pacing
         is_single = slate_keys or sizes or at_once == 1
         self._batching_rules = BatchingRules(
             self._event_times,
             self._size_at if is_single else lambda _: batch_size * at_once,
             sizes,
-            pass_number * TICKS_PER_PASS,
             density if is_single else None,
+            pass_number,
         )
         self._earliest: dict[str, int] = {}
         self._context = TimeContext((clock or SystemClock()).now_us, self._first_event_times)
@@ -237,7 +227,7 @@ class StreamReader:
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
         """Number the stream partitions in source order. Deleted ones count too, so no number ever decreases."""
-        if self._windows is None:
+        if not self._pacing.cuts_batches:
             return None
         listed = self._source.partitions()
         gone = len({name for state in states for name in state}.difference(listed))
@@ -278,9 +268,9 @@ class StreamReader:
         if self._slate_keys is not None:
             pieces = identify_slates(pieces, self._slate_keys, self._inferred_slates)
         density = self._density
-        if self._windows is not None and limits is None:
-            pieces = align_to_windows(pieces, self._windows, self._batching_rules)
-            if self._batching_rules.density is not None:
+        if limits is None:
+            pieces = self._pacing.cut(pieces, self._batching_rules)
+            if self._pacing.cuts_batches and self._batching_rules.density is not None:
                 density = None  # a window's batch must not be split again
         try:
             size_at, sizes = self._size_at, self._sizes
@@ -325,8 +315,11 @@ class StreamReader:
                 if chunk.chunk.is_silent and source is not None and self._wait_for_records(source):
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
-            # New records end a wait. Only retries, which count waits, and other workers need short ones.
-            if chunk.chunk.is_silent or not (chunk.chunk.is_idle_marker or self._windows is None):
+            # New records end a wait early, so waits can be long. They are short again while a server does not
+            # respond, because retries count them, and after new records if other workers wait for this one.
+            if chunk.chunk.is_silent or (
+                self._pacing.cuts_batches and not chunk.chunk.is_idle_marker
+            ):
                 self._wait_count = 0
             yield chunk.slice_offsets(begin, limit)
             if limit is not None and chunk.chunk.span.end >= limit:

@@ -1,25 +1,20 @@
 """Batches with a density limit grow only where records are close in event time."""
 
 from functools import partial
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.worker.pacing import OpenWindows
 from tests.worker.streams import TIMED, UNTIMED, assert_batch_consistent, timed_source
 from trilith.ingest.errors import SourceError
-from trilith.ps.shard.alignment import Window
 from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit, iter_slate_batches
+from trilith.worker.stream.pacing import Pacing
 from trilith.worker.stream.reader import StreamReader
 
 START_US, DENSITY = 1_700_000_000_000_000, DensityLimit(4, 100)
-OPEN_WINDOWS = SimpleNamespace(
-    wait_for_window=lambda *_: Window(1 << 40),
-    count_queued_records=lambda _: None,
-    drain=lambda: True,
-)
 
 
 def source_of(times, chunks=None, bad=frozenset()):
@@ -37,11 +32,11 @@ def iter_sizes(source, begin=0, clock=TIMED, size_at=lambda _: 16, stop=None, **
         yield from (part.end - part.begin for part in parts)
 
 
-@pytest.mark.parametrize("windows", [None, OPEN_WINDOWS], ids=["alone", "aligned"])
+@pytest.mark.parametrize("pacing", [Pacing, OpenWindows], ids=["alone", "aligned"])
 @pytest.mark.parametrize("options", [{}, {"at_once": 8}], ids=str)
 @pytest.mark.parametrize(("gap", "size"), [(0, 16), (8, 16), (9, 8), (25, 8), (26, 4), (-200, 4)])
-def test_the_size_follows_the_density(gap, size, options, windows):
-    sizes = [*iter_sizes(source_of(gap * np.arange(64)), windows=windows, **options)]
+def test_the_size_follows_the_density(gap, size, options, pacing):
+    sizes = [*iter_sizes(source_of(gap * np.arange(64)), pacing=pacing(), **options)]
     assert sizes == [size] * (64 // size)
 
 

@@ -35,9 +35,9 @@ from trilith.job.recipe.training_mode import batch_size_schedule
 from trilith.model.assembly.assemble import concat_batches
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.pipeline import Pipeline
-from trilith.ps.shard.alignment import batch_size_share
 from trilith.ps.stream import min_positions
 from trilith.worker.stream.batching import OffsetSizes, batches_per_read
+from trilith.worker.stream.pacing import ALONE
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest, complete_batches
 from trilith.worker.stream.replay import with_replays
@@ -55,9 +55,9 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
     from trilith.ps.stream import Positions, Span, Stage
-    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.counts import Counting
     from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.preparation import PreparedBatch
 
 _US = 1_000_000
@@ -104,7 +104,7 @@ def iter_passes(
 
     unread: Collects read failures.
     """
-    partitions, states = request.partitions, request.states
+    partitions, states, pacing = request.partitions, request.states, request.pacing
     source, stage = source_for_partitions(plan.source, partitions)
     match_partitions(source, partitions)
     existing = source.partitions()
@@ -120,7 +120,7 @@ def iter_passes(
         at.get(partition_name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions
     )
     for number in range(1 if stage == "live" else plan.train.passes):
-        skim = _make_skim(plan) if request.turns is not None and plan.train.delay is None else None
+        skim = _make_skim(plan) if pacing.skips_batches and plan.train.delay is None else None
         reader = _make_stream_reader(
             plan,
             source,
@@ -129,11 +129,10 @@ def iter_passes(
             request.is_over,
             unread=unread,
             density=plan.train.density,
-            windows=request.windows,
+            pacing=pacing,
             stage=stage,
             until=request.until,
             skim=skim,
-            merges_batches=request.turns is None,
             pass_number=plan.train.passes if is_held_out and not number else number,
         )
         place = _records_in_pass(at, number)
@@ -144,9 +143,8 @@ def iter_passes(
             stop=_record_limit(plan, len(existing), partitions, place),
             only_uneven=request.only_uneven,
         )
-        if request.turns is not None:
-            stream = request.turns.select(stream)
-            stream = stream if skim is None else complete_batches(stream, skim)
+        stream = pacing.select(stream)
+        stream = stream if skim is None else complete_batches(stream, skim)
         with nullcontext() if skim is None else closing(skim.decoding):
             yield number, _drop_unwanted(stream, plan, request, number)
 
@@ -179,16 +177,16 @@ def _records_in_pass(at: Positions, number: int) -> int:
 
 
 def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
-    """Return a worker's batch size by position. The size grows with the records of all workers."""
-    size_at, windows = batch_size_schedule(plan.train, len(request.states)), request.windows
-    if (turns := request.turns) is not None and plan.train.active_workers == "all":
-        return lambda place: batch_size_share(size_at(place), place, turns.workers)
-    if windows is None and not _may_have_count_weights(plan):
-        return size_at
+    """Return a worker's batch size by position."""
+    size_at = batch_size_schedule(plan.train, len(request.states))
     first = _records_in_pass(min_positions(request.states), number)
-    if windows is None:  # counts split batches, so a restart first completes the interrupted one
-        return lambda place: size_at(place) - (place == first) * (place % size_at(place))
-    return lambda place: size_at(min(place, first) + int(max(place - first, 0) / windows.share))
+    divides = plan.train.active_workers == "all"
+    if (paced := request.pacing.batch_sizes(size_at, first, divides=divides)) is not None:
+        return paced
+    if not _may_have_count_weights(plan):
+        return size_at
+    # Weights that count repeats split batches, so a restart first completes the interrupted batch.
+    return lambda place: size_at(place) - (place == first) * (place % size_at(place))
 
 
 def _make_stream_reader(
@@ -198,18 +196,17 @@ def _make_stream_reader(
     size_at: Callable[[int], int],
     is_over: Callable[[], bool],
     unread: ReadFailures | None = None,
-    windows: Windows | None = None,
+    pacing: Pacing = ALONE,
     *,
     stage: Stage | None = None,
     keeps_slates: bool = True,
-    merges_batches: bool = True,
     **options: Any,
 ) -> StreamReader:
     train, explode, features = plan.train, plan.examples.explode, plan.examples.features
     batch_size = size_at(0)
     sizes = None if explode is None else OffsetSizes(explode.sizes)
     if _has_padded_offsets(plan, stage):
-        is_divided = windows is not None and train.active_workers == "all"
+        is_divided = pacing.cuts_batches and train.active_workers == "all"
         padding = _PADDING_IF_DIVIDED if is_divided else _PADDING
         sizes = (sizes or OffsetSizes())._replace(of_skipped=padding)
     make: Callable[..., StreamReader] = StreamReader
@@ -227,14 +224,14 @@ def _make_stream_reader(
         max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
         sizes=sizes,
         at_once=batches_per_read(batch_size, features.layout.values_per_example)
-        if merges_batches and _can_merge_batches(plan, stage)
+        if not pacing.skips_batches and _can_merge_batches(plan, stage)
         else 1,
         is_over=is_over,
         on_broken=None if unread is None else unread.record,
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
         inferred_slates=plan.recipe.inferred_slates.value,
         size_at=size_at,
-        windows=windows,
+        pacing=pacing,
         **options,
     )
 
@@ -309,7 +306,13 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
     is_timed, reads = not isinstance(examples.event_time, OffsetClock), is_finite and is_possible
     reader, size = read_span if reads else None, plan.train.batch_size
     return Counting(
-        examples.weight, reader, is_timed, is_stepwise, is_possible, size, request.turns is not None
+        examples.weight,
+        reader,
+        is_timed,
+        is_stepwise,
+        is_possible,
+        size,
+        request.pacing.skips_batches,
     )
 
 

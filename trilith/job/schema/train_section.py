@@ -5,10 +5,10 @@ from typing import Annotated, Literal
 
 from trilith.base.section import Count, Duration, Size, Text, bounded, key, section, written_as
 from trilith.model.assembly.label_delay import LabelDelay
-from trilith.worker.learning.alignment import MAX_WAIT_S
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
 from trilith.worker.stream.event_keys import UniqueEvents
+from trilith.worker.stream.pacing import MAX_WAIT_S
 from trilith.worker.stream.replay import ReplaySpec
 from trilith.worker.stream.waiting_folder import WaitingFolder
 

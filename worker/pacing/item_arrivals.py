@@ -1,4 +1,8 @@
-"""Number the new items of workers that take turns, so that no page of @arrivals overflows and loses trials."""
+"""Give distinct numbers to the new items of workers that take turns.
+
+The table @arrivals lists new items by number, in rows of a fixed capacity. Workers that read the same counter
+would fill the same row, and a feed would never try the items that do not fit.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,12 @@ import numpy as np
 
 from trilith.model.recommender.exposure import ARRIVALS, OUTCOMES, PAGE_ITEMS, item_arrival_count
 from trilith.ps.messages import StateUpdate
-from trilith.worker.learning.turns import TurnTakingClient
+from trilith.worker.pacing.turn_client import TurnTakingClient
 
 if TYPE_CHECKING:
     from trilith.model.recommender.exposure import Exposure
     from trilith.ps.client import RoutingClient
-    from trilith.worker.learning.turns import StateUpdates
+    from trilith.worker.pacing.turn_client import StateUpdates
 
 
 def number_arrivals_in_turn(client: RoutingClient, exposure: Exposure | None) -> None:
@@ -24,7 +28,7 @@ def number_arrivals_in_turn(client: RoutingClient, exposure: Exposure | None) ->
 
     def renumber(updates: StateUpdates) -> StateUpdates:
         arrivals = updates.get(ARRIVALS)
-        # The spare half of a page holds a few items of each other worker.
+        # Each row has twice the usual capacity, so a few items from each other worker still fit.
         if arrivals is None or len(arrivals.fids) * (client.workers - 1) <= PAGE_ITEMS:
             return updates
         client.wait_for_others()

@@ -1,4 +1,4 @@
-"""Take turns with other workers at the batches of one stream (docs/design/turns.md)."""
+"""Push a worker's batches in the order of the stream that it shares with others (docs/design/turns.md)."""
 
 from __future__ import annotations
 
@@ -90,10 +90,14 @@ class TurnTakingClient(RoutingClient):
             yield replace(examples, state=self.revise(examples.state))
             self._send(Push((), 0), turn)
 
-    def wait_for_others(self) -> None:
-        """Wait until the shards have applied the batches before this worker's next one, or else all that were read."""
+    def wait_for_others(self) -> bool:
+        """Wait until the shards have applied all batches before this worker's next one.
+
+        If this worker has no next batch, wait for all batches that it has read.
+        """
         token = self._turns[0][0].after if self._turns else self._token
         self._send(Push((), 0), Turn(token, token, self._wait_ms))
+        return True
 
     @contextmanager
     def _next_turn(self, spans: Spans) -> Iterator[Turn]:

@@ -4,45 +4,73 @@ from __future__ import annotations
 
 import threading
 from dataclasses import replace
-from typing import TYPE_CHECKING, Literal
-
-import numpy as np
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import OperationalError
-from trilith.ingest.errors import WorkerError
+from trilith.ingest.errors import SourceError, WorkerError
 from trilith.ingest.stream.events import close_stream
-from trilith.ps.shard.alignment import Report, Window
+from trilith.ps.kernels.counters import TICK_S
+from trilith.ps.shard.alignment import Membership, Report, Window
+from trilith.ps.shard.handle import AligningShard
+from trilith.ps.stream import parse_stage_partition
+from trilith.worker.pacing.window_buffer import WindowBuffer
+from trilith.worker.stream.pacing import Pacing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Generator, Iterator, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.ps.shard.alignment import Membership
-    from trilith.ps.shard.handle import AligningShard
-    from trilith.worker.learning.learners import Ready
+    from trilith.ps.client import RoutingClient
+    from trilith.worker.learner_factory import WorkerSettings
+    from trilith.worker.reporting.heartbeat import Assignment
+    from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.pacing import BatchingRules, RecordStage, SizeAt
 
-# The defaults of train.max_drift and train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions
-# of a silent worker within this wait, so they seldom fall behind.
-MAX_DRIFT_S, MAX_WAIT_S = 60.0, 15.0
+_DEFAULT_MAX_DRIFT_S = 60.0
 # How long one call waits for a response. The training thread must also answer checkpoints, so it waits less.
 _READER_WAIT_S, _TRAINER_WAIT_S = 0.25, 0.05
 # A worker reports at least this often while it trains, as a sign of life. This must not exceed the shortest train.max_wait.
 _REPORT_EVERY_S = 1.0
-
-# started: the state is read, and training has begun. acknowledged: all shards have applied the update.
-RecordStage = Literal["started", "acknowledged"]
 
 
 class LeftBehindError(WorkerError, OperationalError):
     """The worker lagged, so its statistics may include future events. It must reread the batch."""
 
 
-class Alignment:
-    """Keeps one worker in step with the other workers in event time, for as long as it owns its partitions.
+def start_windows(
+    client: RoutingClient,
+    assignment: Assignment,
+    settings: WorkerSettings,
+    clock: Clock,
+    is_over: Callable[[], bool],
+) -> Pacing:
+    """Return the pacing of a worker that reads some of the job's partitions."""
+    shard, partitions = client.shards[0], assignment.partitions
+    if not isinstance(shard, AligningShard):
+        return Pacing(len(partitions) / assignment.partitions_in_job)
+    # State must be read in exact order, so only the workers of a job without state may drift apart.
+    is_strict = settings.enrichers or settings.plans_pushes or settings.waiting is not None
+    drift_s = _DEFAULT_MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
+    stage = parse_stage_partition(partitions[0])
+    membership = Membership(
+        partitions,
+        assignment.partitions_in_job,
+        stage=int(stage is not None and stage[0] == "live"),
+        batch_size=settings.batch_size if settings.shrinks_batches else None,
+        drift_ticks=None if is_strict else int(drift_s // TICK_S),
+        timeout_s=settings.max_wait_s,
+    )
+    return Windows(shard, assignment.generation, membership, clock, is_over)
 
-    The reader thread calls wait_for_window(), count_queued_records(), drain(), report_idle() and prevent_future_leakage(), and the training thread
-    calls the rest. The callback `is_over` returns whether the worker is stopping, and marks the worker idle.
+
+class Windows(Pacing):
+    """The pacing of a worker with its own partitions, which reads each window of event time with the others.
+
+    The reader thread runs cut(), while the training thread calls may_push() and advance(). The callback `is_over`
+    returns whether the worker is stopping, and marks the worker idle.
     """
+
+    cuts_batches = True
 
     def __init__(
         self,
@@ -52,8 +80,8 @@ class Alignment:
         clock: Clock,
         is_over: Callable[[], bool],
     ) -> None:
+        super().__init__(len(membership.partitions) / membership.partitions_in_job)
         self.is_strict = membership.drift_ticks is None
-        self.share = len(membership.partitions) / membership.partitions_in_job
         self._shard = shard
         self._reader = (generation, membership.partitions[0])
         self._membership: Membership | None = membership
@@ -67,7 +95,58 @@ class Alignment:
         self._handed_over = self._before_window = 0
         self._counts: dict[RecordStage, int] = {"started": 0, "acknowledged": 0}
 
-    def wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
+    def run(self, client: RoutingClient, train: Callable[[RoutingClient], bool]) -> bool:
+        try:
+            return train(client)
+        except LeftBehindError:
+            return False
+
+    def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt:
+        """Return sizes that grow with the records of all workers, which this worker estimates from its share."""
+        del divides  # shard 0 divides the batches, through the size that it grants with each window
+        return lambda place: size_at(min(place, first) + int(max(place - first, 0) / self.share))
+
+    def cut(
+        self, pieces: Iterator[MicroBatch | None], rules: BatchingRules, /
+    ) -> Iterator[MicroBatch | None]:
+        """Hold records back until all workers reach their event-time window. Yield None after each batch."""
+        buffer = WindowBuffer(rules)
+        try:
+            for piece in pieces:
+                if piece is not None:
+                    buffer.add(piece)
+                if not (yield from self._release_batches(buffer, flush=piece is None)):
+                    return
+                if piece is None:  # a live stream is idle, so the other workers may proceed
+                    self._is_live = True
+                    if not self._is_idle and (not self.is_strict or self._drain()):
+                        self.report_finished()
+        except SourceError:
+            yield from self._release_batches(buffer, flush=True)
+            raise
+        finally:
+            close_stream(pieces)
+        if (yield from self._release_batches(buffer, flush=True)):
+            self._drain()
+
+    def _release_batches(
+        self, buffer: WindowBuffer, *, flush: bool
+    ) -> Generator[MicroBatch | None, None, bool]:
+        """Yield the buffer's full batches (all records if `flush`) as the worker is granted their time windows.
+
+        Returns False if the worker is stopping.
+        """
+        while buffer.has_batch or (flush and not buffer.is_empty):
+            window = self._wait_for_window(*buffer.upcoming_time_buckets())
+            if window is None:
+                return False
+            piece = buffer.take(window)
+            self._handed_over += piece.end - piece.begin
+            yield piece
+            yield None
+        return True
+
+    def _wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
         """Wait for permission to read the next record. Return its time window, or None when stopping."""
         window = self._window
         if window is not None and ticks[0] <= window.end and self._has_reported_recently():
@@ -75,9 +154,9 @@ class Alignment:
             if is_plain and window.batch_size is None:
                 return window
         if not self.is_strict:  # the next window is read while the last one is trained on
-            has_ended = self.drain(self._before_window)
+            has_ended = self._drain(self._before_window)
         elif window is None or window.has_barrier or window.batch_size is not None:
-            has_ended = self.drain()
+            has_ended = self._drain()
         else:  # once its state is read, nothing can leak into a batch
             has_ended = self._wait_for("started", self._handed_over)
         if not has_ended:
@@ -90,11 +169,7 @@ class Alignment:
         self._window, self._is_idle, self._is_at_barrier = granted, False, granted.has_barrier
         return granted
 
-    def count_queued_records(self, records: int) -> None:
-        """Add to the number of records that the reader thread has passed to the training thread."""
-        self._handed_over += records
-
-    def drain(self, records: int | None = None) -> bool:
+    def _drain(self, records: int | None = None) -> bool:
         """Wait until the shards acknowledge `records` records (default: all). Return False when stopping."""
         return self._wait_for("acknowledged", self._handed_over if records is None else records)
 
@@ -108,42 +183,18 @@ class Alignment:
         return True
 
     def keep_alive(self) -> None:
-        """Make the other workers keep waiting for this one, which has not asked for a window yet."""
         if not self._has_reported_recently():
             self._report_progress(Report(self._reader, "read"), 0.0)
 
-    def report_idle(self) -> None:
-        """Let the other workers proceed, because this worker's live stream is idle."""
-        self._is_live = True
-        if not self._is_idle and (not self.is_strict or self.drain()):
-            self.report_finished()
-
     def report_finished(self) -> None:
-        """Report that this worker has no more records for now, so that other workers do not wait for it."""
         self._report_progress(Report(self._reader, "idle"), 0.0)
         self._is_idle = True
 
     @property
     def is_behind(self) -> bool:
-        """Whether this worker lags so far that the shards' state may include events later than its batches."""
         return self._window is not None and self._window.is_behind
 
-    def prevent_future_leakage(self, batches: Iterator[Ready]) -> Iterator[Ready]:
-        """Yield the batches, withholding stateful features from late batches to avoid leaking future events."""
-        try:
-            for ready in batches:
-                prepared = ready.prepared
-                if prepared.seen is not None and self.is_behind:
-                    nowhere = np.full(prepared.batch.size, -1)
-                    seen = prepared.seen._replace(learned=nowhere, is_late=True)
-                    yield ready._replace(prepared=replace(prepared, seen=seen))
-                else:
-                    yield ready
-        finally:
-            close_stream(batches)
-
     def advance(self, stage: RecordStage, records: int) -> None:
-        """Add to the number of records that have reached a stage."""
         with self._trained:
             self._counts[stage] += records
             self._trained.notify_all()

@@ -2,101 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 from trilith.worker.stream.batching import cumulative_examples
 from trilith.worker.stream.micro_batch import concat_micro_batches
 from trilith.worker.stream.slates import slate_boundaries
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Sequence
-
     from trilith.base.arrays import F64, I64
     from trilith.ps.shard.alignment import Window
-    from trilith.worker.stream.batching import DensityLimit, OffsetSizes
     from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.pacing import BatchingRules
 
 # The time buckets (ticks) of a later pass over the stream come after all those of an earlier pass.
-TICKS_PER_PASS = 1 << 32
+_TICKS_PER_PASS = 1 << 32
 
 
-class Windows(Protocol):
-    """The interface that keeps workers in step by granting each one event-time windows to read."""
-
-    # The worker's share of the job's partitions.
-    share: float
-
-    def wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None: ...
-
-    def count_queued_records(self, records: int) -> None: ...
-
-    def drain(self) -> bool: ...
-
-    def report_idle(self) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class BatchingRules:
-    """The rules for splitting a stream into batches. `first_tick` is added to every time bucket number.
-
-    times: Returns each row's event time in microseconds. sizes, density: See worker.stream.batching.
-    size_at: Returns the batch size limit, given the number of records read so far.
-    """
-
-    times: Callable[[MicroBatch], I64]
-    size_at: Callable[[int], int]
-    sizes: OffsetSizes | None = None
-    first_tick: int = 0
-    density: DensityLimit | None = None
-
-
-def align_to_windows(
-    pieces: Iterator[MicroBatch | None], windows: Windows, cutting: BatchingRules
-) -> Iterator[MicroBatch | None]:
-    """Hold records back until all workers reach their event-time window. Yield None after each batch."""
-    buffer = _Buffer(cutting)
-    try:
-        for piece in pieces:
-            if piece is not None:
-                buffer.add(piece)
-            if not (yield from _yield_permitted_batches(buffer, windows, flush=piece is None)):
-                return
-            if piece is None:
-                windows.report_idle()
-    except SourceError:
-        yield from _yield_permitted_batches(buffer, windows, flush=True)
-        raise
-    finally:
-        close_stream(pieces)
-    if (yield from _yield_permitted_batches(buffer, windows, flush=True)):
-        windows.drain()
-
-
-def _yield_permitted_batches(
-    buffer: _Buffer, windows: Windows, *, flush: bool
-) -> Generator[MicroBatch | None, None, bool]:
-    """Yield the buffer's full batches (all records if `flush`) as the worker is granted their time windows.
-
-    Returns False if the worker is stopping.
-    """
-    while buffer.has_batch or (flush and not buffer.is_empty):
-        window = windows.wait_for_window(*buffer.upcoming_time_buckets())
-        if window is None:
-            return False
-        piece = buffer.take(window)
-        windows.count_queued_records(piece.end - piece.begin)
-        yield piece
-        yield None
-    return True
-
-
-class _Buffer:
+class WindowBuffer:
     """A buffer of records that wait until the other workers reach their time window.
 
     A record's time bucket comes from the latest event time up to that record. All records of a slate, or of
@@ -110,7 +35,7 @@ class _Buffer:
         # For each record and for the end: the number of earlier examples, and its slate's first record.
         self._examples_before: I64 | F64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
-        self._latest_tick = cutting.first_tick
+        self._first_tick = self._latest_tick = cutting.pass_number * _TICKS_PER_PASS
 
     @property
     def is_empty(self) -> bool:
@@ -129,7 +54,7 @@ class _Buffer:
         rows, count = held.places - held.begin, held.end - held.begin
         ticks = np.full(count, self._latest_tick)
         own = np.clip(cutting.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
-        ticks[rows] = np.maximum(own + cutting.first_tick, self._latest_tick)
+        ticks[rows] = np.maximum(own + self._first_tick, self._latest_tick)
         ticks = np.maximum.accumulate(ticks)
         if len(rows):
             ticks[: rows[0]] = ticks[rows[0]]

@@ -1,0 +1,130 @@
+"""Take turns with other workers at the batches of one stream (docs/design/turns.md)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from trilith.base.errors import OperationalError
+from trilith.ingest.errors import SourceError, WorkerError
+from trilith.ps.messages import Arrival
+from trilith.ps.shard.alignment import batch_size_share
+from trilith.ps.stream import max_positions
+from trilith.worker.pacing.turn_client import TurnTakingClient, token_of
+from trilith.worker.stream.pacing import Pacing
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.ps.client import RoutingClient
+    from trilith.ps.shard.handle import AligningShard
+    from trilith.worker.assigned_stream import AssignedStream
+    from trilith.worker.metrics.stages import StageTimer
+    from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.pacing import SizeAt
+
+_MEETING_WAIT_S = 0.05
+
+
+class RotationOverError(WorkerError, OperationalError):
+    """The worker has stopped waiting for its turn. It must read the shards' offsets again."""
+
+
+class TurnMissedError(RotationOverError):
+    """The worker has stopped waiting, and no shard has applied its push."""
+
+
+class RotationMember:
+    """The state that a worker keeps from one rotation to the next, for as long as its assignment lasts."""
+
+    def __init__(self, stream: AssignedStream, stages: StageTimer, max_wait_s: float) -> None:
+        self.stream, self.stages, self.max_wait_s = stream, stages, max_wait_s
+        self._attempts = 0
+
+    def next_arrival(self, start: int | None) -> Arrival:
+        """Return a request to join a rotation at the offsets with the hash `start`, or to leave it if that is None."""
+        self._attempts += 1
+        own, counted = self.stream.assignment, dict(self.stream.ledger.positions)
+        return Arrival(own.generation, own.member, own.members, self._attempts, start, counted)
+
+
+class Turns(Pacing):
+    """The pacing of one of N workers that read the same partitions, and that each train on every Nth batch."""
+
+    skips_batches = True
+    # run() sets this once all workers have met.
+    _client: TurnTakingClient
+
+    def __init__(self, member: RotationMember, interruption: Callable[[], object]) -> None:
+        # The workers already overlap each other's round trips, so pipelining would only add staleness.
+        super().__init__(1 / member.stream.assignment.members, may_pipeline=False)
+        self._member, self._stream, self._interruption = member, member.stream, interruption
+        # The number of recorded batches when the latest wait for a turn began, and the time at which it began.
+        self._waiting = -1, 0.0
+
+    def run(self, client: RoutingClient, train: Callable[[RoutingClient], bool]) -> bool:
+        """Meet the other workers, and call `train`. Return whether all of them have reached the stream's end."""
+        member, stream, meet = (
+            self._member,
+            self._stream,
+            cast("AligningShard", client.shards[0]).meet,
+        )
+        arrival = member.next_arrival(token_of(stream.states))
+        # The coordinator replaces a worker that never arrives, which interrupts this one.
+        while (rotation := meet(arrival, _MEETING_WAIT_S)) is None:
+            member.stages.record_progress()
+            if self._interruption():
+                return False
+        if rotation.is_over:
+            return False
+        stream.skip_counted_records(rotation.counted)
+
+        def on_wait(is_partly_applied: bool) -> None:
+            member.stages.record_progress()  # waiting for another worker is not a stall of this one
+            error = RotationOverError if is_partly_applied else TurnMissedError
+            # A checkpoint may pause the worker in interruption(), and needs all shards at the same offsets.
+            if (not is_partly_applied and self._interruption()) or self._is_overdue():
+                raise error
+            if (current := meet(arrival, 0.0)) is None or current.is_over:
+                raise error
+
+        client = self._client = TurnTakingClient(
+            client.shards, arrival.generation, rotation, on_wait
+        )
+        try:
+            try:
+                if not train(client):
+                    return False
+            except SourceError:
+                client.wait_for_others()  # the error ends the job, so the readable records come first
+                raise
+            client.wait_for_others()
+        except TurnMissedError:
+            stream.forget_uncertain_pushes()  # another worker may push and count the batch
+            return False
+        except RotationOverError:
+            return False
+        meet(member.next_arrival(None), 0.0)
+        return True
+
+    def for_catching_up(self) -> Pacing:
+        # Every worker may send these records to a lagging shard. Only the one that first pushed them counts them.
+        self._stream.skip_counted_records(max_positions(self._stream.states))
+        return super().for_catching_up()
+
+    def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt | None:
+        del first  # each worker reads all records
+        workers = self._client.workers
+        return (lambda place: batch_size_share(size_at(place), place, workers)) if divides else None
+
+    def select(self, batches: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
+        return self._client.select(batches)
+
+    def _is_overdue(self) -> bool:
+        """Return whether the wait is so long that the workers may have cut different batches, as in a growing file."""
+        now_s = self._member.stages.clock.monotonic_s()
+        if self._waiting[0] != self._stream.batches:
+            self._waiting = self._stream.batches, now_s
+        if now_s - self._waiting[1] <= self._member.max_wait_s:
+            return False
+        self._member.max_wait_s *= 2  # in case another worker needs this long to find its offset
+        return True

@@ -1,0 +1,100 @@
+"""The interface through which a worker keeps pace with the other workers. worker.pacing implements it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.arrays import I64
+    from trilith.ps.client import RoutingClient
+    from trilith.worker.stream.batching import DensityLimit, OffsetSizes
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+    # Returns the batch size limit, given the number of records that precede the batch.
+    SizeAt = Callable[[int], int]
+
+# The default of train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions of a silent
+# worker within this wait, so they seldom fall behind.
+MAX_WAIT_S = 15.0
+# started: the state is read, and training has begun. acknowledged: all shards have applied the update.
+RecordStage = Literal["started", "acknowledged"]
+
+
+class BatchingRules(NamedTuple):
+    """The rules for splitting one pass over a stream into batches.
+
+    times: Returns each row's event time in microseconds. sizes, density: See worker.stream.batching.
+    """
+
+    times: Callable[[MicroBatch], I64]
+    size_at: SizeAt
+    sizes: OffsetSizes | None
+    density: DensityLimit | None
+    pass_number: int
+
+
+@dataclass(eq=False)
+class Pacing:
+    """The decisions that depend on other workers. The defaults are those of a worker that waits for nobody.
+
+    A worker creates a new instance whenever it reopens its stream, because the earlier reader thread may still run.
+    share: The fraction of the job's records that this worker trains on.
+    may_pipeline: Whether the worker may read weights before the shards have acknowledged its last push.
+    """
+
+    share: float = 1.0
+    may_pipeline: bool = True
+
+    # Whether cut() decides where batches end. The reader then waits for the trainer and for the other workers.
+    cuts_batches = False
+    # Whether select() leaves some batches to other workers, which must all cut the same batches.
+    skips_batches = False
+
+    def run(self, client: RoutingClient, train: Callable[[RoutingClient], bool]) -> bool:
+        """Call `train` with the client that must send the pushes. Return whether the stream has ended."""
+        return train(client)
+
+    def for_catching_up(self) -> Pacing:
+        """Return the pacing for records that some shards have already applied, which wait for nobody."""
+        return Pacing(self.share, self.may_pipeline)
+
+    def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt | None:
+        """Return this worker's batch sizes, or None if they are the job's sizes `size_at`.
+
+        first: The number of records that all workers had trained on when the stream was opened.
+        divides: Whether a young model's batches are divided among the workers.
+        """
+
+    def cut(
+        self, pieces: Iterator[MicroBatch | None], _rules: BatchingRules, /
+    ) -> Iterator[MicroBatch | None]:
+        """Yield the merged records once this worker may read them. None marks the end of a batch."""
+        return pieces
+
+    def select(self, batches: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
+        """Yield the batches that this worker trains on."""
+        return batches
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether this worker lags so far that the shards' state may include events later than its batches."""
+        return False
+
+    def may_push(self) -> bool:
+        """Return whether the current batch may be pushed, after briefly waiting for the other workers."""
+        return True
+
+    def advance(self, stage: RecordStage, records: int) -> None:
+        """Add to the number of records that have reached a stage."""
+
+    def keep_alive(self) -> None:
+        """Make the other workers keep waiting for this one, which has not begun to train yet."""
+
+    def report_finished(self) -> None:
+        """Report that this worker has no more records for now, so that other workers do not wait for it."""
+
+
+ALONE = Pacing()
