@@ -246,6 +246,25 @@ def test_an_action_without_an_impression_is_counted_once_and_still_labels_it(tmp
     assert outcomes(joined) == [("a", 0, "example"), ("a", 0, "click")]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_shorter_window_writes_overdue_examples_in_bounded_steps(tmp_path, monkeypatch, restarts):
+    monkeypatch.setattr(segments, "SEGMENT_ROWS", 20)
+    monkeypatch.setattr(reloading, "ROWS_PER_STEP", 20)
+    long, short = (JoinSpec((LabelSpec("click", "click", us),)) for us in (10_000, 10))
+    with closing(Durable(tmp_path, long)) as durable:
+        for begin in range(0, 200, 20):
+            durable.step([record(f"r{n}", n) for n in range(begin, begin + 20)], begin)
+        durable.step([record("r150", 155, action="click")], 5_000)
+        durable.restart(short)
+        steps = []
+        while durable.joiner.waiting:
+            steps.append(output_rows(durable.step([], 5_000), "request_id", "click"))
+            if restarts:
+                durable.restart(short)
+    assert [row for rows in steps for row in rows] == [(f"r{n}", n == 150) for n in range(200)]
+    assert max(map(len, steps)) <= 40
+
+
 def test_old_join_settings_stop_applying_once_their_segments_are_deleted(tmp_path):
     with closing(Durable(tmp_path, SPECS[3])) as durable:
         durable.step([record("a", 5, item=0)], 1_000)

@@ -242,3 +242,10 @@ def test_corrupt_folder_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "data.mdb").write_bytes(b"nothing that LMDB knows" * 1_000)
     with pytest.raises(JoinStoreError, match="join into a new stream"):
         JoinerProcess(plan_for(tmp_path, 1, SPECS[0], ListSink()))
+
+
+@pytest.mark.parametrize(("limit_bytes", "warnings"), [(64 << 20, 0), (1, 1)])
+def test_oversized_steps_are_logged_once(tmp_path, monkeypatch, caplog, limit_bytes, warnings):
+    monkeypatch.setattr("trilith.ingest.joiner.process._LARGE_STEP_BYTES", limit_bytes)
+    run(plan_for(tmp_path, 1, SPECS[0], ListSink()))
+    assert caplog.text.count("due at the same instant") == warnings

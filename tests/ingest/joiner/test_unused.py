@@ -55,6 +55,13 @@ def test_early_unused_action_also_suppresses_fake_negatives_and_view_counts() ->
     ]
 
 
+@pytest.mark.parametrize(("policy", "written"), [("wait", 2), ("fake_negatives", 4)])
+def test_unused_action_warns_if_the_examples_are_already_written(policy, written) -> None:
+    joiner = Joiner(JoinSpec(CLICK, policy))
+    assert len(join_to_rows(joiner, (SHOWN, None), (None, reports(("a", None))))) == written
+    assert any("will_report" in warning for warning in joiner.warnings) == (written == 4)
+
+
 def test_label_on_the_unused_action_takes_precedence_over_discarding() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("unused", "unused", 10),)))
     found = join_to_rows(joiner, (SHOWN, reports(("b", 2))), columns=["unused"])

@@ -67,6 +67,11 @@ _AMOUNT = (
     "{0.action} actions with any value above 0 give the label 1; set join.labels.{0.name}.value to "
     "last to train on the value, or to ignored to silence this warning"
 )
+_UNUSED_TOO_LATE = (
+    "the policy fake_negatives writes each example at once, so the action unused cannot remove it, and "
+    "responses that no user saw are trained on; set will_report in requests and report the shown items, "
+    "or set join.policy to two_windows"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +109,7 @@ class Joiner:
         """
         self.spec = spec
         self.counts = JoinCounts()
-        self.warnings: set[str] = set()  # about the values of actions; the caller reports them
+        self.warnings: set[str] = set()  # about the actions; the caller logs them
         self.watermark_us = BEFORE_ALL
         self.segments = Segments() if segments is None else segments
         self._part, self._parts = part, parts
@@ -227,6 +232,10 @@ class Joiner:
         """
         self._saved_impressions, self._ended_before_us = saved, ended_us
         self._forgotten_us = BEFORE_ALL if forgotten_us is None else forgotten_us
+        if self.spec.policy != "fake_negatives":
+            # Shorter windows can make millions of impressions overdue. Moving the watermark back to the first of
+            # them lets later steps write them in parts. Fake negatives are due regardless of the watermark.
+            self.watermark_us = min(self.watermark_us, saved.first_write_us - 1)
         self._expire_held_candidates()  # the unmatched reports were counted before the restart
 
     def _reload_impressions(self, keys: list[U64], watermark_us: int) -> int:
@@ -436,6 +445,8 @@ class Joiner:
             return acted
         reports = self._filter_owned_actions(*found)
         self._record_not_shown(reports)
+        if len(reports.keys) and self.spec.policy == "fake_negatives":
+            self.warnings.add(_UNUSED_TOO_LATE)
         return reports if acted is None else acted.concat(reports)
 
     def _record_not_shown(self, reports: NewActions) -> None:

@@ -75,6 +75,12 @@ _IDLE_TAKES = 10
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
 # next commit, but no longer than this (docs/design/joiner.md#throughput).
 _LONGEST_GATHER_S = 0.1
+# A step yields about half as many bytes of examples at most, unless they are all due at the same instant.
+_LARGE_STEP_BYTES = 64 << 20
+_SIMULTANEOUS = (
+    "over 64 MiB of examples were due at the same instant, so the joiner built them together, regardless of "
+    "join.memory; if many impressions share one event_ts_us, send more precise times"
+)
 # A warning is logged when its count first grows, and again whenever the count has doubled.
 _WARNINGS = {
     "too_late": "%d impressions arrived more than join.remember after their label windows, so they are not "
@@ -291,7 +297,9 @@ class JoinerProcess(CloseOnExit):
         )
         self._changes.add(joined)
         if joined.examples is not None:
-            self._unwritten_bytes += joined.examples.nbytes
+            self._unwritten_bytes += (size := joined.examples.nbytes)
+            if size > _LARGE_STEP_BYTES:
+                self._joiner.warnings.add(_SIMULTANEOUS)
         for warning in sorted(self._joiner.warnings - warned):
             logger.warning("%s", warning)
         for name, message in _WARNINGS.items():
@@ -317,7 +325,7 @@ class JoinerProcess(CloseOnExit):
         if self._pending:
             self._join_buffered(self._inputs.watermark_us())
         elif self._joiner.is_reloading:
-            # The first commit marks the examples that new settings make overdue as written.
+            # After a change to fake_negatives, the first commit marks all waiting examples as written.
             self._join_buffered(BEFORE_ALL)
         changes, joiner = self._changes, self._joiner
         examples = concat_batches(changes.examples) if changes.examples else None

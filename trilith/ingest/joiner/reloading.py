@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.joiner.entries import WRITTEN
+from trilith.ingest.joiner.entries import ENDED, WRITTEN
 from trilith.ingest.joiner.parked import ROW, find_address_indices
 from trilith.ingest.joiner.records import BEFORE_ALL
 from trilith.ingest.kernels.joining import NEVER
@@ -47,6 +47,8 @@ class SavedImpressions:
         self._due_us: I64 = np.empty(0, np.int64)
         self._addresses: U64 = np.empty(0, np.uint64)
         self._is_taken = np.empty(0, np.bool_)
+        # The earliest due time of the indexed impressions that may still yield a record.
+        self.first_write_us = NEVER
 
     @property
     def first_due_us(self) -> int:
@@ -61,9 +63,10 @@ class SavedImpressions:
             requests = requests[np.append(requests[1:] != requests[:-1], [True])]
             addresses = requests & ~_SEGMENT_MASK | np.uint64(len(self._segment_numbers))
             self._segment_numbers.append(shown.segment)
-            self._added.append(
-                (addresses, int(self._due_times_us(shown.shown_us, phases, reported)[own].min()))
-            )
+            due_us = self._due_times_us(shown.shown_us, phases, reported)
+            self._added.append((addresses, int(due_us[own].min())))
+            unfinished_us = due_us[own & (phases != ENDED)]
+            self.first_write_us = int(unfinished_us.min(initial=self.first_write_us))
 
     def seal(self) -> None:
         if self._added:
