@@ -56,6 +56,7 @@ class ScriptedGuard(PublishingGuard):
             current_window=lambda _: None,
             reset_to_window=lambda _: None,
             window_index_at=number_at,
+            skipped=range(0),
         )
 
     def _drop_stale_predictions(self, _, seen):

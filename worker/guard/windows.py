@@ -48,6 +48,8 @@ class GuardWindows:
         self._history_us = 0
         # Set while workers take turns. None can lag then, but their reports can be several windows apart.
         self.waits_for_all = False
+        # The indices from the first to the last window that was skipped, until the caller resets them.
+        self.skipped = range(0)
 
     def window_index_at(self, event_ts_us: int) -> int:
         return event_ts_us // self._window_us
@@ -86,11 +88,12 @@ class GuardWindows:
         if self._next_window is None:
             # Skip the first window, which began before the job did.
             self._next_window = 1 + min(source.first for source in self._sources.values())
-        if (end - self._next_window) * self._window_us > _LONGEST_GAP_US:
-            self._next_window = end
-        # Skip windows that the workers passed too quickly to observe.
+        # Skip a very long gap, and the windows that the workers passed too quickly to observe.
+        is_long_gap = (end - self._next_window) * self._window_us > _LONGEST_GAP_US
         known = (min([source.first, *source.windows]) for source in self._sources.values())
-        self._next_window = max(self._next_window, min(known))
+        if (resume_at := max(min(known), end if is_long_gap else 0)) > self._next_window:
+            self.skipped = range(self.skipped[0] if self.skipped else self._next_window, resume_at)
+            self._next_window = resume_at
         while self._next_window < end:
             number, self._next_window = self._next_window, self._next_window + 1
             sources = self._sources.values()

@@ -100,6 +100,8 @@ class PublishingGuard:
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
         self._reported: set[str] = set()
+        # The windows that the job had read too quickly for a check, as of the previous step.
+        self._unchecked = range(0)
         self._last_rollback = coordinator.rolled_back
         self._restore_baseline()
 
@@ -146,6 +148,7 @@ class PublishingGuard:
             else:
                 self._mark_last_good(number)
                 self._save_baseline()
+        self._report_unchecked_windows()
         opened = self._windows.current_window(live)
         if opened is not None:
             number, seen, passed = opened
@@ -159,6 +162,28 @@ class PublishingGuard:
     def release_hold(self) -> None:
         """Resume publishing within a second, and accept the data from now on as normal."""
         self._is_released.set()
+
+    def _report_unchecked_windows(self) -> None:
+        """Log when the job begins to read too quickly for the guard, and later which events it has missed."""
+        before, skipped = self._unchecked, self._windows.skipped
+        # A guard that is still learning checks nothing anyway. A worker's restart may skip a single window.
+        if not before and (len(skipped) <= 1 or not self._guard.is_ready(skipped.start)):
+            skipped = range(0)
+        elif not before:
+            self._job.notify(
+                "guard: checks are suspended, because the job reads events too quickly"
+            )
+        elif skipped == before and self._latest_window >= skipped.stop:
+            begin, end = (
+                datetime.fromtimestamp(number * self._plan.window_s, UTC).isoformat()
+                for number in (skipped.start, skipped.stop)
+            )
+            self._job.notify(
+                f"guard: checks have resumed; if the unchecked events were bad, roll back with "
+                f"--skip-time {begin}/{end}"
+            )
+            skipped = range(0)
+        self._unchecked = self._windows.skipped = skipped
 
     def _served_epoch(self) -> int:
         """Return the held checkpoint's version if all serving replicas report that they obey, and else 0."""

@@ -107,6 +107,38 @@ def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(make_wor
     assert "served" in guard.status().reasons[0]
 
 
+@pytest.mark.parametrize("has_baseline", [True, False])
+def test_the_guard_reports_the_events_that_were_read_too_quickly(
+    make_world, monkeypatch, has_baseline
+):
+    world = make_world()
+    coordinator, settings = world.start(), GuardSection(window_s=60.0, warm_up_s=900.0)
+    plan = coordinator.plan
+    columns = ObservedColumns.from_layout(plan.examples.features.layout, plan.train.metrics)
+    guard, now_s = PublishingGuard(coordinator, settings), 0.0
+    observer = StreamObserver(columns, settings, lambda: now_s)
+    labels = (np.arange(400) % 4 == 0).astype(np.float32)
+    ids = {name: FidColumn(np.ones(400, np.uint64)) for name in columns.ids}
+    dense = np.zeros((400, len(columns.numbers)), np.float32)
+
+    def collect():
+        guard._windows.record("worker", observer.snapshot())
+        return {"worker": None}
+
+    monkeypatch.setattr(guard, "_collect_worker_statistics", collect)
+    # Minutes 31 to 300 pass at 90 windows per second.
+    for minute in [*range(1 if has_baseline else 28, 31), 120, 210, 300, *range(301, 305)]:
+        now_s += 1
+        times = np.full(400, minute * 60_000_000)
+        observer.observe(Batch(400, ids, dense, times, labels), 0.1 + 0.6 * labels, None)
+        guard.step()
+    messages = [message for message in world.messages if "guard: checks" in message]
+    assert len(messages) == (2 if has_baseline else 0)
+    if has_baseline:
+        assert "suspended" in messages[0]
+        assert messages[1].endswith("1970-01-01T00:30:00+00:00/1970-01-01T05:01:00+00:00")
+
+
 def make_holds(job, held=None, other=None):
     """Return the holds of a scripted job, and its served models. `other` is the store of a challenger."""
     store = Mock(location=MemoryStore(job.clock))
@@ -230,6 +262,7 @@ def scripted_guard(scheduler, monkeypatch):
     guard = PublishingGuard(
         Mock(job=job, plan=job.plan, rolled_back=None, history_switch=None), GuardSection()
     )
+    guard._windows.skipped = range(0)
     (
         guard._windows.take_closed_windows.return_value,
         guard._windows.current_window.return_value,
