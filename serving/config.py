@@ -252,6 +252,7 @@ class ServingConfig:
         "Whether replicas keep an uncertainty estimate for each ID, which all exploration policies but "
         "epsilon-greedy need. Requests with `places` then explore. This takes about 30 bytes per ID.",
         True,
+        scope="model",
         default=False,
     )
     random_share: float | None = key(
@@ -261,6 +262,7 @@ class ServingConfig:
         0.05,
         gt=0,
         le=1,
+        scope="both",
         default=None,
     )
     impressions: ImpressionSettings | None = key(
@@ -271,6 +273,7 @@ class ServingConfig:
     recommend: RecommendSettings | None = key(
         "Enables top-k retrieval (the Recommend API). If null, requests must supply candidates.",
         {"item": "article"},
+        scope="model",
         default=None,
     )
     modules: tuple[Text, ...] = key(
@@ -283,6 +286,7 @@ class ServingConfig:
         "The same as `recommend.value`, for a job that only ranks the candidates of requests. If null, "
         "`recommend.value` applies.",
         {"click": 1, "purchase": 20},
+        scope="model",
         default=None,
     )
     split_by: Text | tuple[Text, ...] = key(

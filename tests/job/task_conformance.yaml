@@ -33,6 +33,11 @@ not trained:
   - slates(\.column)?$  # without statistics, they change only the metrics
   - tables\.default\.on_full  # without it, a full table stops training
   - train\.seed  # a bandit draws only to shuffle, admit or downsample
+# These keys change the ModelSpec, but only for one run, so the stored definition omits them.
+not stored:
+  - train\.quarantine
+  - cluster\.staleness  # pipelined workers train per batch
+  - join$|serve\.impressions\.item  # the metrics of a closed loop
 # The fields that only hold the job file, or a key whose decision is stored elsewhere.
 unresolved: [TrainSection.floor, TrainSection.precision, task, builder, definition, warnings, make_shards, open_join, open_topic, follow_model]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from dataclasses import fields, is_dataclass
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
@@ -13,6 +14,7 @@ from pydantic import BaseModel, TypeAdapter
 from pydantic.fields import FieldInfo
 from typer.testing import CliRunner
 
+from trilith.base.section import declared_keys
 from trilith.cli.app import app
 from trilith.job import job_schema
 from trilith.job.schema.document import parse_document
@@ -69,6 +71,26 @@ def test_every_key_has_a_description_and_valid_examples(field: FieldInfo) -> Non
         text = f"key: {format_value(example)}"
         if "${" not in text:
             assert parse_document(text, "job", Path(), {}).root == {"key": example}
+
+
+def test_only_the_first_two_levels_of_a_job_declare_scopes() -> None:
+    """A definition keeps or omits deeper keys with their parent, and would ignore their own scopes."""
+
+    def members(annotation: Any) -> set[Any]:
+        return (
+            {annotation}
+            if isinstance(annotation, type)
+            else {*chain(*map(members, get_args(annotation)))}
+        )
+
+    scoped = {
+        section
+        for section in sections(JobSettings)
+        if any(field.metadata.get("scope") for field in declared_keys(section).values())
+    }
+    top_level = [members(field.annotation) for field in JobSettings.model_fields.values()]
+    assert JobSettings in scoped
+    assert scoped <= {JobSettings}.union(*top_level)
 
 
 def test_every_optimizer_setting_has_a_valid_example() -> None:

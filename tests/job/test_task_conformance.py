@@ -1,8 +1,8 @@
 """For every task, each job key takes effect, causes a warning, or is rejected.
 
 Each key of the schema is set to its documented example. It must change the resolved job. If it changes the trained
-model of one task, it must change that of every task. If a new key fails, first give it a value or its needs in
-task_conformance.yaml.
+model of one task, it must change that of every task. If it changes the ModelSpec, the stored definition must keep it.
+If a new key fails, first give it a value or its needs in task_conformance.yaml.
 """
 
 import json
@@ -22,6 +22,7 @@ from trilith.engine.engine import Engine
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job import job_schema, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.join import resolve_join_spec
 from trilith.job.planner import resolve_job_config
 from trilith.job.schema.reference import build_reference
@@ -184,6 +185,11 @@ def test_key_takes_effect_warns_or_is_rejected(name, needs, change):
     assert "ignored" not in outcomes.values(), str(outcomes)
     assert {"applied", "required"} & {*outcomes.values()}, f"no task accepts it: {outcomes}"
     applied = [task for task, result in outcomes.items() if result == "applied"]
+    if not matches(KEYS["not stored"], name):
+        for task in applied:
+            before, after = (ModelSpec.of(resolve(text)) for text in jobs[task])
+            is_stored = before.definition != after.definition
+            assert is_stored or contents(before) == contents(after), 'declare it with scope="model"'
     if len(applied) > 1 and not matches(KEYS["not trained"], name):
         unchanged = [task for task in applied if len({*map(digest, jobs[task])}) == 1]
         assert unchanged in ([], applied), f"it changes some models, but not those of {unchanged}"

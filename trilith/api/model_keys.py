@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import KeysView, Mapping
-from dataclasses import fields
 from datetime import date, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.base.errors import SpecError
+from trilith.base.section import declared_keys
 from trilith.job.recipe.definition import DATA_FOLDER
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import Document
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     Keys = dict[str, Any]
 
 _LABEL_KEYS = tuple(name for name in LabelSection.model_fields if name != "column")
-_TRAIN_KEYS = [key.metadata.get("alias", key.name) for key in fields(TrainSection) if key.metadata]
 
 
 def to_json_types(value: Any) -> Any:
@@ -91,8 +90,8 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
         hint = did_you_mean(str(found), MODELS)
         raise SpecError(f"there is no model kind {found}{hint}; use one of {', '.join(MODELS)}")
     homes: dict[str, str | None] = {
-        **dict.fromkeys(_TRAIN_KEYS, "train"),
-        **{field.name: "model" for field in fields(options) if field.metadata},
+        **dict.fromkeys(declared_keys(TrainSection), "train"),
+        **dict.fromkeys(declared_keys(options), "model"),
         **dict.fromkeys(_LABEL_KEYS, "label"),
         **dict.fromkeys(JobSettings.model_fields),
     }

@@ -12,12 +12,18 @@ from collections.abc import Callable
 from copy import copy
 from functools import cache
 from inspect import cleandoc
-from typing import Annotated, Any, TypeVar, dataclass_transform
+from typing import Annotated, Any, Literal, TypeVar, dataclass_transform
 
 from trilith.base.errors import TrilithError
 from trilith.base.units import DURATION_PATTERN, SIZE_PATTERN, parse_duration, parse_size
 
 _S = TypeVar("_S")
+
+# What a key concerns (job.recipe.definition).
+#   model: The key defines the model. The store keeps it in the model's definition, so it must hold no secret.
+#   run: The key says where or how a job runs. The definition omits it, and Model.save() keeps the user's value.
+#   both: The key says how a job runs, and the definition also keeps it for runs of the loaded model.
+Scope = Literal["model", "run", "both"]
 
 # Larger values are surely mistakes, and microseconds and bytes must fit in 64 bits.
 _LONGEST_S = 100 * 365 * 86_400.0
@@ -28,6 +34,7 @@ def key(
     description: str,
     *examples: object,
     name: str | None = None,
+    scope: Scope | None = None,
     default: Any = dataclasses.MISSING,
     default_factory: Any = dataclasses.MISSING,
     repr: bool = True,  # noqa: A002  # as dataclasses.field() has it
@@ -39,9 +46,10 @@ def key(
     description: One sentence for the reference documentation.
     examples: Example values, as written in a job file.
     name: The key, if it differs from the attribute name.
+    scope: Required for a top-level key. A key of a top-level section may override the section's scope.
     more: Bounds and other arguments for pydantic.Field.
     """
-    about = {"description": description, "examples": [*examples], **more}
+    about = {"description": description, "examples": [*examples], "scope": scope, **more}
     if name is not None:
         about["alias"] = name
     return dataclasses.field(
@@ -91,7 +99,7 @@ def _build_section_schema(cls: type, source: object, handler: Any) -> Any:
 @cache
 def _build_keys_dataclass(cls: Any) -> Any:
     """Build a dataclass with only the section's job-file keys, in order, for pydantic."""
-    keys = [copy(field) for field in dataclasses.fields(cls) if field.metadata]
+    keys = [copy(field) for field in declared_keys(cls).values()]
     for field in keys:
         field.kw_only = True  # otherwise pydantic lists positional fields first
         if "is_tag" in field.metadata:
@@ -108,6 +116,16 @@ def _build_keys_dataclass(cls: Any) -> Any:
     return form
 
 
+def declared_keys(cls: Any) -> dict[str, dataclasses.Field[Any]]:
+    """Return the key() declarations of a section's class, by their names in the job file."""
+    members = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "key_fields", {})
+    return {
+        field.metadata.get("alias", name): field
+        for name, field in members.items()
+        if field.metadata
+    }
+
+
 def section_to_dict(value: Any) -> Any:
     """Convert a section to a dict with all its job-file keys. Other values are returned unchanged."""
     if isinstance(value, dict):
@@ -115,9 +133,8 @@ def section_to_dict(value: Any) -> Any:
     if not dataclasses.is_dataclass(value):
         return value
     return {
-        field.metadata.get("alias", field.name): section_to_dict(getattr(value, field.name))
-        for field in dataclasses.fields(value)
-        if field.metadata
+        name: section_to_dict(getattr(value, field.name))
+        for name, field in declared_keys(value).items()
     }
 
 

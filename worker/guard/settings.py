@@ -41,5 +41,6 @@ class GuardSection:
         "Allowed values of source columns, by column name. These checks also apply to jobs without "
         "replicas.",
         {"price": {"min": 0, "max": 10_000}},
+        scope="model",
         default=NO_KEYS,
     )

@@ -13,7 +13,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.opening.base import read_base_model_source
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.job.opening.runtime import resolve_store_section
-from trilith.job.recipe.definition import model_definition
+from trilith.job.recipe.definition import MODEL_KEYS, model_definition
 from trilith.job.recipe.examples import resolve_value
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.document import ErrorLocations
@@ -130,10 +130,8 @@ def _serving_keys(job: LoadedJob) -> dict[str, Any]:
     """Return the keys of a job that decide how its model responds, except the value."""
     keys = model_definition(job)
     selection = (keys.get("serve", {}).get("recommend") or {}).get("selection")
-    keys["serve.recommend.selection"] = selection
-    return {
-        key: keys[key] for key in keys if key not in ("job", "serve", "source", "train", "guard")
-    }
+    model = {name: value for name, value in keys.items() if name in MODEL_KEYS}
+    return model | {"serve.recommend.selection": selection}
 
 
 def _imported_code_names(job: LoadedJob) -> tuple[str, ...]:

@@ -34,6 +34,7 @@ class EventSource(PydanticSection):
         "How far an event may lag the newest event so far before it is counted as late. Late events "
         "are still trained on. If null, no event counts as late.",
         "10m",
+        scope="model",
         default=3_600.0,
     )
     unique: Annotated[
@@ -43,6 +44,7 @@ class EventSource(PydanticSection):
         "Column that identifies an event, or a mapping with a column and a window. Duplicates are "
         "skipped and counted as repeated. If null, records are not deduplicated.",
         "messageId",
+        scope="model",
         default=None,
     )
 

@@ -3,6 +3,7 @@
 Every key has a description and an example, which `trilith job reference`, the manual and editors show.
 """
 
+from functools import partial
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator
@@ -35,6 +36,9 @@ from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.serving.config import ServingConfig
 from trilith.worker.guard.settings import GuardSection
 
+_model_key = partial(key, scope="model")
+_run_key = partial(key, scope="run")
+
 
 def _off_to_none(value: object) -> object:
     return None if value == "off" or value is False else value
@@ -43,54 +47,54 @@ def _off_to_none(value: object) -> object:
 class JobSettings(PydanticSection):
     """A job file defines the input data, the model to train on it, and how to serve that model."""
 
-    job: str = key(
+    job: str = _run_key(
         "Name of the job, which identifies it to stores, clusters and clients.",
         "clicks",
         pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$",
         max_length=100,
     )
-    source: SourceSection = key(
+    source: SourceSection = _run_key(
         "Source of the training data.", {"format": "csv", "path": "data/clicks.csv"}
     )
-    stages: StagesSection | None = key(
+    stages: StagesSection | None = _run_key(
         "Historical data to train on before switching to `source`. If null, only `source` is read.",
         {"history": {"format": "parquet", "path": "history/*.parquet"}, "until": "2026-12-01"},
         default=None,
     )
-    event_time: EventTimeSection | None = key(
+    event_time: EventTimeSection | None = _model_key(
         "Timestamp of each event. If null, events have no time unless the source format defines one.",
         {"column": "shown_at", "unit": "iso"},
         default=None,
     )
-    events: EventsServiceSection | None = key(
+    events: EventsServiceSection | None = _run_key(
         "Service that receives events and appends them to the job's streams. If null, the job runs "
         "none; `trilith events serve` runs one separately.",
         {"path": "events"},
         default=None,
     )
-    join: JoinSection | None = key(
+    join: JoinSection | None = _run_key(
         "Joins impressions with user actions into labeled examples, as `trilith join` does. If null, "
         "nothing is joined.",
         {"labels": {"click": {"window": "10m"}}},
         default=None,
     )
-    explode: ExplodeSpec | None = key(
+    explode: ExplodeSpec | None = _model_key(
         "Expands a record with lists, such as a slate, into one example per item. If null, each record "
         "is one example.",
         {"columns": {"item": "shown"}, "positive_in": "clicked"},
         default=None,
     )
-    label: LabelSection | None = key(
+    label: LabelSection | None = _model_key(
         "Target to predict. If null, the source format or `explode` defines it.",
         {"column": "clicked"},
         default=None,
     )
-    negatives: NegativesSection | None = key(
+    negatives: NegativesSection | None = _model_key(
         "Downsamples or generates negative examples. If null, all of the stream's negatives are used.",
         {"keep": 0.1},
         default=None,
     )
-    labels: tuple[HeadSection, ...] | None = key(
+    labels: tuple[HeadSection, ...] | None = _model_key(
         "Several labels that one deepfm or torch model predicts together (multi-task learning). An example may "
         "lack some labels. The first label gives the headline metrics. If null, `label` is used.",
         [{"column": "click"}, {"column": "dwell_s", "loss": "weighted_logistic"}],
@@ -98,23 +102,23 @@ class JobSettings(PydanticSection):
         max_length=64,
         default=None,
     )
-    weight: WeightSpec | None = key(
+    weight: WeightSpec | None = _model_key(
         "Sample weight of each example. If null, every weight is 1.",
         {"column": "importance"},
         default=None,
     )
-    features: tuple[AnyFeature, ...] = key(
+    features: tuple[AnyFeature, ...] = _model_key(
         "Input features of the model. `C{1..26}` in a name expands to C1 through C26.",
         [{"name": "user_id", "kind": "categorical"}],
         min_length=1,
     )
-    computed: dict[str, ComputedSection] | None = key(
+    computed: dict[str, ComputedSection] | None = _model_key(
         "Columns computed by your own Python functions, keyed by name. Features read them like any "
         "other column. If null, there are none.",
         {"band": {"function": "shop_features:price_band", "of": {"price": "number"}}},
         default=None,
     )
-    slates: Literal["off"] | SlatesSection | None = key(
+    slates: Literal["off"] | SlatesSection | None = _model_key(
         "Whether the model compares the items that are shown together. Give `off` or a mapping. If null, "
         "the job's other keys and its first records decide. With `off`, no slates are inferred from the order "
         "of the records either.",
@@ -122,7 +126,7 @@ class JobSettings(PydanticSection):
         "off",
         default=None,
     )
-    statistics: Literal["auto"] | StatisticsSection | None = key(
+    statistics: Literal["auto"] | StatisticsSection | None = _model_key(
         "Counts and rates per ID, added to the model as numeric inputs. Give `auto` or a "
         "mapping. If null, nothing is counted.",
         "auto",
@@ -130,7 +134,7 @@ class JobSettings(PydanticSection):
         default=None,
     )
     pairs: Annotated[Literal["auto", "off"] | PairsSection | None, AfterValidator(_off_to_none)] = (
-        key(
+        _model_key(
             "Label counts of features and their pairs, from which a regression corrects the model. They need no "
             "event time. Give `auto` or a mapping. null or off disables them.",
             "auto",
@@ -139,88 +143,90 @@ class JobSettings(PydanticSection):
             default=None,
         )
     )
-    missing: tuple[str, ...] | None = key(
+    missing: tuple[str, ...] | None = _model_key(
         "Strings that mean a missing value, in any column. If null, common ones such as null and NaN "
         "are used.",
         ["", "-", "unknown"],
         max_length=200,
         default=None,
     )
-    model: ModelSection = key(
+    model: ModelSection = _model_key(
         "Model architecture and its settings. A job with `bandit` leaves it out.",
         {"kind": "deepfm", "dim": 16},
     )
-    bandit: BanditSection | None = key(
+    bandit: BanditSection | None = _model_key(
         "Makes the model a contextual bandit, for a job that trains on its own choices. If null, `model` "
         "is used.",
         {"item": "item_id"},
         default=None,
     )
-    candidates: CandidatesSection | None = key(
+    candidates: CandidatesSection | None = _model_key(
         "Makes the job a feed, whose best candidates the model rescores. If null, the model has no candidate sources.",
         {"user": "user", "item": "item"},
         default=None,
     )
-    base: BaseSection | None = key(
+    base: BaseSection | None = _model_key(
         "Frozen base model on top of which this job trains a correction. If null, there is none.",
         {"job": "weekly.yaml"},
         default=None,
     )
-    calibration: CalibrationSection | None = key(
+    calibration: CalibrationSection | None = _model_key(
         "Calibrates each label with the logistic loss online, optionally per segment. If null, "
         "predictions are not adjusted.",
         {"by": "device", "values": ["phone", "tablet", "web"]},
         default=None,
     )
-    tables: dict[str, TableSection] = key(
+    tables: dict[str, TableSection] = _model_key(
         "Embedding tables, keyed by name. Features use the table `default` unless they name another.",
         {"default": {"optimizer": {"kind": "adagrad", "learning_rate": 0.1}}},
         default_factory=dict,
     )
-    dense: DenseSection = key(
+    dense: DenseSection = _model_key(
         "Training settings for the dense weights: biases, weights of numeric features, and layers.",
         {"optimizer": {"kind": "adam"}},
         default=DenseSection(),
     )
-    train: TrainSection = key("Training settings.", {"batch_size": 256}, default=TrainSection())
-    serve: ServingConfig = key(
+    train: TrainSection = _model_key(
+        "Training settings.", {"batch_size": 256}, default=TrainSection()
+    )
+    serve: ServingConfig = _run_key(
         "Settings for the prediction servers.", {"listen": "0.0.0.0:8500"}, default=ServingConfig()
     )
-    store: StoreSection | None = key(
+    store: StoreSection | None = _run_key(
         "Checkpoint store. If null, the model is lost when the process exits.",
         {"url": "runs/clicks/store"},
         default=None,
     )
-    init_from: InitFromSection | None = key(
+    init_from: InitFromSection | None = _run_key(
         "Checkpoint or files of another model to warm-start from. If null, training starts from scratch.",
         {"store": "runs/clicks-monday/store"},
         default=None,
     )
-    admin: Annotated[AdminSection | None, BeforeValidator(_off_to_none)] = key(
+    admin: Annotated[AdminSection | None, BeforeValidator(_off_to_none)] = _run_key(
         "Admin service that `ps-admin` connects to. null or off disables it.",
         "off",
         {"listen": "127.0.0.1:8600"},
         default=AdminSection(),
     )
-    status_page: Annotated[StatusPageSection | None, BeforeValidator(_off_to_none)] = key(
+    status_page: Annotated[StatusPageSection | None, BeforeValidator(_off_to_none)] = _run_key(
         "Live status page for browsers, with metrics for Prometheus. null or off disables it.",
         "off",
         {"listen": "127.0.0.1:8700"},
         default=StatusPageSection(),
     )
-    tracing: TracingSection | None = key(
+    tracing: TracingSection | None = _run_key(
         "Destination for request traces. If null, tracing is off and has no overhead.",
         {"endpoint": "http://127.0.0.1:4317"},
         default=None,
     )
-    guard: Annotated[GuardSection | None, BeforeValidator(_off_to_none)] = key(
+    guard: Annotated[GuardSection | None, BeforeValidator(_off_to_none)] = _run_key(
         "Detects bad data, and stops updates trained on it from reaching the replicas of `trilith "
         "serve`. null or off disables it.",
         "off",
         {"webhook": "${ALERTS_URL}"},
         default=GuardSection(),
     )
-    cluster: ClusterSection = key(
+    cluster: ClusterSection = _run_key(
         "Settings for running the job on a Ray cluster.",
         {"workers": 4, "replicas": 2},
         default=ClusterSection(),

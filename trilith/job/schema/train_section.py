@@ -55,6 +55,7 @@ class TrainSection:
         "Precision of the matrix products that train the layers of deepfm and dcn. bfloat16 needs a CPU with "
         "AVX-512 BF16. auto: bfloat16 only on AMD CPUs since Zen 4, and not for numeric labels.",
         "float32",
+        scope="both",
         default="auto",
     )
     keep_adapting: bool | None = key(
@@ -110,11 +111,13 @@ class TrainSection:
         "`cluster.resources.shard.memory`, the container or the machine.",
         "8GiB",
         name="memory",
+        scope="both",
         default=None,
     )
     on_full: Literal["refuse", "evict"] = key(
         "What a shard does at its memory limit: refuse new IDs, or evict the least recently seen IDs.",
         "evict",
+        scope="both",
         default="refuse",
     )
     seed: int = key("Random seed for the initial weights.", 7, ge=0, lt=1 << 63, default=1)
@@ -135,6 +138,7 @@ class TrainSection:
         "File that receives invalid records, each with its position and the reason. Relative to the "
         "job file. null: only count invalid records.",
         "runs/clicks/quarantine.jsonl",
+        scope="run",
         default=None,
     )
     max_unusable: float | None = key(
@@ -150,6 +154,7 @@ class TrainSection:
         4,
         ge=1,
         le=1_000,
+        scope="both",
         default=2,
     )
     standbys: int = key(
@@ -157,6 +162,7 @@ class TrainSection:
         1,
         ge=0,
         le=1,
+        scope="both",
         default=0,
     )
     workers: int = key(
@@ -165,12 +171,14 @@ class TrainSection:
         2,
         ge=1,
         le=64,
+        scope="both",
         default=1,
     )
     active_workers: Literal["auto", "all"] = key(
         "How many workers train. auto: as many as can train without harming the model. "
         "all: every worker, on small and slow batches while the model is young or the stream is sparse.",
         "all",
+        scope="both",
         default="auto",
     )
     max_drift_s: Duration | None = key(
@@ -179,12 +187,14 @@ class TrainSection:
         "histories, attributes, pair counts or a label delay cannot set it. null: one minute.",
         "1d",
         name="max_drift",
+        scope="both",
         default=None,
     )
     max_wait_s: Duration = key(
         "How long workers wait for another worker that is unresponsive or holds back a live stream.",
         "1m",
         name="max_wait",
+        scope="both",
         default=MAX_WAIT_S,
     )
 
