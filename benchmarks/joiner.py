@@ -46,7 +46,7 @@ from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.streams import LogStreams
-from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.events import EventChunk, Source
 from trilith.job import load_job
 from trilith.job.opening.join import open_join
 from trilith.model.columns.packed import pack_column
@@ -113,7 +113,7 @@ def actions(number: int) -> pa.RecordBatch:
 
 
 @dataclass(frozen=True, slots=True)
-class _Made:
+class _Made(Source):
     """A source of one partition whose chunks are there already, or made as they are read."""
 
     chunks: Sequence[pa.RecordBatch] | None

@@ -12,7 +12,6 @@ from benchmarks.scaling.jobs import LogOptions, write_measured_log
 from benchmarks.scaling.processes import Run
 from benchmarks.scaling.projection import project, trained_batches, with_even_reading
 from benchmarks.scaling.replay import TraceError, replay
-from trilith.ingest.stream.events import as_live_source
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.runtime import ProcessCounts
@@ -63,7 +62,7 @@ class Subject:
         job = load_job(self.file, changes=changes)
         counts = ProcessCounts(shape.shards, standbys=0, workers=shape.workers, replicas=0)
         plan = resolve_plan(job, store=str(self.store), spread=counts, only_trains=True)
-        if plan.train.passes > 1 or as_live_source(plan.source):
+        if plan.train.passes > 1 or plan.source.is_live:
             raise TraceError("the job needs a finite log and train.passes: 1")
         return plan
 

@@ -12,16 +12,9 @@ from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.cluster.coordinator.parallelism import Parallelism, WorkerLimit
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.parts import FilePart, resume_source
+from trilith.ingest.sources.parts import FilePart
 from trilith.ingest.sources.passes import pass_number, positions_in_all_passes, strip_pass_suffix
-from trilith.ingest.sources.staged import as_staged_source
-from trilith.ingest.stream.events import (
-    ShufflingSource,
-    TopicSource,
-    as_live_source,
-    as_retaining_source,
-    match_partitions,
-)
+from trilith.ingest.sources.staged import StagedSource
 from trilith.ps.store.names import retired_offset_files
 from trilith.ps.store.partition_names import read_partition_names
 from trilith.ps.store.retired import load_retired_offsets
@@ -78,10 +71,10 @@ class Partitions:
     def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
         self.source = source
         self._notify = notify
-        self.staged = as_staged_source(source)
+        self.staged = source if isinstance(source, StagedSource) else None
         self.stage: Stage | None = None if self.staged is None else "history"
         self.uneven: frozenset[str] = frozenset()
-        self.is_live = as_live_source(source) is not None
+        self.is_live = source.is_live
         self._has_reported_shuffle = False
         self.drifting: Sequence[str] = ()
         self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
@@ -92,14 +85,13 @@ class Partitions:
         if not self._has_reported_shuffle and any(FilePart.from_name(name).order for name in found):
             self._has_reported_shuffle = True
             self._notify(RoutineMessage(_SHUFFLED))
-            if isinstance(self.source, ShufflingSource):
-                self.drifting = self.source.drifting_columns()
+            self.drifting = self.source.drifting_columns()
         gone = sorted(self.uneven.difference(found))
         return [*found, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
 
     def names_in_stage(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
-        for note in match_partitions(self.source, known):
+        for note in self.source.match_partitions(known):
             self._notify(note)
         if self.staged is not None and stage is not None:
             return self.staged.stage_source(stage).partitions()
@@ -119,7 +111,7 @@ class Partitions:
     def restore_starts(self, location: Location) -> None:
         """Have a topic's partitions start where earlier runs began. Raises StoreUnavailableError."""
         try:
-            if isinstance(self.source, TopicSource):
+            if self.source.needs_saved_names:
                 self.source.keep_starts(read_partition_names(location))
         except FileMissingError:
             pass  # the store of an earlier release, or of a job that never got to read
@@ -131,7 +123,7 @@ class Partitions:
 
         Raises SpecError if only one of the checkpoint and the job uses separate history and live stages.
         """
-        resume_source(self.source, positions_in_all_passes(positions, passes), event_ts_us)
+        self.source.resume(positions_in_all_passes(positions, passes), event_ts_us)
         stages = {
             None if found is None else found[0] for found in map(parse_stage_partition, positions)
         }
@@ -150,15 +142,14 @@ class Partitions:
             )
         if None not in stages:
             self.stage = "live" if "live" in stages else "history"
-            match_partitions(self.source, list(positions))
+            self.source.match_partitions(list(positions))
 
     def retain_from(self, job: str, positions: Positions, passes: int) -> None:
         """Tell a source with a retention policy not to delete records at or after these offsets."""
-        source = as_retaining_source(self.source)
-        if source is not None:
+        if self.source.has_retention:
             # A later pass starts over at 0. A live stream has only one pass.
             at = positions if passes == 1 or self.staged is not None else {}
-            source.retain_from(
+            self.source.retain_from(
                 job, {partition: at.get(partition, 0) for partition in self.source.partitions()}
             )
 
@@ -269,7 +260,7 @@ class PartitionOwnership:
         self._load_retired_offsets()
         self._poll_partitions()
         names = self._known_partitions
-        if names != self._saved_names and isinstance(self._partitions.source, TopicSource):
+        if names != self._saved_names and self._partitions.source.needs_saved_names:
             self._store.save_partition_names(names)
             self._saved_names = names
         limit, takes_turns = self._sharing.choose(names, self._parallelism, self._fleet.workers)

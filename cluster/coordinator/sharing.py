@@ -12,7 +12,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import FilePart
 from trilith.ingest.sources.staged import source_for_partitions
 from trilith.ingest.stream.event_times import parsable_event_times
-from trilith.ingest.stream.events import as_live_source, close_stream
+from trilith.ingest.stream.events import close_stream
 from trilith.model.assembly.event_time import EventTimeSpec
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class Sharing:
         if workers == 1 or not names:
             return (limit if names else WorkerLimit(0, "the stream has no partitions yet")), False
         source, _ = source_for_partitions(self._source, names)
-        is_live = as_live_source(source) is not None
+        is_live = source.is_live
         parallel = len(names) if is_live or self._are_parallel(source, names) else 1
         if parallel > limit.workers or parallel >= workers:
             return limit, False

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.engine.worker_settings import worker_settings
-from trilith.ingest.sources.staged import as_staged_source
-from trilith.ingest.stream.events import ReadFailures, as_live_source
+from trilith.ingest.sources.staged import StagedSource
+from trilith.ingest.stream.events import ReadFailures
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.worker.loop import WorkerLoop
@@ -61,7 +61,7 @@ def make_worker(
     `on_batch` and `on_scored` observe batches (worker.accounting.ledger), and `open_stream` overrides the plan's stream.
     """
     unread, settings = ReadFailures(plan.source), worker_settings(plan)
-    is_finite = as_live_source(plan.source) is None or as_staged_source(plan.source) is not None
+    is_finite = not plan.source.is_live or isinstance(plan.source, StagedSource)
     settings = replace(
         settings,
         quarantine=_worker_quarantine_file(settings.quarantine, number, workers),

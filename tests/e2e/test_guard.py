@@ -18,7 +18,7 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.sources.staged import StagedSource
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.ingest.stream.events import idle_marker_chunk
+from trilith.ingest.stream.events import Source, idle_marker_chunk
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.serving.client import PredictClient
 from trilith.worker.guard import observer
@@ -45,7 +45,7 @@ CLICKS = ClickStreamSpec(records_per_s=1.0, users=400, items=200)
 
 
 @dataclass
-class Followed:
+class Followed(Source):
     """A live stream, so far up to `upto`, a record a second. From BAD to GOOD its labels are turned round, or nothing comes."""
 
     upto: int = 0

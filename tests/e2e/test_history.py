@@ -29,6 +29,7 @@ from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.staged import StagedSource
+from trilith.ingest.stream.events import Source
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
     from trilith.ps.stream import Positions, Stage
     from trilith.worker.metrics.progress import RunProgress
 
@@ -129,7 +130,7 @@ def test_each_event_is_trained_on_from_either_backfill_or_the_live_stream(
     assert "the history is finished; continuing with the live stream" in messages
 
 
-class Watched:
+class Watched(Source):
     """A source that notes whether its job looks finished whenever it is asked for its partitions."""
 
     def __init__(self, source: Source) -> None:

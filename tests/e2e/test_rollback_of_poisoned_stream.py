@@ -18,6 +18,7 @@ from tests.e2e.plans import FEATURES, TABLE, Job, plan_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.stream.events import Source
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ _DEADLINE_S = 120.0
 
 
 @dataclass
-class Poisoned:
+class Poisoned(Source):
     """A stream whose labels are turned round for a while, as if a logger had a sign wrong.
 
     It ends at `end`, which may be moved: the stream goes on.

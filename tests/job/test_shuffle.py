@@ -22,8 +22,7 @@ from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources import shuffled
-from trilith.ingest.sources.parts import FilePart, resume_source
-from trilith.ingest.stream.events import match_partitions
+from trilith.ingest.sources.parts import FilePart
 from trilith.job.errors import JobFileError
 from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.stream import iter_passes, open_stream
@@ -72,8 +71,8 @@ def job_keys(folder, source=(), **keys):
 def plan_of(folder, source=(), at=None, **keys):
     """Return the plan of a job whose store has the offsets `at`."""
     plan = resolve_plan(job_from_keys(job_keys(folder, source, **keys), folder), only_trains=True)
-    resume_source(plan.source, at or {}, 0)
-    match_partitions(plan.source, list(at or {}))
+    plan.source.resume(at or {}, 0)
+    plan.source.match_partitions(list(at or {}))
     return plan
 
 
@@ -191,6 +190,16 @@ def test_files_of_one_class_each_are_interleaved_by_one_worker(tmp_path, monkeyp
     assert partitions.names(()) == partitions.names(())
     assert takes_turns(plan)
     assert ["source.shuffle: false" in note for note in notes] == [True]
+
+
+@pytest.mark.parametrize(
+    "keys", [{}, {"label": None, "negatives": {"draw": {"columns": ["city"]}}}]
+)
+def test_drift_that_a_shuffle_hides_is_reported_even_with_drawn_negatives(tmp_path, keys):
+    write(tmp_path / "data" / "a.csv", table(12_000, "x"))
+    partitions = Partitions(plan_of(tmp_path, {"shuffle": True}, **keys).source, print)
+    partitions.names(())
+    assert "x" in partitions.drifting
 
 
 def takes_turns(plan):

@@ -23,7 +23,7 @@ from trilith.ingest.joiner import inputs
 from trilith.ingest.joiner import process as process_module
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
-from trilith.ingest.stream.events import EventChunk, idle_marker_chunk
+from trilith.ingest.stream.events import EventChunk, Source, idle_marker_chunk
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ SPEC = JoinSpec((LabelSpec("click", "click", WINDOW_S * S),))
 
 
 @dataclass
-class Stream:
+class Stream(Source):
     """Partitions that grow; those in `hung` do not answer."""
 
     contents: dict[str, list[Any]]

@@ -192,7 +192,7 @@ def test_weights_declared_as_counts_are_used_as_counts_even_on_two_rows():
 
 
 def test_source_that_cannot_be_reread_repeats_examples_within_each_batch(monkeypatch):
-    monkeypatch.setattr("trilith.job.opening.stream.LiveSource", MemorySource)
+    monkeypatch.setattr(MemorySource, "may_grow", True)
     rates, log = aggregated((2e3, 5e4), bias=-3.5)
     model, _ = fitted(log)
     assert error_of(model, rates) < 0.04

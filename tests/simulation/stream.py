@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 
 from tests.simulation.store import URL
-from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.events import EventChunk, Source
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.job.schema.train_section import TrainSection
@@ -55,7 +55,7 @@ _POLL_S = 0.05
 _COMPACTED = "compacted-"
 
 
-class Stream:
+class Stream(Source):
     """A Source whose record at offset n of any partition has the event time n + 1 seconds.
 
     lengths: the number of records in each partition.

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import EventChunk, RejectedRecord
+from trilith.ingest.stream.events import EventChunk, RejectedRecord, Source
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamReader
@@ -24,7 +24,7 @@ UNTIMED = OffsetClock()
 
 
 @dataclass
-class ListSource:
+class ListSource(Source):
     """Partitions of n records; record i has value i, or is rejected where i is in bad.
 
     times: by partition, event times in microseconds; None cannot be read. breaks: by partition, the

@@ -12,13 +12,14 @@ from trilith.ingest.events_service.arrival import fill_missing_times
 from trilith.ingest.events_service.payload import dicts_to_batch
 from trilith.ingest.events_service.python_records import to_plain_record
 from trilith.ingest.log.writer import LogSettings, LogWriter
+from trilith.ingest.stream.events import WrappedSource
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import Source
 
 # The maximum number of records per write. A live iterable is written one record at a time.
 _AT_ONCE = 1_000
@@ -71,17 +72,17 @@ class IterableEvents:
             self.error = error
 
 
-class _RenamedSource:
+class _RenamedSource(WrappedSource):
     """A source with one partition, under another name."""
 
     def __init__(self, source: Source, name: str) -> None:
-        self._source, self._name = source, name
+        super().__init__(source)
+        # The log is complete, and is deleted after training.
+        self.may_grow = self.has_retention = False
+        self._name = name
 
     def partitions(self) -> Sequence[str]:
         return [self._name]
 
-    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        for own in self._source.partitions():
-            yield from (
-                chunk.with_partition_name(partition) for chunk in self._source.read(own, begin)
-            )
+    def _locate(self, partition: str) -> tuple[Source, str]:
+        return self._source, self._source.partitions()[0] if partition == self._name else partition

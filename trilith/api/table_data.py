@@ -13,7 +13,7 @@ from trilith.api.inferred_features import infer_kinds
 from trilith.api.model_keys import job_from_keys, with_in_memory_source
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.drawn_negatives import with_negatives
+from trilith.ingest.sources.drawn_negatives import NegativeSampler
 from trilith.ingest.sources.memory import TABLE_PREFIX, MemorySource
 from trilith.ingest.sources.stored_columns import find_column
 from trilith.ingest.stream.hashing import salted_hash
@@ -213,7 +213,7 @@ class TableData:
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
         draw = job.settings.negatives and job.settings.negatives.draw
-        return with_negatives(source, draw) if draw else source
+        return NegativeSampler(source, draw) if draw else source
 
     def _read_column(self, name: str, part: pa.Table | None = None) -> pa.RecordBatch:
         table = self.frame.table([name]) if part is None else part

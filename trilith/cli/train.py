@@ -162,7 +162,6 @@ def _train(
     from trilith.cli.run_setup import create_local_run, exit_if_compiling, start_run
     from trilith.cli.signals import StopOnSignal
     from trilith.ingest.errors import UnusableDataError
-    from trilith.ingest.stream.events import LiveSource
     from trilith.tools.report.outcome import run_results
 
     with StopOnSignal() as signals:
@@ -185,7 +184,7 @@ def _train(
             before = run.progress()
             predictions.check_resumed(before)
             progress, failure = _run_to_end(run, signals.stop)
-            may_grow = isinstance(plan.source, LiveSource) and not plan.source.is_live
+            may_grow = plan.source.may_grow and not plan.source.is_live
             if progress.stopped:
                 reporter.notify(RoutineMessage(f"stopped by {signals.signal_name}"))
             elif failure is None and plan.train.max_examples is None and may_grow:

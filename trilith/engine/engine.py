@@ -13,9 +13,7 @@ from trilith.base.metrics import sum_records
 from trilith.engine.original_ids import OriginalIds
 from trilith.engine.past_tables import PastTables
 from trilith.engine.worker_settings import worker_settings
-from trilith.ingest.sources.parts import resume_source
 from trilith.ingest.sources.passes import pass_number, positions_in_all_passes
-from trilith.ingest.stream.events import match_partitions
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream
@@ -163,8 +161,8 @@ class Engine:
         Raises SourceError, UnusableDataError and the errors of features and shards.
         """
         at, stream = self.client.positions(), self._stream
-        resume_source(source, positions_in_all_passes(at, passes), self.event_ts_us)
-        match_partitions(source, [name for name in at if not pass_number(name)])
+        source.resume(positions_in_all_passes(at, passes), self.event_ts_us)
+        source.match_partitions([name for name in at if not pass_number(name)])
         stream.assignment = Assignment(0, tuple(source.partitions()), {})
         train = replace(self.spec.train, passes=passes)
         plan = Plan(**vars(replace(self.spec, train=train)), source=source)

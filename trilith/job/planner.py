@@ -6,7 +6,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypedDict, Unpack
 
-from trilith.ingest.stream.events import Source, as_live_source
 from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.data_sample import DataSample
 from trilith.job.model_spec import source_columns
@@ -35,6 +34,7 @@ from trilith.job.spec_builder import JobSpecBuilder, adapt_spec_to_stream, build
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.ingest.stream.events import Source
     from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
     from trilith.ps.store.serving_record import ModelSource
@@ -110,7 +110,7 @@ def resolve_plan(
         parses_ids=parses_ids,
         shuffles=source is None and _may_shuffle(job, config),
     )
-    return _validate_config(plan, job, options, is_live=as_live_source(plan.source) is not None)
+    return _validate_config(plan, job, options, is_live=plan.source.is_live)
 
 
 def _may_shuffle(job: LoadedJob, spec: ModelSpec) -> bool:

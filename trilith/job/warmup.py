@@ -17,7 +17,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.id_fields import warm_up_id_fields
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.sources.parts import in_file_order
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live_source
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.job.plan import Plan
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Batch, FidColumn
@@ -238,11 +238,7 @@ def _warm_up_extraction(plan: JobConfig) -> None:
         if plan.examples.explode is not None:
             columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns
         plan.examples.assemble(columns, np.zeros(columns.num_rows, np.int64))
-    if (
-        plan.parses_ids
-        and plan.examples.id_columns
-        and (has_more or as_live_source(plan.source) is not None)
-    ):
+    if plan.parses_ids and plan.examples.id_columns and (has_more or plan.source.is_live):
         warm_up_id_fields()
 
 

@@ -28,10 +28,7 @@ from trilith.ingest.stream.event_times import (
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
     RejectedRecord,
-    as_live_source,
     close_stream,
-    preview,
-    read_or_skim,
     replace_bad_times,
 )
 from trilith.model.assembly.event_time import OffsetClock
@@ -56,7 +53,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.base.clock import Clock
     from trilith.ingest.stream.event_times import TimedChunk
-    from trilith.ingest.stream.events import EventChunk, LiveSource, Source
+    from trilith.ingest.stream.events import EventChunk, Source
     from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.features.slates import InferredSlates
@@ -216,7 +213,7 @@ class StreamReader:
                 yield from (
                     rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
                 )
-        elif as_live_source(self._source) is not None and self._on_broken is not None:
+        elif self._source.is_live and self._on_broken is not None:
             # A broken partition does not end a live job, so it must not end a paused one either.
             while failures:
                 self._on_broken(failures.pop())
@@ -260,8 +257,7 @@ class StreamReader:
         ]
         if len(begins) > MOST_MIXED:
             feeds = mix_in_groups(feeds, list(begins))
-        source = as_live_source(self._source) if limits is None else None
-        wait = None if source is None else partial(self._wait_for_records, source)
+        wait = self._wait_for_records if self._source.is_live and limits is None else None
         pieces = merge_by_event_time(
             feeds, place, most_open=self._most_open, wait=wait, on_broken=self._on_broken
         )
@@ -289,30 +285,32 @@ class StreamReader:
             return clock.event_times_us(records.places)
         return replace_bad_times(records.event_ts_us)
 
-    def _wait_for_records(self, source: LiveSource) -> bool:
+    def _wait_for_records(self) -> bool:
         """Wait for new records. Return False if reading should stop."""
         if not self._is_over():
             self._wait_count += 1
-            source.wait(_QUIET_S if self._wait_count < _IDLE_WAITS else _IDLE_S)
+            self._source.wait(_QUIET_S if self._wait_count < _IDLE_WAITS else _IDLE_S)
         return not self._is_over()
 
     def _timed_chunks(
         self, partition: str, begin: int, *, limit: int | None
     ) -> Iterator[TimedChunk]:
         def read_from(offset: int) -> Iterator[EventChunk]:
-            chunks = read_or_skim(self._source, partition, offset, self._skim)
+            if self._skim is None:
+                chunks = self._source.read(partition, offset)
+            else:
+                chunks = self._source.skim(partition, offset, self._skim)
             return _check_no_gaps(chunks, partition, offset)
 
         patient: Callable[[int], Iterator[EventChunk]] = read_from
-        if as_live_source(self._source) is not None:
+        if self._source.is_live:
             most_attempts = None if limit is None else _MOST_ATTEMPTS
             patient = partial(read_with_retries, read_from, partition, most_attempts=most_attempts)
         for chunk in iter_timed_chunks(
             patient, begin, self._event_time, self._max_jump_us, self._context, self._skim
         ):
             if limit is not None and chunk.chunk.is_idle_marker:
-                source = as_live_source(self._source)
-                if chunk.chunk.is_silent and source is not None and self._wait_for_records(source):
+                if chunk.chunk.is_silent and self._source.is_live and self._wait_for_records():
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
             # New records end a wait early, so waits can be long. They are short again while a server does not
@@ -373,7 +371,7 @@ class StreamReader:
         if isinstance(self._event_time, OffsetClock):
             return times
         try:
-            for chunk in preview(self._source, partition):
+            for chunk in self._source.preview(partition):
                 times += parsable_event_times(chunk, self._event_time, PREVIEWED_RECORDS)
                 if chunk.span.end >= PREVIEWED_RECORDS or chunk.is_idle_marker:
                     break

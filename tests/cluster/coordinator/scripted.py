@@ -27,6 +27,7 @@ from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.coordinator.store import NoStore
+from trilith.ingest.stream.events import Source
 from trilith.job.schema.train_section import TrainSection
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.routing_table import Leader
@@ -53,7 +54,7 @@ class Instance:
         self.status = replace(self.status, **changes)
 
 
-class Source:
+class ListedSource(Source):
     def __init__(self, names, *, is_live):
         self.names, self.is_live = list(names), is_live
 
@@ -62,9 +63,6 @@ class Source:
 
     def read(self, *_):
         return iter(())
-
-    def wait(self, _):
-        pass
 
 
 class Job:
@@ -97,7 +95,7 @@ class Job:
             serve=SimpleNamespace(sync_interval_s=0.25, replicas=1, parts=1, is_multiprocess=False),
             guard=None,
         )
-        self.store, self.source = NoStore(), Source(names, is_live=is_live)
+        self.store, self.source = NoStore(), ListedSource(names, is_live=is_live)
         self.leaders, self.epochs = LeaderRegistry(1, shards), EpochSequence()
         self.members, self.barrier, self.publishing = Members(clock), PauseBarrier(), Publishing()
         self.lifecycle, self.compatibility = (

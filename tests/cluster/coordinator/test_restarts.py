@@ -15,6 +15,7 @@ from trilith.cluster.coordinator.operations import guard
 from trilith.cluster.coordinator.ownership import Partitions
 from trilith.cluster.coordinator.recovery import FittedPlan, check_plan
 from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import Source
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.definition import Definition, read_definition
 from trilith.ps.store.manifest import encode_manifest
@@ -80,8 +81,10 @@ def test_a_job_without_a_store_trains_to_its_end_but_has_no_checkpoints(make_wor
     assert (coordinator.stop(to_end=True), coordinator.is_finished) == (None, True)
 
 
-class Source:
+class RetainingSource(Source):
     """A source with a retention policy."""
+
+    has_retention = True
 
     def __init__(self, *names):
         self.names, self.kept = list(names), None
@@ -97,9 +100,9 @@ class Source:
 
 
 def partitions(*, is_staged, history=("history@5/a",)):
-    found = Partitions(source := Source("a", "b"), pytest.fail)
+    found = Partitions(source := RetainingSource("a", "b"), pytest.fail)
     if is_staged:
-        stages = {"history": Source(*history), "live": Source("live@5/a")}
+        stages = {"history": RetainingSource(*history), "live": RetainingSource("live@5/a")}
         found.staged, found.stage = SimpleNamespace(stage_source=stages.get), "history"
     return found, source
 

@@ -139,9 +139,12 @@ def test_workers_resume_the_stream_with_the_offsets_of_deleted_files(trained, mo
     """A table needs them to recognize the rows of files that were compacted."""
     world, learned = trained(), []
     retire(world)
-    monkeypatch.setattr(
-        "trilith.job.opening.stream.resume_source", lambda _, offsets, __: learned.append(offsets)
-    )
+
+    def record_resume_of_workers(offsets, event_ts_us):
+        if event_ts_us is None:
+            learned.append(offsets)
+
+    monkeypatch.setattr(world.stream, "resume", record_resume_of_workers)
     world.replace_coordinator()
     world.until(lambda: learned, "a worker opens the stream")
     assert learned[-1] == dict.fromkeys(FILES, 5)

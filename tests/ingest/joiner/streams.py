@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from tests.ingest.joiner.reference import Action, Impression, records
-from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.events import EventChunk, Source
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class ListSource:
+class ListSource(Source):
     """Partitions with an end, in chunks of any sizes."""
 
     contents: Mapping[str, Sequence[Impression] | Sequence[Action]]

@@ -20,7 +20,7 @@ from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import EventChunk, idle_marker_chunk
+from trilith.ingest.stream.events import EventChunk, Source, idle_marker_chunk
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ TIMEOUT_S = 60.0
 
 
 @dataclass
-class LiveSource:
+class LiveSource(Source):
     """Partitions that grow while they are read, and have no end."""
 
     contents: dict[str, list[Any]] = field(default_factory=dict)

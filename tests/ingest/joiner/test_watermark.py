@@ -21,13 +21,13 @@ from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.records import BEFORE_ALL
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, read_saved_state
-from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.events import EventChunk, Source
 from trilith.ps.stream import Span
 
 SECOND_US = 1_000_000
 
 
-class Live:
+class Live(Source):
     """A live stream of one partition. While `is_away`, it does not respond."""
 
     is_live = True
@@ -375,10 +375,7 @@ def test_an_idle_stream_is_polled_less_often_after_a_hundred_empty_polls(schedul
 
 def test_shared_source_filters_records_per_joiner_and_signals_new_partitions(scheduler):
     source = Live(scheduler)
-    source.has_new_partitions, source.filter_owned_records = (
-        False,
-        lambda chunk: ("own", chunk.columns.num_rows),
-    )
+    source.filter_owned_records = lambda chunk: ("own", chunk.columns.num_rows)
     inputs = open_inputs(scheduler, source)
     source.add(1, 2)
     source.names = ["0", "1"]
@@ -386,7 +383,7 @@ def test_shared_source_filters_records_per_joiner_and_signals_new_partitions(sch
         (0, ("own", 2)),
         ["0"],
     )
-    source.has_new_partitions = True
+    source.has_new_partitions = lambda: True
     inputs.take(0.0)
     assert inputs.positions == {0: {"0": 2, "1": 0}}
 

@@ -16,7 +16,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.sink import KafkaSink
 from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
-from trilith.ingest.sources.drawn_negatives import DrawSection, with_negatives
+from trilith.ingest.sources.drawn_negatives import DrawSection, NegativeSampler
 from trilith.ingest.stream.event_times import iter_timed_chunks
 from trilith.model.assembly.event_time import EventTimeSpec
 
@@ -64,7 +64,7 @@ def test_job_resumes_unless_an_unread_message_was_deleted(
         return
     assert resume(source, 2_000) == [*range(2_000, 2_100)]
     # Each click takes two offsets, and its negative is drawn from earlier clicks.
-    sampled = with_negatives(source, DrawSection(columns=("item",), per_record=1, pool=1_000))
+    sampled = NegativeSampler(source, DrawSection(columns=("item",), per_record=1, pool=1_000))
     assert [at // 2 for at in resume(sampled, 4_000) if at % 2 == 0] == [*range(2_000, 2_100)]
 
 

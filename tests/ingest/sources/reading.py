@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.sources.files import find_files
+from trilith.ingest.stream.events import Source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -14,12 +15,12 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.stream.events import EventChunk, RejectedRecord, Source
+    from trilith.ingest.stream.events import EventChunk, RejectedRecord
 
     Row = dict[str, Any]
 
 
-class PlainFiles:
+class PlainFiles(Source):
     """What a reader makes of files, each a partition under its own name."""
 
     def __init__(self, files: Sequence[DataFile], reader: Reader) -> None:

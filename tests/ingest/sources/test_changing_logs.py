@@ -17,7 +17,6 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.stream.events import match_partitions
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
 
@@ -44,7 +43,7 @@ class Learner:
             DelimitedReader(select=COLUMNS, chunk_rows=self.chunk),
             lambda: find_files(str(self.folder)),
         )
-        match_partitions(source, self.positions)
+        source.match_partitions(self.positions)
         reader = StreamReader(
             source, EventTimeSpec("ts", "s"), columns=COLUMNS, batch_size=self.chunk
         )

@@ -20,7 +20,6 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.stream.events import match_partitions
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
@@ -194,7 +193,7 @@ def test_moved_table_is_read_from_its_new_location(tmp_path: Path) -> None:
     shutil.rmtree(written)
     for earlier in (before, apart):
         moved = plan_of(tmp_path, tmp_path / "copy")
-        assert match_partitions(moved.source, earlier.source.partitions()) == []
+        assert moved.source.match_partitions(earlier.source.partitions()) == []
         assert moved.source.partitions() == earlier.source.partitions()
         assert keys_read(moved) == keys
 
@@ -207,7 +206,7 @@ def test_job_that_read_the_data_folder_as_plain_files_can_resume(
 ) -> None:
     plain = FileSource(find_files(str(offline_store)), ParquetReader()).partitions()
     source = plan_of(tmp_path, offline_store).source
-    assert match_partitions(source, plain) == []
+    assert source.match_partitions(plain) == []
     assert {*source.partitions()} < {*plain}
     monkeypatch.setitem(sys.modules, "pyiceberg.table.metadata", None)
     assert len(keys_read(plan_of(tmp_path, offline_store))) == 251

@@ -21,7 +21,6 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.files import ListingError, find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.stream.events import match_partitions
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
 
@@ -53,7 +52,7 @@ class Follower:
     def follow(self) -> None:
         source = FollowedFiles(self.reader, partial(find_files, str(self.folder)), self._pause)
         while not self.is_over:
-            match_partitions(source, self.positions)
+            source.match_partitions(self.positions)
             names = source.partitions()
             reader = StreamReader(
                 source,
@@ -231,7 +230,7 @@ def test_renamed_file_regains_its_partition_name_even_if_listed_before_matching(
     for other in (2, 3):
         filesystem.pipe_file(f"{folder}/other-{other}.csv", b"id\n%d\n" % other)
         clock.advance_s(60)
-        match_partitions(source, [name])
+        source.match_partitions([name])
         assert name in source.partitions()
         assert len(source.partitions()) == other
 
@@ -244,14 +243,14 @@ def test_assigned_partition_name_is_stable_after_reading_a_deleted_file(tmp_path
     old.unlink()
     log.write_text("id\n2\n")
     [name] = source.partitions()
-    match_partitions(source, [gone, name])
+    source.match_partitions([gone, name])
     with log.open("a") as file:
         file.write("3\n")
     with pytest.raises(SourceError, match="is gone"):
         next(source.read(gone, 0))
     assert source.partitions() == [name]
     (tmp_path / "new.csv").write_text("id\n4\n")
-    match_partitions(source, [gone, name])
+    source.match_partitions([gone, name])
     assert source.partitions()[0] == name
 
 

@@ -17,6 +17,7 @@ from tests.processes import wait_until_gone
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.errors import RunError
 from trilith.ingest.errors import SourceError, UnusableDataError
+from trilith.ingest.stream.events import Source
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.tools.compare.comparison import TrialConfig, compare_trials, training_only_plan
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
     from trilith.job.schema.document import KeyPath
     from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.trials import TrialProgress
@@ -118,7 +119,7 @@ def test_stopped_comparison_keeps_its_partial_results(
     wait_until_gone(processes.pids)
 
 
-class BrokenOff:
+class BrokenOff(Source):
     """A source of which only the first chunk can be read."""
 
     def __init__(self, source: Source) -> None:

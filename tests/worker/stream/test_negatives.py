@@ -16,7 +16,7 @@ from tests.model.pipelines import pipeline_of
 from tests.worker.learning import EXAMPLES, make_ready, prepared, records
 from tests.worker.streams import ListSource
 from trilith.base.clock import ManualClock
-from trilith.ingest.sources.drawn_negatives import DrawSection, with_negatives
+from trilith.ingest.sources.drawn_negatives import DrawSection, NegativeSampler
 from trilith.model.batch import Inputs
 from trilith.model.calibration import NegativeSampling
 from trilith.model.loss import sigmoid
@@ -113,7 +113,7 @@ BAD = frozenset({5, 17, 18, 60})
 
 def read_with_negatives(begin: int, chunk_sizes: list[int], size: int = 200) -> list[EventChunk]:
     source = ListSource({"p": size}, chunk_sizes, BAD)
-    return list(with_negatives(source, DRAW).read("p", begin))
+    return list(NegativeSampler(source, DRAW).read("p", begin))
 
 
 def rows_of(chunks: Sequence[EventChunk]) -> list[tuple[int, int, int]]:

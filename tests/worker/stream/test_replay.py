@@ -14,6 +14,7 @@ from tests.e2e.plans import Job, plan_of
 from tests.worker.learning import LonelyWorker, make_shard, prepared, records
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.stream.events import Source
 from trilith.job.opening import stream
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamRequest
@@ -115,7 +116,7 @@ def test_invalid_replay_share_is_rejected(share: float) -> None:
         ReplaySpec(share)
 
 
-class Emptied:
+class Emptied(Source):
     """A source whose records are gone, and which says nothing of it."""
 
     def partitions(self) -> Sequence[str]:

@@ -15,17 +15,12 @@ from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SinkError, SourceError
 from trilith.ingest.events_service.connection import failure_reason
 from trilith.ingest.events_service.log_feed import LogFeed
-from trilith.ingest.sources.log_names import LogNames, parse_log_partition
-from trilith.ingest.stream.events import (
-    PREVIEWED_RECORDS,
-    EventChunk,
-    chunks_for_lost_range,
-    idle_marker_chunk,
-)
+from trilith.ingest.sources.log_names import EventLogSource, parse_log_partition
+from trilith.ingest.stream.events import EventChunk, chunks_for_lost_range, idle_marker_chunk
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.ingest.events_service.connection import EventsAddress
     from trilith.ingest.events_service.log_feed import ReceivedRecords
@@ -38,7 +33,7 @@ _TIMEOUT_S = 1.0
 _CALL_TIMEOUT_S, _AWAY_S = 5.0, 60.0
 
 
-class ServedLogSource:
+class ServedLogSource(EventLogSource):
     """A source that reads a stream from an events service, live or up to its current end. Thread-safe.
 
     Partition names and offsets match those of a LogSource over the same stream. While the service is
@@ -64,12 +59,11 @@ class ServedLogSource:
         self._address = address
         self._stream = stream
         self._columns = tuple(columns or ())
-        self.is_live = follow
+        super().__init__(follow=follow)
         self._begin = begin
         self._skip_lost = skip_lost
         self._away_s = away_s
         self._stub: Any = pb_grpc.EventsStub(address.open_channel())
-        self._names = LogNames()
         self._is_reported = False
         # Guards the feeds, and is notified whenever they receive data.
         self._changed = threading.Condition()
@@ -87,11 +81,7 @@ class ServedLogSource:
                 self._is_reported = True
             else:
                 self._is_reported = False
-        return self._names.sorted_names()
-
-    def match_partitions(self, known: Collection[str]) -> list[str]:
-        self._names.reuse_partition_names(known)
-        return []
+        return super().partitions()
 
     def count_records(self, partition: str) -> int:
         identity, first = self._locate_partition(partition, 0)
@@ -115,15 +105,6 @@ class ServedLogSource:
     def known_columns(self) -> list[str]:
         """Return the columns of recent records, if there are any. Raises SourceError."""
         return list(self._describe_stream(self._away_s, skip_columns=False).columns)
-
-    def preview(self, partition: str) -> Iterator[EventChunk]:
-        for chunk in self._read_chunks(partition, 0, follow=False):
-            yield chunk
-            if chunk.span.end >= PREVIEWED_RECORDS:
-                return
-
-    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self._read_chunks(partition, begin, follow=self.is_live)
 
     def wait(self, timeout_s: float) -> None:
         with self._changed:
@@ -205,7 +186,7 @@ class ServedLogSource:
     def _discover_logs(self, away_s: float) -> None:
         for log in self._describe_stream(away_s).logs:
             first = log.first if self._begin == "beginning" else log.next
-            self._names.add(log.name, log.identity, first)
+            self._add_partition(log.name, log.identity, first)
         # A log that is added from now on holds only new records.
         self._begin = "beginning"
 

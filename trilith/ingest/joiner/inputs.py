@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.ingest.joiner.recent_times import RecentTimes
 from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, event_times, null_future_times
 from trilith.ingest.stream.clock_errors import LEAST_NEIGHBOURS
-from trilith.ingest.stream.events import match_partitions
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 
 if TYPE_CHECKING:
@@ -36,20 +35,6 @@ _TIMEOUT_S = 0.05
 _MOMENT_S = 1.0
 # Producers that could not deliver during a pause retry within this time.
 _AGAIN_S = 10.0
-
-
-@runtime_checkable
-class SharedSource(Protocol):
-    """A source whose records are divided among several joiners, and which can select this joiner's share.
-
-    has_new_partitions: Whether partitions() must be called before the watermark advances.
-    """
-
-    has_new_partitions: bool
-
-    def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
-        """Return the chunk with only the records assigned to this joiner. Raises SourceError."""
-        ...
 
 
 class StreamChunk(NamedTuple):
@@ -169,9 +154,6 @@ class JoinInputs:
         rest_s: How long records may accumulate in a partition that was just read to its end.
         """
         self._sources = sources
-        self._shared = {
-            name: source for name, source in sources.items() if isinstance(source, SharedSource)
-        }
         self._positions = {name: dict(positions.get(name, {})) for name in sources}
         self._clock = clock
         self._lateness_us = lateness_us
@@ -185,7 +167,7 @@ class JoinInputs:
         self._caught_up: set[tuple[str, str]] = set()
         self._partitions: dict[tuple[str, str], _Partition] = {}
         for stream, source in sources.items():
-            match_partitions(source, self._positions[stream])
+            source.match_partitions(self._positions[stream])
         self.newest_us = newest_us
         self._is_established = newest_us > BEFORE_ALL
         self._polled_at_s = clock.monotonic_s()
@@ -228,7 +210,7 @@ class JoinInputs:
         found = self._wait_for_chunk(self._clock.monotonic_s() + timeout_s)
         # Check afterwards, so that partitions created during a pause are known before its records are used.
         is_due = self._clock.monotonic_s() >= self._polled_at_s + _POLL_EVERY_S
-        if is_due or any(source.has_new_partitions for source in self._shared.values()):
+        if is_due or any(source.has_new_partitions() for source in self._sources.values()):
             self._discover_partitions()
         return found
 
@@ -310,10 +292,8 @@ class JoinInputs:
         self._is_established |= partition.recent.records >= LEAST_NEIGHBOURS
         partition.newest_us = max(partition.newest_us, newest_us)
         self.newest_us = max(self.newest_us, partition.newest_us)
-        shared = self._shared.get(partition.stream)
-        return StreamChunk(
-            partition.stream, chunk if shared is None else shared.filter_owned_records(chunk)
-        )
+        owned = self._sources[partition.stream].filter_owned_records(chunk)
+        return StreamChunk(partition.stream, owned)
 
     def _poll_partition(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
         source = self._sources[stream]
@@ -327,9 +307,8 @@ class JoinInputs:
                 yield _Poll(chunk, self._clock.monotonic_s(), taken_us)
                 self._has_responded.set()
             if chunk.is_idle_marker:
-                wait = getattr(source, "wait", None)
                 if self._rest_s and not quiet_polls:
                     self._closed.wait(self._rest_s)
-                elif wait is not None:
-                    wait(_WAIT_S if quiet_polls < _IDLE_POLLS else _IDLE_WAIT_S)
+                else:
+                    source.wait(_WAIT_S if quiet_polls < _IDLE_POLLS else _IDLE_WAIT_S)
             taken_us, quiet_polls = self.newest_us, quiet_polls + 1 if chunk.is_idle_marker else 0

@@ -38,7 +38,7 @@ from trilith.ingest.joiner.reloading import SavedImpressions
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, SettingsEra
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live_source, as_retaining_source
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.store.deletions import follow_deletions
 
@@ -153,9 +153,7 @@ class JoinerProcess(CloseOnExit):
         self._deletions = NO_DELETIONS
         self._clock = SystemClock() if clock is None else clock
         # Finite streams are joined chunk by chunk, so that the order of the examples does not depend on timing.
-        is_live = all(
-            as_live_source(source) is not None for source in (plan.impressions, plan.actions)
-        )
+        is_live = plan.impressions.is_live and plan.actions.is_live
         self._gather_s = min(plan.commit_every_s, _LONGEST_GATHER_S) if is_live else 0.0
         self._await_s = plan.await_s if is_live else 0.0
         self._store = JoinStore(plan.folder)
@@ -371,9 +369,7 @@ class JoinerProcess(CloseOnExit):
     def _commit_source_offsets(self) -> None:
         self._retention_updated_s = self._clock.monotonic_s()
         for name, source in self._sources.items():
-            keeper = as_retaining_source(source)
-            if keeper is not None:
-                keeper.retain_from(self._plan.consumer_name, self._state.positions.get(name, {}))
+            source.retain_from(self._plan.consumer_name, self._state.positions.get(name, {}))
 
     def close(self) -> None:
         """Stop reading and release the folder. Uncommitted records are read again on the next start."""

@@ -59,7 +59,7 @@ class SharedTopic(KafkaTopicSource):
         """Open the joiner's partitions. Raises SourceError, SourceSpecError."""
         self._share = share
         self._partition_numbers: Sequence[int] = ()
-        self._reads_all = self._has_reported = self.has_new_partitions = False
+        self._reads_all = self._has_reported = self._has_new_partitions = False
         super().__init__(topic, view)
         self._group = make_client(
             "Consumer", {**topic.consumer_settings(), "group.id": share.group}
@@ -82,8 +82,11 @@ class SharedTopic(KafkaTopicSource):
         """List the Kafka partitions to read: this joiner's share, or all if a record was misrouted."""
         if error := self._poll_misrouting_reports(_POLL_S):
             logger.warning("consumer group %s does not respond: %s", self._share.group, error)
-        self.has_new_partitions = False
+        self._has_new_partitions = False
         return super().partitions()
+
+    def has_new_partitions(self) -> bool:
+        return self._has_new_partitions
 
     def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
         """Return a chunk reduced to the records that this joiner process owns. Raises SourceError."""
@@ -187,5 +190,5 @@ class SharedTopic(KafkaTopicSource):
 
     def _record_fallback(self, reason: str) -> None:
         if not self._reads_all:
-            self._reads_all = self.has_new_partitions = True
+            self._reads_all = self._has_new_partitions = True
             logger.warning("this joiner reads all partitions of %s: %s", self._topic.topic, reason)

@@ -25,7 +25,12 @@ from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schema_payload import SchemaPayload
 from trilith.ingest.kafka.schemas import SchemaCache
 from trilith.ingest.sources.stored_columns import nested_column_names
-from trilith.ingest.stream.events import PREVIEWED_RECORDS, chunks_for_lost_range, idle_marker_chunk
+from trilith.ingest.stream.events import (
+    PREVIEWED_RECORDS,
+    Source,
+    chunks_for_lost_range,
+    idle_marker_chunk,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -79,17 +84,20 @@ class KafkaSettings:
     section: str = "source"
 
 
-class KafkaTopicSource:
+class KafkaTopicSource(Source):
     """A source that reads a Kafka topic, live or up to its current end. Thread-safe.
 
     Partitions that are added later are read from their beginning.
     """
+
+    may_grow = needs_saved_names = True
 
     def __init__(self, topic: KafkaTopic, view: KafkaSettings, clock: Clock | None = None) -> None:
         """Connect to the topic. Raises SourceError if the broker, schema registry or topic is unavailable."""
         self._clock = SystemClock() if clock is None else clock
         self._topic = topic
         self._view = view
+        self.is_live = view.follow
         self._schemas: SchemaCache | None = None
         self._payload = self._open_payload_decoder()
         # Partitions whose next message waits for its schema.
@@ -102,10 +110,6 @@ class KafkaTopicSource:
         self._truncated: set[tuple[str, int]] = set()
         self._trained: dict[str, int] = {}
         self._discover_partitions(view.begin, _CALL_TIMEOUT_S)
-
-    @property
-    def is_live(self) -> bool:
-        return self._view.follow
 
     def partitions(self) -> Sequence[str]:
         if self._view.follow:
@@ -161,7 +165,7 @@ class KafkaTopicSource:
         """Yield the first chunks of a partition's oldest remaining messages."""
         number, first = self._parse_partition_name(partition)
         begin = max(0, self._offset_bounds(number)[0] - first) * self._payload.stride
-        for chunk in self._read_chunks(partition, begin):
+        for chunk in self.read(partition, begin):
             if chunk.is_idle_marker:
                 return
             yield chunk
@@ -176,9 +180,6 @@ class KafkaTopicSource:
         """
         view = replace(self._view, columns=None, follow=False, begin="beginning", skip_lost=False)
         return KafkaTopicSource(self._topic, view)._discover_columns(self._view.columns or ())  # noqa: SLF001
-
-    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self._read_chunks(partition, begin)
 
     def _open_payload_decoder(self) -> PayloadDecoder:
         view = self._view
@@ -211,7 +212,7 @@ class KafkaTopicSource:
     def _newest_columns(self, partition: str, wanted: Sequence[str]) -> Iterator[str]:
         number, first = self._parse_partition_name(partition)
         oldest, end = self._offset_bounds(number)
-        for chunk in self._read_chunks(partition, max(oldest, end - PREVIEWED_RECORDS) - first):
+        for chunk in self.read(partition, max(oldest, end - PREVIEWED_RECORDS) - first):
             yield from nested_column_names(chunk.columns, wanted)
             if chunk.span.end >= end - first:
                 return
@@ -251,7 +252,7 @@ class KafkaTopicSource:
         finally:
             self._held_partitions.discard(partition)
 
-    def _read_chunks(self, partition: str, begin: int) -> Iterator[EventChunk]:
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         number, first = self._parse_partition_name(partition)
         stride = self._payload.stride
         opened = self._consumer.open(number, first + begin // stride)

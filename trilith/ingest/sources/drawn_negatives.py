@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -19,14 +19,7 @@ from xxhash import xxh3_64_intdigest
 from trilith.base.section import Text, key, section
 from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.parts import resume_source
-from trilith.ingest.stream.events import (
-    ContentAddressedSource,
-    EventChunk,
-    match_partitions,
-    preview,
-    read_with_context,
-)
+from trilith.ingest.stream.events import BEYOND, EventChunk, WrappedSource, read_with_context
 from trilith.ingest.stream.hashing import hash_uniform, salted_hash
 from trilith.model.assembly.explode import LABEL
 from trilith.model.columns.values import to_identifiers
@@ -35,10 +28,11 @@ from trilith.model.fids import column_fids
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
     from trilith.base.arrays import I64, U64, Bool
     from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.catalog_updates import UpdateRule
 
 # The attempts to draw an item other than the record's own. If all fail, the negative is omitted.
@@ -68,37 +62,41 @@ class DrawSection:
     )
 
 
-class NegativeSampler:
+class NegativeSampler(WrappedSource):
     """A source wrapper that adds sampled negatives after each record."""
 
     def __init__(
         self, source: Source, spec: DrawSection, updates: UpdateRule | None = None
     ) -> None:
-        self._source = source
+        super().__init__(source)
         self._updates = updates
         self._spec = spec
         self._record_offsets = 1 + spec.per_record
 
-    @property
-    def is_live(self) -> bool:
-        return bool(getattr(self._source, "is_live", False))
-
-    def wait(self, timeout_s: float) -> None:
-        wait: Any = getattr(self._source, "wait", None)
-        if wait is not None:
-            wait(timeout_s)
-
-    def partitions(self) -> Sequence[str]:
-        return self._source.partitions()
-
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        return self._sample_chunks(partition, 0, preview(self._source, partition))
+        return self._sample_chunks(partition, 0, self._source.preview(partition))
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Read from offset `begin`, first rereading the earlier records that negatives are sampled from."""
         read = partial(self._source.read, partition)
         chunks = read_with_context(read, begin // self._record_offsets, self._spec.pool)
         return self._sample_chunks(partition, begin, chunks)
+
+    def skim(self, partition: str, begin: int, skim: Skim) -> Iterator[EventChunk]:
+        del skim  # drawing needs the parsed item columns of every record
+        return self.read(partition, begin)
+
+    def count_records(self, partition: str) -> int:
+        return min(self._source.count_records(partition) * self._record_offsets, BEYOND)
+
+    def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
+        """Also keep the earlier records that negatives are drawn from, so that a restart repeats the draws."""
+        pool = self._spec.pool * self._record_offsets
+        super().retain_from(consumer, {name: max(0, at - pool) for name, at in positions.items()})
+
+    def _offsets_in(self, source: Source, offsets: Mapping[str, int]) -> dict[str, int]:
+        del source  # there is only one
+        return {name: at // self._record_offsets for name, at in offsets.items()}
 
     def _sample_chunks(
         self, partition: str, begin: int, chunks: Iterator[EventChunk]
@@ -157,29 +155,6 @@ class NegativeSampler:
             order=chunk.order,
             keys=None if chunk.keys is None else chunk.keys.repeat(stride)[first - span.end :],
         )
-
-
-class FingerprintedSampler(NegativeSampler):
-    """A NegativeSampler wrapper for a source that identifies its partitions by content."""
-
-    def match_partitions(self, known: Collection[str]) -> list[str]:
-        return match_partitions(self._source, known)
-
-    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        own = {name: at // self._record_offsets for name, at in learned.items()}
-        resume_source(self._source, own, event_ts_us)
-
-    def count_records(self, partition: str) -> int:
-        assert isinstance(self._source, ContentAddressedSource)  # noqa: S101  # see with_negatives()
-        return self._source.count_records(partition) * self._record_offsets
-
-
-def with_negatives(
-    source: Source, spec: DrawSection, updates: UpdateRule | None = None
-) -> NegativeSampler:
-    """Wrap a source so that sampled negatives follow each record."""
-    kind = FingerprintedSampler if isinstance(source, ContentAddressedSource) else NegativeSampler
-    return kind(source, spec, updates)
 
 
 class _RecentItemPool:

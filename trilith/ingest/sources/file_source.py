@@ -23,7 +23,7 @@ from trilith.ingest.sources.parts import (
 )
 from trilith.ingest.sources.recognition import KnownPartitions, assign_partition_names
 from trilith.ingest.sources.shuffled import Shuffler
-from trilith.ingest.stream.events import count_records
+from trilith.ingest.stream.events import Source, count_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -46,7 +46,7 @@ _DIGITS = re.compile(r"(\d+)")
 _Response = TypeVar("_Response")
 
 
-class FileSource:
+class FileSource(Source):
     """A source with one partition per file, in natural order (day-2 before day-10). Thread-safe.
 
     A partition's name combines the file's name and a hash of its first bytes, so a renamed file stays the

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.fingerprint import KnownFile
     from trilith.ingest.sources.reader import Reader
     from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.skimming import Skim
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class FollowedFiles(FileSource):
     writers should rename them into place.
     """
 
-    is_live = True
+    is_live = may_grow = True
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class FollowedFiles(FileSource):
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Follow a partition until its file is deleted or compressed."""
         if FilePart.from_name(partition).order is not None:  # a run without `follow` began it
-            yield from super().read(partition, begin)
+            yield from super().skim(partition, begin, None)
             return
         at, retries = begin, 0
         while True:
@@ -102,6 +103,10 @@ class FollowedFiles(FileSource):
                 if retries > _MOST_LOOKS:
                     raise SourceError(partition, at, error.reason) from error
                 self._rescan()
+
+    def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
+        del skim  # FileSource.skim() would stop at the current end of the file
+        return self.read(partition, begin)
 
     def _is_replaced(self, file: DataFile, stamp: _FileStamp | None) -> bool:
         """Return whether an object store has a newer object under the name of an open file."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -13,20 +13,20 @@ import numpy as np
 import pyarrow as pa
 import xxhash
 
-from trilith.ingest.arrow import concat_batches, filter_rows
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.fingerprint import read_blocks
-from trilith.ingest.sources.parts import resume_source
 from trilith.ingest.stream.event_times import parsable_event_times
-from trilith.ingest.stream.events import EventChunk, count_records, match_partitions, preview
+from trilith.ingest.stream.events import EventChunk, WrappedSource
 from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.ingest.sources.item_rows import ItemRows
     from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.recommender.events import EventWeights
 
@@ -35,7 +35,7 @@ _BEFORE, _AFTER = "items-before-", "items-after-"
 
 
 @dataclass
-class ItemListSource:
+class ItemListSource(WrappedSource):
     """A finite source of catalog updates (docs/design/sources.md#catalogs).
 
     columns: The columns of each chunk, which are null if the list lacks them.
@@ -53,6 +53,9 @@ class ItemListSource:
     events: Source | None = None
     weights: EventWeights | None = None
 
+    def __post_init__(self) -> None:
+        super().__init__(*filter(None, (self.events, self.items)))
+
     def partitions(self) -> Sequence[str]:
         if not self.rows.has_variants:
             return self.items.partitions()  # the names in the stores of earlier releases
@@ -64,7 +67,7 @@ class ItemListSource:
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         source, name = self._locate(partition)
-        return self.read(partition, 0) if source is self.items else preview(source, name)
+        return self.read(partition, 0) if source is self.items else source.preview(name)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         source, name = self._locate(partition)
@@ -87,22 +90,17 @@ class ItemListSource:
             own = EventChunk(span, offsets[first:end], records[first:end], rejected, skipped)
             yield own.with_partition_name(partition)
 
-    def match_partitions(self, known: Collection[str]) -> list[str]:
-        by_source = self._by_source(dict.fromkeys(known, 0))
-        return [note for source, names in by_source for note in match_partitions(source, names)]
+    def skim(self, partition: str, begin: int, skim: Skim) -> Iterator[EventChunk]:
+        del skim  # merging variants and skipping events need the parsed columns of every record
+        return self.read(partition, begin)
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        for source, offsets in self._by_source(learned):
-            resume_source(source, offsets, event_ts_us)
+        super().resume(learned, event_ts_us)
         loaded = {name for name in learned if self._locate(name)[0] is self.items}
         if event_ts_us is not None and loaded:
             with suppress(SourceError):
                 if loaded.isdisjoint(self.partitions()):
                     self.rows.warn(self.if_changed)
-
-    def count_records(self, partition: str) -> int:
-        source, name = self._locate(partition)
-        return count_records(partial(source.read, name))
 
     def _without_updates(self, chunk: EventChunk) -> EventChunk:
         """Skip the events without a user, which would list their items as catalog updates do."""
@@ -111,23 +109,12 @@ class ItemListSource:
         rows = InputRows(chunk.columns, np.zeros_like(chunk.offsets), self.rows.missing)
         if self.weights.user not in rows or (self.weights.guest or self.weights.user) not in rows:
             return chunk  # the caller reads only other columns
-        kept = self.weights.has_user(rows) | ~np.isnan(self.weights.clicks(rows))
-        return replace(
-            chunk,
-            offsets=chunk.offsets[kept],
-            columns=filter_rows(chunk.columns, kept),
-            skipped=chunk.skipped + int(np.count_nonzero(~kept)),
-        )
+        return chunk.keep_rows(self.weights.has_user(rows) | ~np.isnan(self.weights.clicks(rows)))
 
     def _locate(self, partition: str) -> tuple[Source, str]:
         if partition.startswith((_BEFORE, _AFTER)) and "/" in partition:
             return self.items, partition.partition("/")[2]
-        return self.events or self.items, partition
-
-    def _by_source(self, offsets: Mapping[str, int]) -> Iterator[tuple[Source, dict[str, int]]]:
-        located = [(*self._locate(partition), at) for partition, at in offsets.items()]
-        for source in filter(None, (self.items, self.events)):
-            yield source, {name: at for owner, name, at in located if owner is source}
+        return self._source, partition
 
     @cached_property
     def _digest(self) -> str:

@@ -1,18 +1,22 @@
-"""The partition names under which event logs are read, in the form NAME@IDENTITY+FIRST.
+"""The base class of sources that read event logs, and their partition names.
 
-IDENTITY is the log's unique ID, so a new log is never mistaken for an old one with the same name. FIRST is
-the log offset at which the partition starts, and "+0" is omitted.
+A name has the form NAME@IDENTITY+FIRST. IDENTITY is the log's unique ID, so a new log is never mistaken for an
+old one with the same name. FIRST is the log offset at which the partition starts, and "+0" is omitted.
 """
 
 from __future__ import annotations
 
 import re
+from abc import abstractmethod
 from typing import TYPE_CHECKING
 
 from trilith.ingest.sources.file_source import natural_key
+from trilith.ingest.stream.events import PREVIEWED_RECORDS, Source
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator, Sequence
+
+    from trilith.ingest.stream.events import EventChunk
 
 _PARTITION = re.compile(r".*@(?P<identity>[0-9a-f]{12})(?:\+(?P<first>[0-9]+))?", re.DOTALL)
 
@@ -28,29 +32,40 @@ def parse_log_partition(partition: str) -> tuple[str, int] | None:
     return None if found is None else (found["identity"], int(found["first"] or 0))
 
 
-class LogNames:
-    """The partition names of logs, by log identity. A partition keeps the name that it started with."""
+class EventLogSource(Source):
+    """A source with one partition per event log. A partition keeps the name that it started with."""
 
-    def __init__(self) -> None:
+    may_grow = has_retention = True
+
+    def __init__(self, *, follow: bool) -> None:
+        self.is_live = follow
+        # The partition names, by log identity.
         self._names: dict[str, str] = {}
 
-    def __contains__(self, identity: str) -> bool:
-        return identity in self._names
+    def partitions(self) -> Sequence[str]:
+        return sorted(self._names.values(), key=natural_key)
 
-    def __getitem__(self, identity: str) -> str:
-        return self._names[identity]
-
-    def add(self, log: str, identity: str, first: int) -> None:
-        """Assign a partition name to a log, unless it already has one."""
-        self._names.setdefault(identity, partition_name(log, identity, first))
-
-    def reuse_partition_names(self, known: Collection[str]) -> None:
+    def match_partitions(self, known: Collection[str]) -> list[str]:
         """Reuse the partition names from an earlier run, so that its saved offsets stay valid."""
         for partition in known:
             found = parse_log_partition(partition)
             if found is not None and found[0] in self._names:
                 self._names[found[0]] = partition
+        return []
 
-    def sorted_names(self) -> list[str]:
-        """Return all partition names in natural order."""
-        return sorted(self._names.values(), key=natural_key)
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        for chunk in self._read_chunks(partition, 0, follow=False):
+            yield chunk
+            if chunk.span.end >= PREVIEWED_RECORDS:
+                return
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        return self._read_chunks(partition, begin, follow=self.is_live)
+
+    @abstractmethod
+    def _read_chunks(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
+        """Yield chunks from the offset `begin`. Stop at the log's current end, unless `follow` is set."""
+
+    def _add_partition(self, log: str, identity: str, first: int) -> None:
+        """Name the partition of a log that is read from the offset `first`, unless it already has a name."""
+        self._names.setdefault(identity, partition_name(log, identity, first))

@@ -14,10 +14,10 @@ from trilith.ingest.log.reader import LogReader, is_log_folder
 from trilith.ingest.log.retention import commit_offset
 from trilith.ingest.log.watermark import NAME as WATERMARK
 from trilith.ingest.log.writer import LogWriter
-from trilith.ingest.sources.log_names import LogNames, parse_log_partition
+from trilith.ingest.sources.log_names import EventLogSource, parse_log_partition
 from trilith.ingest.sources.log_partition import LogPartition, LogReadSettings
 from trilith.ingest.sources.stored_columns import column_names, find_column
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, PREVIEWED_RECORDS, idle_marker_chunk
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -58,7 +58,7 @@ class WriterStallDetector:
         return found != self._first_heartbeat and SystemClock().now_us() < signed_us + _HELD_US
 
 
-class LogSource:
+class LogSource(EventLogSource):
     """A source whose partitions are the log in a folder and the logs in its numbered subfolders.
 
     Thread-safe. See ingest.sources.log_names for the partition names.
@@ -86,12 +86,11 @@ class LogSource:
         self._view = LogReadSettings(
             None if columns is None else tuple(columns), skip_lost, chunk_rows, is_timed
         )
-        self.is_live = follow
+        super().__init__(follow=follow)
         self._begin = begin
         self._pause = pause
-        # By log identity: the reader, the partition name, and the last reading thread with its offset.
+        # By log identity: the reader, and the last reading thread with its offset.
         self._logs: dict[str, LogReader] = {}
-        self._names = LogNames()
         self._read_to: dict[str, tuple[int, int]] = {}
         self._discovery_lock = threading.Lock()
         self._empty_polls = 0
@@ -106,14 +105,10 @@ class LogSource:
         """Return one partition per log. A followed folder may gain more logs."""
         if self.is_live:
             self._discover_logs()
-        return self._names.sorted_names()
+        return super().partitions()
 
     def logs(self) -> Sequence[LogReader]:
         return list(self._logs.values())
-
-    def match_partitions(self, known: Collection[str]) -> list[str]:
-        self._names.reuse_partition_names(known)
-        return []
 
     def count_records(self, partition: str) -> int:
         log, first = self._locate_partition(partition, 0)
@@ -143,17 +138,6 @@ class LogSource:
                 if name not in found and any(find_column(schema, name) for schema in schemas)
             )
         return list(found)
-
-    def preview(self, partition: str) -> Iterator[EventChunk]:
-        seen = 0
-        for chunk in self._read_chunks(partition, 0, follow=False):
-            yield chunk
-            seen += chunk.span.end - chunk.span.begin
-            if seen >= PREVIEWED_RECORDS:
-                return
-
-    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self._read_chunks(partition, begin, follow=self.is_live)
 
     def wait(self, timeout_s: float) -> None:
         """Wait for records in the logs that this thread reads, or in any log if it reads none."""
@@ -223,7 +207,7 @@ class LogSource:
                     log = LogReader(folder)
                     # A log that was added since this source opened holds only new records.
                     first = log.first_offset if known else self._start_offset(log)
-                    self._names.add(folder.name, log.identity, first)
+                    self._add_partition(folder.name, log.identity, first)
                     self._logs[log.identity] = log
         except (CorruptSegmentError, OSError) as error:
             raise SourceError(self._path.name, 0, str(error)) from error

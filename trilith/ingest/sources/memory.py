@@ -9,7 +9,7 @@ import xxhash
 
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.sources.stored_columns import find_column, project_columns, undecodable_rows
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, Source, reject_rows
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 TABLE_PREFIX = "table-"
 
 
-class MemorySource:
+class MemorySource(Source):
     """A table as a stream with one partition, which is named after a hash of the table's contents.
 
     columns: The columns to read, which may be nested ("user.id"). Those that the table lacks are left out.
@@ -46,6 +46,10 @@ class MemorySource:
 
     def partitions(self) -> Sequence[str]:
         return [self.name]
+
+    def count_records(self, partition: str) -> int:
+        del partition
+        return self.table.num_rows
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         for at in range(begin, self.table.num_rows, DEFAULT_CHUNK_ROWS):

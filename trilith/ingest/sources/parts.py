@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
 
 _NAME = re.compile(
     r"(?P<file>.*?)(~shuffled-(?P<seed>[0-9]+)-(?P<run>[0-9]+)-(?P<mixes>[01])-(?P<slate>([0-9a-f]{2})*))?"
@@ -112,24 +112,6 @@ class SortingReader(Reader, Protocol):
         `until_us` is the latest event time that was trained on.
         """
         ...
-
-
-@runtime_checkable
-class ResumableSource(Protocol):
-    """A source whose partitions depend on how far training has progressed."""
-
-    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        """Restore the training progress from a checkpoint. Call this before partitions().
-
-        learned: For each partition, the offset that all training passes have reached.
-        event_ts_us: The latest event time trained on. Workers pass None and read their assigned partitions.
-        """
-        ...
-
-
-def resume_source(source: Source, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-    if isinstance(source, ResumableSource):
-        source.resume(learned, event_ts_us)
 
 
 def unsorted_file_parts(

@@ -9,14 +9,13 @@ import re
 from itertools import count
 from typing import TYPE_CHECKING
 
-from trilith.ingest.stream.events import preview, read_or_skim
+from trilith.ingest.stream.events import WrappedSource
 from trilith.ingest.stream.offset_ranges import union_ranges
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
-    from trilith.ingest.stream.events import EventChunk, Source
-    from trilith.ingest.stream.skimming import Skim
+    from trilith.ingest.stream.events import Source
     from trilith.ps.store.manifest import Skips
 
 
@@ -74,22 +73,15 @@ def skipped_ranges_in_pass(skips: Skips, number: int) -> Skips:
     return union_ranges(skips, renamed)
 
 
-class SourcePass:
+class SourcePass(WrappedSource):
     """A later pass over a source, in which partition p is named "p#number"."""
 
     def __init__(self, source: Source, number: int) -> None:
-        self._source = source
+        super().__init__(source)
         self._suffix = f"#{number}"
 
     def partitions(self) -> Sequence[str]:
         return [partition + self._suffix for partition in self._source.partitions()]
 
-    def preview(self, partition: str) -> Iterator[EventChunk]:
-        return preview(self._source, partition.removesuffix(self._suffix))
-
-    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self.skim(partition, begin, None)
-
-    def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
-        for chunk in read_or_skim(self._source, partition.removesuffix(self._suffix), begin, skim):
-            yield chunk.with_partition_name(partition)
+    def _locate(self, partition: str) -> tuple[Source, str]:
+        return self._source, partition.removesuffix(self._suffix)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Annotated, Generic, Literal, TypeVar
 
@@ -12,7 +12,7 @@ import pyarrow as pa
 from trilith.base.section import Count, Duration, RatePerS, bounded, key, section, tag_key
 from trilith.ingest.arrow import arrow_array, filter_rows, list_array
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, Source
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -166,7 +166,7 @@ class WideStreamSpec(_StreamSpec):
 SpecT = TypeVar("SpecT", ClickStreamSpec, WideStreamSpec)
 
 
-class _SyntheticSource(ABC, Generic[SpecT]):
+class SyntheticSource(Source, Generic[SpecT]):
     """The base class of synthetic sources, whose partitions are named synthetic-0, synthetic-1 and so on.
 
     Record k of partition p is record k * partitions + p of the whole stream. Its values depend only on the
@@ -208,7 +208,7 @@ class _SyntheticSource(ABC, Generic[SpecT]):
     def _generate_chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk: ...
 
 
-class SyntheticClicks(_SyntheticSource[ClickStreamSpec]):
+class SyntheticClicks(SyntheticSource[ClickStreamSpec]):
     """A source of synthetic clicks, configured by a ClickStreamSpec.
 
     Columns: event_ts_us, user_id, item_id, user_segment, device, item_category, position (int64); item_tags,
@@ -269,7 +269,7 @@ class SyntheticClicks(_SyntheticSource[ClickStreamSpec]):
         return _event_chunk(partition, begin, columns, clicks, truth, malformed)
 
 
-class WideSyntheticClicks(_SyntheticSource[WideStreamSpec]):
+class WideSyntheticClicks(SyntheticSource[WideStreamSpec]):
     """A source of synthetic clicks with many columns, configured by a WideStreamSpec.
 
     Columns: event_ts_us (int64), C1.. (int64), I1.. (float32), click (int8), and true_probability (float64),

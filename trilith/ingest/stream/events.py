@@ -1,10 +1,14 @@
-"""The Source interface, and the chunks of raw columns with offsets that sources yield."""
+"""The Source base class, and the chunks of raw columns with offsets that sources yield."""
+
+# The default methods of Source ignore their arguments, and some do nothing.
+# ruff: noqa: ARG002, B027
 
 from __future__ import annotations
 
 import json
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Protocol, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
@@ -106,15 +110,28 @@ class EventChunk:
 
     @property
     def is_idle_marker(self) -> bool:
-        """Whether this chunk only signals that a live partition has no new records. See LiveSource."""
+        """Whether this chunk only signals that a live partition has no new records. See Source.read()."""
         return self.span.begin == self.span.end
 
     def with_partition_name(self, partition: str) -> EventChunk:
         """Return the same records under another partition name."""
+        if partition == self.span.partition:
+            return self
         return replace(
             self,
             span=replace(self.span, partition=partition),
             rejected=[replace(record, partition=partition) for record in self.rejected],
+        )
+
+    def keep_rows(self, kept: Bool) -> EventChunk:
+        """Return the chunk with only the rows in the mask `kept`. The others count as skipped."""
+        if kept.all():
+            return self
+        return replace(
+            self,
+            offsets=self.offsets[kept],
+            columns=filter_rows(self.columns, kept),
+            skipped=self.skipped + int(np.count_nonzero(~kept)),
         )
 
 
@@ -169,60 +186,172 @@ def read_with_context(
             close_stream(chunks)
 
 
-class Source(Protocol):
-    """A replayable stream, in which a partition and an offset always identify the same record."""
+class Source(ABC):
+    """A replayable stream, in which a partition and an offset always identify the same record.
 
+    A subclass implements partitions() and read(). The defaults of the other methods suit finite, fixed data.
+
+    is_live: Whether read() waits for new records instead of ending. New partitions may also appear.
+    may_grow: Whether the source is a stream, such as an event log, that receives records even if it is not live.
+    has_retention: Whether the source deletes old records. See retain_from().
+    needs_saved_names: Whether partition names depend on when the source was opened. See keep_starts().
+    """
+
+    is_live = may_grow = has_retention = needs_saved_names = False
+
+    @abstractmethod
     def partitions(self) -> Sequence[str]:
         """Return the partition names, in a fixed order."""
-        ...
 
+    @abstractmethod
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Yield chunks from the offset `begin` to the end of the partition, in order and without gaps.
 
-        Raises ingest.errors.SourceError if the partition cannot be read to its end. Earlier chunks stay
-        valid.
+        At the end, a live source yields an empty chunk (idle_marker_chunk), and polls again when it is resumed.
+        If the server does not respond, that chunk has `is_silent` set. Other partitions need not wait for a
+        silent one, but it may have more records.
+
+        Raises SourceError if the partition cannot be read to its end. Earlier chunks stay valid.
         """
-        ...
 
+    def skim(self, partition: str, begin: int, skim: Skim) -> Iterator[EventChunk]:
+        """Read like read(), but parse the columns that `skim` does not request only on demand, if possible."""
+        return self.read(partition, begin)
 
-@runtime_checkable
-class LiveSource(Source, Protocol):
-    """A source that can still receive records and partitions.
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        """Cheaply yield at least a partition's first PREVIEWED_RECORDS records. Raises SourceError."""
+        return self.read(partition, 0)
 
-    If `is_live`, read() never ends. It yields existing records as a finite source would, then immediately
-    yields an empty chunk (idle_marker_chunk), and polls again when it is resumed. If the server does not respond,
-    that chunk has `is_silent` set. Other partitions need not wait for it, but it does not prove that the
-    partition is idle.
-    """
+    def count_records(self, partition: str) -> int:
+        """Return a partition's current number of offsets, or BEYOND if it has no end. Raises SourceError."""
+        return count_records(lambda begin: self.read(partition, begin))
 
-    @property
-    def is_live(self) -> bool:
-        """Whether records may still be added."""
-        ...
+    def match_partitions(self, known: Collection[str]) -> list[str]:
+        """Match partitions by content to the `known` names from earlier reads. Return notices for the user."""
+        return []
+
+    def keep_starts(self, names: Collection[str]) -> None:
+        """Reuse the names, and thus the first offsets, of all partitions that an earlier run listed.
+
+        Any other partition has been added since then, and is read from its beginning.
+        """
+
+    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        """Restore the training progress, on which the partitions may depend. Call this before partitions().
+
+        learned: For each partition, the offset that all training passes have reached.
+        event_ts_us: The latest event time trained on. Workers pass None and read their assigned partitions.
+        """
+
+    def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
+        """Keep each partition's records from the offsets `positions` on, until `consumer` calls again.
+
+        Raises ingest.errors.SinkError or OSError.
+        """
 
     def wait(self, timeout_s: float) -> None:
-        """Block until any partition may have new records, or for at most `timeout_s` seconds."""
-        ...
-
-
-def as_live_source(source: Source) -> LiveSource | None:
-    """Return the source if it is live, or else None."""
-    # Readers call this at every poll, and isinstance() of a protocol is slow.
-    is_live = hasattr(source, "wait") and getattr(source, "is_live", False)
-    return cast("LiveSource", source) if is_live else None
-
-
-@runtime_checkable
-class Interruptible(Protocol):
-    """A live source that appears idle during an outage and recovers by itself."""
+        """Block until a live source may have new records, or for at most `timeout_s` seconds."""
 
     def unreadable_reason(self) -> str | None:
-        """Return why the source is currently unreadable, or None if it is readable. Does not block."""
-        ...
+        """Return why a live source has an outage, during which it appears idle, or None. Does not block."""
+        return None
+
+    def drifting_columns(self) -> Sequence[str]:
+        """Return the columns that change from the first records to the last, if those are shuffled."""
+        return ()
+
+    def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
+        """Return only this joiner's records of a chunk, if several joiners share the source. Raises SourceError."""
+        return chunk
+
+    def has_new_partitions(self) -> bool:
+        """Return whether a joiner must call partitions() again before it advances its watermark."""
+        return False
 
 
-def outage_reason(source: Source) -> str | None:
-    return source.unreadable_reason() if isinstance(source, Interruptible) else None
+class WrappedSource(Source):
+    """A source that forwards every call to another one. A subclass changes names or records.
+
+    To rename partitions, override partitions() and _locate(). To change records, override _convert().
+    `others` are finite sources that hold further partitions. They receive only the calls that read, match or
+    resume those partitions.
+    """
+
+    def __init__(self, source: Source, *others: Source) -> None:
+        self._source = source
+        self._others = others
+        self.is_live = source.is_live
+        self.may_grow = source.may_grow
+        self.has_retention = source.has_retention
+        self.needs_saved_names = source.needs_saved_names
+
+    def partitions(self) -> Sequence[str]:
+        return self._source.partitions()
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        source, name = self._locate(partition)
+        yield from self._convert(partition, source.read(name, begin))
+
+    def skim(self, partition: str, begin: int, skim: Skim) -> Iterator[EventChunk]:
+        source, name = self._locate(partition)
+        yield from self._convert(partition, source.skim(name, begin, skim))
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        source, name = self._locate(partition)
+        yield from self._convert(partition, source.preview(name))
+
+    def count_records(self, partition: str) -> int:
+        source, name = self._locate(partition)
+        return source.count_records(name)
+
+    def match_partitions(self, known: Collection[str]) -> list[str]:
+        notes = []
+        for source in (*self._others, self._source):
+            notes += source.match_partitions(self._names_in(source, known))
+        return notes
+
+    def keep_starts(self, names: Collection[str]) -> None:
+        self._source.keep_starts(self._names_in(self._source, names))
+
+    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        for source in (*self._others, self._source):
+            source.resume(self._offsets_in(source, learned), event_ts_us)
+
+    def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
+        self._source.retain_from(consumer, self._offsets_in(self._source, positions))
+
+    def wait(self, timeout_s: float) -> None:
+        self._source.wait(timeout_s)
+
+    def unreadable_reason(self) -> str | None:
+        return self._source.unreadable_reason()
+
+    def drifting_columns(self) -> Sequence[str]:
+        return self._source.drifting_columns()
+
+    def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
+        source, name = self._locate(chunk.span.partition)
+        owned = source.filter_owned_records(chunk.with_partition_name(name))
+        return owned.with_partition_name(chunk.span.partition)
+
+    def has_new_partitions(self) -> bool:
+        return self._source.has_new_partitions()
+
+    def _locate(self, partition: str) -> tuple[Source, str]:
+        """Return the wrapped source that holds a partition, and the partition's name in that source."""
+        return self._source, partition
+
+    def _convert(self, partition: str, chunks: Iterator[EventChunk]) -> Iterator[EventChunk]:
+        """Turn chunks of a wrapped source into chunks of this source's `partition`."""
+        return (chunk.with_partition_name(partition) for chunk in chunks)
+
+    def _offsets_in(self, source: Source, offsets: Mapping[str, int]) -> dict[str, int]:
+        """Return the offsets of the partitions that `source` holds, under its names for them."""
+        located = ((*self._locate(partition), offset) for partition, offset in offsets.items())
+        return {name: offset for owner, name, offset in located if owner is source}
+
+    def _names_in(self, source: Source, partitions: Collection[str]) -> list[str]:
+        return list(self._offsets_in(source, dict.fromkeys(partitions, 0)))
 
 
 class ReadFailures:
@@ -242,92 +371,7 @@ class ReadFailures:
 
     def __call__(self) -> str | None:
         """Return why some records cannot be read, or None if all can."""
-        return outage_reason(self._source) or summarize_reasons(self._errors.values()) or None
-
-
-@runtime_checkable
-class ShufflingSource(Protocol):
-    """A source that may shuffle its records."""
-
-    def drifting_columns(self) -> Sequence[str]:
-        """Return the columns that change from the first records to the last, if those are shuffled."""
-        ...
-
-
-@runtime_checkable
-class PreviewableSource(Protocol):
-    """A source that can return the first records of a partition cheaply."""
-
-    def preview(self, partition: str) -> Iterator[EventChunk]:
-        """Cheaply yield at least a partition's first PREVIEWED_RECORDS records. Raises SourceError."""
-        ...
-
-
-def preview(source: Source, partition: str) -> Iterator[EventChunk]:
-    """Yield the first records of a partition, cheaply if the source supports it."""
-    if isinstance(source, PreviewableSource):
-        return source.preview(partition)
-    return source.read(partition, 0)
-
-
-@runtime_checkable
-class SkimmableSource(Protocol):
-    """A source that can defer the parsing of columns. Otherwise skim() is like read()."""
-
-    def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]: ...
-
-
-def read_or_skim(
-    source: Source, partition: str, begin: int, skim: Skim | None
-) -> Iterator[EventChunk]:
-    """Yield a partition's chunks from `begin`, skimmed if that is requested and the source supports it."""
-    if skim is not None and isinstance(source, SkimmableSource):
-        return source.skim(partition, begin, skim)
-    return source.read(partition, begin)
-
-
-@runtime_checkable
-class ContentAddressedSource(Protocol):
-    """A source that identifies its partitions by their content instead of their names."""
-
-    def match_partitions(self, known: Collection[str]) -> list[str]:
-        """Match partitions by content to the `known` names from earlier reads. Return notices for the user."""
-        ...
-
-    def count_records(self, partition: str) -> int:
-        """Return a partition's current record count. Raises ingest.errors.SourceError if it is corrupt."""
-        ...
-
-
-@runtime_checkable
-class RetainingSource(Protocol):
-    """A source that deletes old records, except those that a consumer still needs."""
-
-    def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
-        """Keep each partition's records from the offsets `positions` on, until `consumer` calls again.
-
-        Raises ingest.errors.SinkError or OSError.
-        """
-        ...
-
-
-@runtime_checkable
-class TopicSource(Protocol):
-    """A source whose partition names hold a starting offset, which depends on when it was opened."""
-
-    def keep_starts(self, names: Collection[str]) -> None:
-        """Use the names of all partitions that an earlier run listed. Any other has been added since."""
-        ...
-
-
-def as_retaining_source(source: Source) -> RetainingSource | None:
-    """Return the source if it deletes old records, or else None."""
-    return source if isinstance(source, RetainingSource) else None
-
-
-def match_partitions(source: Source, known: Collection[str]) -> list[str]:
-    """Give a source the partition names from earlier runs, if it can match them. Return notices for the user."""
-    return source.match_partitions(known) if isinstance(source, ContentAddressedSource) else []
+        return self._source.unreadable_reason() or summarize_reasons(self._errors.values()) or None
 
 
 def reject_rows(

@@ -14,7 +14,7 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.ingest.sources.parts import in_file_order
-from trilith.ingest.stream.events import BEYOND, ContentAddressedSource, count_records
+from trilith.ingest.stream.events import BEYOND
 from trilith.job.data_notes.labels import read_numbers
 from trilith.job.data_notes.notes import check_values, merge_warnings
 from trilith.job.model_spec import source_columns
@@ -154,9 +154,7 @@ def sample_spans(
 
 def _partition_length(source: Source, partition: str) -> int | None:
     """Return a partition's record count, or None if unbounded. Raises SourceError if it is damaged."""
-    if isinstance(source, ContentAddressedSource):
-        return source.count_records(partition)
-    length = count_records(lambda at: iter(source.read(partition, at)))
+    length = source.count_records(partition)
     return None if length == BEYOND else length
 
 

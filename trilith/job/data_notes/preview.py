@@ -8,8 +8,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.sources.parts import in_file_order
-from trilith.ingest.stream.events import PreviewableSource, close_stream
+from trilith.ingest.sources.synthetic import SyntheticSource
+from trilith.ingest.stream.events import close_stream
 from trilith.job.schema.event_source import FilesSource
 
 if TYPE_CHECKING:
@@ -62,8 +64,8 @@ def first_chunk(chunks: Iterable[EventChunk]) -> EventChunk | None:
 
 def first_records(source: Source) -> Iterator[EventChunk]:
     """Yield the records for a preview. Read errors are ignored here, because training reports them."""
-    if not isinstance(source, PreviewableSource):
-        return
+    if isinstance(source, MemorySource | SyntheticSource):
+        return  # Model checks its table itself, and generated records have no mistakes
     with suppress(SourceError):
         names = source.partitions()
         for at in sorted({0, len(names) // 2, len(names) - 1} if names else ()):

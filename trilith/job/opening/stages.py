@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn
 from trilith.base.redaction import redact_url
 from trilith.base.units import timestamp_us
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.drawn_negatives import with_negatives
+from trilith.ingest.sources.drawn_negatives import NegativeSampler
 from trilith.ingest.sources.item_list import ItemListSource
 from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
 from trilith.job.opening.source import open_source
@@ -220,6 +220,6 @@ def open_with_negatives(
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
     source = open_plain(job, list(wanted), errors)
-    return with_negatives(
+    return NegativeSampler(
         source, draw, None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
     )

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.parts import resume_source
 from trilith.ingest.sources.passes import (
     LABELS,
     SourcePass,
@@ -21,14 +20,7 @@ from trilith.ingest.sources.passes import (
     strip_pass_suffix,
 )
 from trilith.ingest.sources.staged import source_for_partitions
-from trilith.ingest.stream.events import (
-    COUNTER,
-    DEFAULT_CHUNK_ROWS,
-    FINAL_LABEL,
-    LiveSource,
-    count_only_mask,
-    match_partitions,
-)
+from trilith.ingest.stream.events import COUNTER, DEFAULT_CHUNK_ROWS, FINAL_LABEL, count_only_mask
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.job.recipe.training_mode import batch_size_schedule
@@ -106,13 +98,13 @@ def iter_passes(
     """
     partitions, states, pacing = request.partitions, request.states, request.pacing
     source, stage = source_for_partitions(plan.source, partitions)
-    match_partitions(source, partitions)
+    source.match_partitions(partitions)
     existing = source.partitions()
     # The shards may have different positions in a deleted partition. Missing records are counted as lost.
     gone = [name for name in partitions if name not in existing]
     partitions = [*(name for name in existing if name in partitions), *gone]
     at = min_positions(states)
-    resume_source(plan.source, positions_in_all_passes(at, plan.train.passes), None)
+    plan.source.resume(positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
         _check_no_pending_labels(plan, partitions, at)
     # Held-out records (docs/design/sources.md#passes) come last, so their reader waits for the other workers' extra passes.
@@ -282,14 +274,14 @@ def _may_have_count_weights(plan: Plan) -> bool:
 
 
 def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> Counting:
-    """Return the repeats of a job with weights. A source that can be live has no second reader."""
+    """Return the repeats of a job with weights. A source that may grow has no second reader."""
     from trilith.worker.stream.counts import Counting
 
     examples, model = plan.examples, Pipeline.from_model(plan.make_model())
     assert examples.weight is not None  # noqa: S101  # the caller checks it
     source, stage = source_for_partitions(plan.source, request.partitions)
     is_stepwise = (plan.task.presets.grain or plan.train.grain) != "example"
-    is_finite, is_fake = not isinstance(source, LiveSource), model.loss.name.startswith("fake")
+    is_finite, is_fake = not source.may_grow, model.loss.name.startswith("fake")
     others = examples.explode, examples.sampling, examples.catalog_update_rule, plan.train.replay
     is_possible = _can_merge_batches(plan, stage) and not (
         any(others) or plan.train.unique or is_fake

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.clock import thread_cpu_s
 from trilith.base.process_channel import SharedPayload
-from trilith.ingest.stream.events import as_live_source, as_retaining_source
+from trilith.ingest.sources.staged import StagedSource
 from trilith.tools.compare.learner_messages import Batches
 from trilith.tools.compare.packed_batches import pack_batch
 from trilith.tools.compare.shared_batches import MOST_AHEAD
@@ -27,8 +27,8 @@ T = TypeVar("T")
 
 
 def is_shareable_source(source: Source) -> bool:
-    """Return whether one process can read the source for others: it must be finite and have no retention."""
-    return as_live_source(source) is None and as_retaining_source(source) is None
+    """Return whether one process can read the source for others: it must be finite, without retention or stages."""
+    return not (source.is_live or source.has_retention or isinstance(source, StagedSource))
 
 
 class SentStream:

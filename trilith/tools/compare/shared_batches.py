@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.clock import thread_cpu_s
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.events import Source, close_stream
 from trilith.job.opening.stream import open_stream
 from trilith.model.features.lookup import LookupBuilder
 from trilith.worker.stream.batching import batches_per_read
@@ -50,7 +50,7 @@ class SharedTrialStream:
             yield None
 
 
-class PlaceholderSource:
+class PlaceholderSource(Source):
     """A placeholder for a source that another process reads. It only lists the partitions."""
 
     def __init__(self, partitions: Sequence[str]) -> None:

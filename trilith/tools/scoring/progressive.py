@@ -11,7 +11,7 @@ import pyarrow as pa
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.sources.parts import FilePart
 from trilith.ingest.sources.passes import strip_pass_suffix
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, as_live_source, close_stream, preview
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
 from trilith.ps.stream import display_name, parse_stage_partition
 from trilith.tools.scoring.prediction_file import open_predictions
 from trilith.tools.scoring.regrouping import Spill
@@ -103,7 +103,7 @@ class ProgressivePredictions:
         self._spill_pending()
         partitions = self._source.partitions()
         titles = {*self._titles, *map(_file_display_name, partitions)}
-        has_partitions = len(titles) > 1 or as_live_source(self._source) is not None
+        has_partitions = len(titles) > 1 or self._source.is_live
         columns: dict[str, pa.DataType] = {
             **({PARTITION: pa.string()} if has_partitions else {}),
             RECORD: pa.int64(),
@@ -183,7 +183,7 @@ class ProgressivePredictions:
         is_history = stage is not None and stage[0] == "history"
         if not (self._sorts_history if is_history else self._sorts_source):
             return None
-        chunks = preview(self._source, partition)
+        chunks = self._source.preview(partition)
         try:
             return next(chunks).order
         finally:

@@ -14,12 +14,13 @@ from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.stream.events import Source
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
     from trilith.worker.metrics.progress import RunProgress
 
 pytestmark = pytest.mark.system
@@ -32,7 +33,7 @@ _STREAM = SyntheticClicks(
 
 
 @dataclass
-class QuietSource:
+class QuietSource(Source):
     """A stream of which nothing comes from an offset on, until it is released."""
 
     inner: Source = _STREAM

@@ -17,6 +17,7 @@ from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.stream.events import Source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
     from trilith.ps.block.block import TableDelta
@@ -154,7 +155,7 @@ def test_stop_requested_before_the_run_prevents_training() -> None:
 
 
 @dataclass
-class Torn:
+class Torn(Source):
     """A source that breaks off."""
 
     source: Source

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import arrow_array, filter_rows
+from trilith.ingest.arrow import arrow_array
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.columnar import ColumnarReader, ParquetTable
 from trilith.ingest.sources.files import READ_ERRORS, DataFile
@@ -102,12 +102,7 @@ def drop_skipped_rows(chunk: EventChunk) -> EventChunk:
         return chunk
     kept = ~chunk.columns[_SKIPPED].to_numpy(zero_copy_only=False)
     columns = chunk.columns.select([name for name in names if name != _SKIPPED])
-    return replace(
-        chunk,
-        offsets=chunk.offsets[kept],
-        columns=filter_rows(columns, kept),
-        skipped=chunk.skipped + int(np.count_nonzero(~kept)),
-    )
+    return replace(chunk, columns=columns).keep_rows(kept)
 
 
 class LakeRowReader:

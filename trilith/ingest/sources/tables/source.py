@@ -22,7 +22,7 @@ from trilith.ingest.sources.tables.reader import (
     drop_skipped_rows,
 )
 from trilith.ingest.sources.tables.rewrites import RewriteTracker
-from trilith.ingest.stream.events import chunks_for_lost_range, close_stream, count_records
+from trilith.ingest.stream.events import Source, chunks_for_lost_range, close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 _AFTER = re.compile(r"~after-([0-9]+)$")
 
 
-class TableSource:
+class TableSource(Source):
     """A source with one partition per data file of a Delta or Iceberg table. Thread-safe.
 
     select, opener: The columns to read, and the decoder of a Parquet file.
@@ -104,9 +104,6 @@ class TableSource:
                 if gone:
                     self._handle_lost_lineage(event_ts_us)
 
-    def count_records(self, partition: str) -> int:
-        return count_records(lambda at: self.read(partition, at))
-
     def preview(self, partition: str) -> Iterator[EventChunk]:
         chunks = self._read_in_order(partition, 0)
         head = next(chunks, None)
@@ -145,11 +142,7 @@ class TableSource:
         chunks = self.reader.read(masked, begin)
         try:
             for chunk in map(drop_skipped_rows, chunks):
-                yield (
-                    chunk
-                    if chunk.span.partition == partition
-                    else chunk.with_partition_name(partition)
-                )
+                yield chunk.with_partition_name(partition)
         finally:
             close_stream(chunks)
 
