@@ -48,7 +48,7 @@ class SavedImpressions:
         self._addresses: U64 = np.empty(0, np.uint64)
         self._is_taken = np.empty(0, np.bool_)
         # The earliest due time of the indexed impressions that may still yield a record.
-        self.first_write_us = NEVER
+        self.first_write_us = int(NEVER)
 
     @property
     def first_due_us(self) -> int:
