@@ -42,12 +42,12 @@ _TABLE = {
     "resolve_calibration>calibration resolve_delay>delay resolve_examples>examples resolve_negatives>negatives "
     "resolve_recommender>recommender resolve_shards>shards resolve_state>state resolve_statistics>statistics",
     ("job", "job.opening"): "base_models checkpoint_model followed_model stream "
-    "resolve_streams>feedback open_events>events open_file>file open_join>join open_kafka>kafka open_reader>reader "
+    "resolve_streams>feedback open_events>events open_file>file open_join>join open_kafka>kafka open_reader>formats "
     "open_source>source open_stages>stages resolve_access>access resolve_base>base resolve_guard>guard "
     "resolve_runtime>runtime resolve_served>served resolve_serving>serving",
     ("job", "job.data_notes"): "data_facts label_leakage",
     ("job.data_notes", "job.data_notes"): "order>times shared_users>partitions slates>partitions",
-    ("job.opening", "job.opening"): "checkpoint_model>checkpoint",
+    ("job.opening", "job.opening"): "checkpoint_model>checkpoint reader>formats",
     ("tools", "job.opening"): "stored_model>checkpoint",
     ("api.inline", "engine"): "engine original_ids past_tables",
     ("cluster.coordinator", "engine"): "checkpoint_store warm_start",

@@ -10,7 +10,8 @@ from trilith.api.model_keys import job_from_keys, require_keys
 from trilith.api.table_data import required_columns, with_metrics_window
 from trilith.ingest.errors import SourceSpecError
 from trilith.job.data_notes.notes import collect_data_warnings
-from trilith.job.opening.file import FORMATS, JobDataFile
+from trilith.job.opening.file import JobDataFile
+from trilith.job.opening.formats import FILE_FORMATS, FORMATS
 from trilith.job.planner import open_for_training, resolve_plan
 from trilith.job.recipe.definition import model_definition
 from trilith.job.schema.document import url_or_path
@@ -57,13 +58,14 @@ class FileData:
             file = JobDataFile(job, self._section["path"])
             first = next(file.reader(file.columns()).read(file.file, 0)).columns
         names = first.schema.names
+        file_format = FILE_FORMATS.get(self._section["format"])
         keys = infer_kinds(
             self._keys,
             names,
             lambda name: first.column(name) if first.schema.get_all_field_indices(name) else None,
             varies,
             earlier=earlier,
-            are_texts=self._section["format"] not in ("parquet", "arrow", "jsonl", "tfrecord"),
+            are_texts=file_format is None or not file_format.has_types,
         )
         # Some formats imply the time.
         time = model_definition(self._load_job(keys)).get("event_time")

@@ -12,6 +12,7 @@ import typer
 from trilith.base import formatting
 from trilith.cli.exit_codes import Exit, exit_on_error
 from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
+from trilith.job.opening.formats import FORMATS_TEXT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -58,7 +59,7 @@ def append(
         typer.Option(
             "--format",
             metavar="FORMAT",
-            help="File format: csv, tsv, jsonl, parquet, arrow or tfrecord. Default: inferred from the file name.",
+            help=f"File format: {FORMATS_TEXT}. Default: inferred from the file name.",
         ),
     ] = None,
     *,

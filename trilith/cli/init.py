@@ -12,6 +12,7 @@ import typer
 
 from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.output_files import check_not_input, write_output
+from trilith.job.opening.formats import FORMATS_TEXT
 
 if TYPE_CHECKING:
     from trilith.tools.init.drafter import Draft
@@ -141,7 +142,7 @@ def init(
     ] = None,
     file_format: Annotated[
         str | None,
-        _option("--format", "FORMAT", "csv, tsv, jsonl, parquet, arrow or tfrecord.", _FORMAT),
+        _option("--format", "FORMAT", f"{FORMATS_TEXT}.", _FORMAT),
     ] = None,
     delimiter: Annotated[
         str | None, _option("--delimiter", "TEXT", "The field delimiter.", _FORMAT)

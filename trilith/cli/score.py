@@ -17,6 +17,7 @@ from trilith.cli.exit_codes import Exit, exit_on_error
 from trilith.cli.options import Checkpoint, JobFile, ServerTargets, StoreToRead
 from trilith.cli.output_files import check_not_input, check_outputs
 from trilith.cli.terminal.access_options import AccessOptions, with_access_options  # typer reads it
+from trilith.job.opening.formats import FORMATS, FORMATS_TEXT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -67,7 +68,7 @@ def score(
         typer.Option(
             "--format",
             metavar="FORMAT",
-            help="Input format: csv, tsv, jsonl, parquet, arrow or tfrecord. Default: inferred from the file name.",
+            help=f"Input format: {FORMATS_TEXT}. Default: inferred from the file name.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a summary as JSON.")] = False,
@@ -120,7 +121,6 @@ def _check_options(
     *,
     as_json: bool,
 ) -> None:
-    from trilith.job.opening.file import FORMATS
     from trilith.tools.scoring.prediction_file import STANDARD_OUTPUT, SUFFIXES
 
     if out != STANDARD_OUTPUT and Path(out).suffix not in SUFFIXES:

@@ -19,7 +19,7 @@ from trilith.ingest.sources import ray_data
 from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.ray_data import RayDataParquetReader
 from trilith.job import parse_job
-from trilith.job.opening.reader import make_reader
+from trilith.job.opening.formats import ReadOptions, make_reader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -167,4 +167,4 @@ def test_a_job_file_chooses_the_reader(folder: Path) -> None:
             label={"column": "price"},
         )
         section: Any = parse_job(text, folder=folder).settings.source
-        assert type(make_reader(section, ["user"])) is kind
+        assert type(make_reader(section, ReadOptions(["user"]))) is kind

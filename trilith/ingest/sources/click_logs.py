@@ -11,6 +11,7 @@ import pyarrow as pa
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
+from trilith.ingest.sources.reader import Reader
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, reject_rows
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ def criteo_reader(*, chunk_rows: int = DEFAULT_CHUNK_ROWS) -> DelimitedReader:
     return DelimitedReader(criteo, chunk_rows=chunk_rows)
 
 
-class AvazuReader:
+class AvazuReader(Reader):
     """A reader for the Avazu click log, with string columns and an int64 event_ts_us derived from `hour`.
 
     A record is rejected if `hour` is not YYMMDDHH (UTC).
@@ -48,9 +49,6 @@ class AvazuReader:
 
     def columns(self, file: DataFile) -> Sequence[str]:
         return [*self._reader.columns(file), "event_ts_us"]
-
-    def head(self, file: DataFile) -> EventChunk | None:
-        return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         instants: dict[str, int | None] = {}

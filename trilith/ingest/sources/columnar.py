@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
 from trilith.ingest.sources.content import FileChangedError, WatchedFile, read_error
 from trilith.ingest.sources.files import READ_ERRORS
+from trilith.ingest.sources.reader import Reader
 from trilith.ingest.sources.stored_columns import (
     column_names,
     find_column,
@@ -56,7 +57,7 @@ class StoredTable(Protocol):
         ...
 
 
-class ColumnarReader:
+class ColumnarReader(Reader):
     """The base reader for columnar formats, which selects columns and splits batches into chunks.
 
     select: The columns to read, in order, or None for all. "user.id" selects the field `id` of the struct
@@ -91,9 +92,6 @@ class ColumnarReader:
                 return list(dict.fromkeys(names))
             except READ_ERRORS as error:
                 raise _damaged_file_error(file, 0, error) from error
-
-    def head(self, file: DataFile) -> EventChunk | None:
-        return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         # A worker that skims discards most records, so the fixed cost of a chunk matters more.

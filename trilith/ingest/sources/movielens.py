@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
 
 _log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ _MOVIES = ("movie_id", "title", "genres")
 _TITLE_AND_YEAR = re.compile(r"^(.*?)\s*\((\d{4})\)\s*$")
 
 
-def open_movielens(path: str, *, order_by: str | None = "timestamp") -> Source:
+def open_movielens(path: str, *, order_by: str | None = "timestamp") -> FileSource:
     """Open MovieLens ratings, joined with user and movie attributes from the same folder, if present.
 
     The string columns are user_id, movie_id, rating and timestamp (seconds). The users file adds gender, age,
@@ -55,7 +55,7 @@ def open_movielens(path: str, *, order_by: str | None = "timestamp") -> Source:
     return _open_ratings(file, ratings, attributes, order_by)
 
 
-def open_movietweetings(path: str, *, order_by: str | None = "timestamp") -> Source:
+def open_movietweetings(path: str, *, order_by: str | None = "timestamp") -> FileSource:
     """Open MovieTweetings `ratings.dat` ("user::movie::rating::timestamp", ratings 0 to 10).
 
     The columns are those of open_movielens without user attributes, since users.dat has only Twitter IDs.
@@ -67,7 +67,7 @@ def open_movietweetings(path: str, *, order_by: str | None = "timestamp") -> Sou
 
 def _open_ratings(
     file: DataFile, ratings: DelimitedFormat, attributes: list[LookupTable], order_by: str | None
-) -> Source:
+) -> FileSource:
     reader: Reader = DelimitedReader(ratings)
     if order_by is not None:
         reader = OrderedReader(reader, order_by)

@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.sources.parts import PartReader, count_complete_records
+from trilith.ingest.sources.reader import Reader
 from trilith.ingest.stream.event_times import parsable_event_times
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64, Bool
     from trilith.ingest.arrow import ArrowArray
     from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.reader import Reader
     from trilith.model.assembly.event_time import EventTimeSpec
 
 _NEAR_US = 30 * 86_400_000_000
@@ -49,7 +49,7 @@ class _SortedFile:
     records: int
 
 
-class OrderedReader:
+class OrderedReader(Reader):
     """A reader wrapper that sorts each partition by one column, with a stable sort.
 
     Offsets are positions in the sorted order, so a growing file is read in parts (ingest.sources.parts).
@@ -77,9 +77,6 @@ class OrderedReader:
         self._chunk_rows = chunk_rows
         self._in_use: WeakValueDictionary[str, _SortedFile] = WeakValueDictionary()
         self._partition_locks: dict[str, threading.Lock] = {}
-
-    def head(self, file: DataFile) -> EventChunk | None:
-        return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         """Yield chunks of `chunk_rows` records from the sorted position `begin`.

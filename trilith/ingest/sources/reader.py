@@ -30,9 +30,9 @@ class Reader(Protocol):
     def head(self, file: DataFile) -> EventChunk | None:
         """Return at least a file's first PREVIEWED_RECORDS records cheaply, or None if it is empty.
 
-        Raises SourceError if the file cannot be read.
+        Raises SourceError if the file cannot be read. The default returns the first chunk.
         """
-        ...
+        return next(self.read(file, 0), None)
 
     def columns(self, file: DataFile) -> Sequence[str]:
         """Return a file's selectable column names, or none if it is empty. Raises SourceError."""

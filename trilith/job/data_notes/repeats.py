@@ -37,7 +37,7 @@ def check_duplicate_events(preview: DataPreview) -> Iterator[str]:
     if isinstance(preview.source, MemorySource):
         return
     from trilith.ingest.sources.file_source import FileSource
-    from trilith.job.opening.reader import make_reader
+    from trilith.job.opening.formats import ReadOptions, make_reader
 
     # A table's transaction log already prevents duplicate files.
     if not isinstance(preview.source, FileSource) or not preview.source.files:
@@ -46,12 +46,12 @@ def check_duplicate_events(preview: DataPreview) -> Iterator[str]:
     names = _NAMES | _GENERAL if is_timed else _NAMES
     file = preview.source.files[0]
     try:
-        known = make_reader(source, []).columns(file)
+        known = make_reader(source, ReadOptions([])).columns(file)
     except SourceError:
         return
     for name in (name for name in known if re.sub("[^a-z]", "", name.lower()) in names):
         wanted = [column for column in known if column in (name, *preview.examples.columns)]
-        head = first_chunk(make_reader(source, wanted).read(file, 0))
+        head = first_chunk(make_reader(source, ReadOptions(wanted)).read(file, 0))
         if head is not None and (repeated := _count_duplicate_ids(head, name)):
             yield (
                 f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "

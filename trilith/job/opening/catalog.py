@@ -6,15 +6,14 @@ import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from pydantic import TypeAdapter
-
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.sources.item_rows import LISTED, ItemRows
 from trilith.ingest.sources.shop_exports import ShopExport, find_name, shop_exports
 from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
-from trilith.job.opening.file import FORMATS, detect_format
+from trilith.job.opening.file import detect_format, source_section
+from trilith.job.opening.formats import FORMATS
 from trilith.job.opening.source import open_source
 from trilith.job.recipe.examples import build_feature_spec, resolve_availability
 from trilith.job.recipe.feature_slots import assign_slots
@@ -135,4 +134,4 @@ def _export_section(job: LoadedJob, path: Path) -> Any:
         and (kind in (None, own.format) or (kind, own.format) == ("csv", "tsv"))
     ):
         return own.model_copy(update={"path": str(path.absolute())})
-    return TypeAdapter(SourceSection).validate_python(keys | {"path": str(path.absolute())})
+    return source_section(**keys, path=str(path.absolute()))

@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter
 
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources import columnar
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.delimited_text import DelimitedFormat
-from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files, is_tfrecord
-from trilith.ingest.sources.fingerprint import read_head
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.last_line import LastLinePolicy
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.fingerprint import read_blocks
 from trilith.ingest.sources.missing_columns import find_missing_columns
 from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
 from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
-from trilith.ingest.sources.tfrecord import TfRecordReader
-from trilith.job.opening.reader import make_reader
+from trilith.job.opening.formats import FILE_FORMATS, FORMATS, ReadOptions, make_reader
 from trilith.job.schema.columns import number_columns, used_columns
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
@@ -38,48 +32,60 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.reader import Reader
     from trilith.job.schema.job_file import LoadedJob
 
-FORMATS = ("csv", "tsv", "jsonl", "parquet", "arrow", "tfrecord")
-_BY_SUFFIX = {
-    **{f".{name}": name for name in FORMATS},
-    ".ndjson": "jsonl",
-    ".feather": "arrow",
-    ".ipc": "arrow",
-    ".arrows": "arrow",
-}
 _TEXT = frozenset({"csv", "tsv", "criteo", "avazu", "movielens", "movietweetings"})
 
 
 def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
     """Return a reader for all of a file's columns. Raises SourceSpecError if its format is unknown.
 
-    kind: The file format, or None to infer it from the extension.
+    kind: The file format, or None to infer it from the content and the extension.
     """
-    match kind or detect_format(file):
-        case "csv" | "tsv" as name:
-            layout = DelimitedFormat("," if name == "csv" else "\t", newlines_in_values=True)
-            return DelimitedReader(layout, last_lines=LastLinePolicy(are_final=True))
-        case "jsonl":
-            return JsonLinesReader(last_lines=LastLinePolicy(are_final=True))
-        case "parquet":
-            return columnar.ParquetReader()
-        case "arrow":
-            return columnar.ArrowReader()
-        case "tfrecord":
-            return TfRecordReader(None)
-    raise _unknown_format_error(file)
+    kind = kind or detect_format(file)
+    if kind not in FORMATS:
+        raise _unknown_format_error(file)
+    section = _with_multiline_values(source_section(format=kind, path=file.path))
+    return make_reader(section, ReadOptions(are_final=True))
 
 
 def detect_format(file: DataFile) -> str | None:
-    if is_tfrecord(read_head(file)):
-        return "tfrecord"
-    suffixes = [suffix for suffix in file.suffixes if suffix in _BY_SUFFIX]
-    return _BY_SUFFIX[suffixes[-1]] if suffixes else None
+    """Return the format that a file's first bytes show, or else the format of its extension, or None."""
+    return format_by_signature(file) or format_by_suffix(file)
+
+
+def format_by_signature(file: DataFile) -> str | None:
+    head = next(read_blocks(file), b"")
+    for name, entry in FILE_FORMATS.items():
+        if entry.signature is not None and entry.signature(head):
+            return name
+    return None
+
+
+def format_by_suffix(file: DataFile) -> str | None:
+    names = {suffix: name for name, entry in FILE_FORMATS.items() for suffix in entry.suffixes}
+    return next((names[suffix] for suffix in reversed(file.suffixes) if suffix in names), None)
+
+
+def source_section(**keys: object) -> Any:
+    """Return the source section with these keys, and the defaults of its format for all others."""
+    return _section_adapter().validate_python(keys)
+
+
+@cache  # building it is slow, and a command may open many files
+def _section_adapter() -> TypeAdapter[Any]:
+    return TypeAdapter(SourceSection)
+
+
+def _with_multiline_values(section: Any) -> Any:
+    """Let quoted values span several lines, which is safe if reading never resumes in the middle of a file."""
+    if isinstance(section, CsvSource | TsvSource) and len(section.delimiter) == 1 and section.quote:
+        return section.model_copy(update={"newlines_in_values": True})
+    return section
 
 
 def _unknown_format_error(file: DataFile) -> SourceSpecError:
     return SourceSpecError(
         f"cannot infer the format of {file}; use one of the extensions "
-        f"{', '.join(f'.{name}' for name in FORMATS)}, or give --format if the command has it"
+        f"{', '.join(FILE_FORMATS[name].suffixes[0] for name in FORMATS)}, or give --format if the command has it"
     )
 
 
@@ -97,15 +103,7 @@ class JobDataFile:
         self.file: DataFile = files[0]
         self._path = path
         self._job = job
-        section: Any = self._source_section(job, kind)
-        if (
-            isinstance(section, CsvSource | TsvSource)
-            and len(section.delimiter) == 1
-            and section.quote
-        ):
-            # Reading never resumes in the middle of this file, so records may span several lines.
-            section = section.model_copy(update={"newlines_in_values": True})
-        self._section = section
+        self._section = _with_multiline_values(self._source_section(job, kind))
 
     def reader(self, columns: Sequence[str]) -> Reader:
         """Return a reader for these columns that keeps the record order."""
@@ -113,16 +111,10 @@ class JobDataFile:
         if isinstance(section, MovieLensSource | MovieTweetingsSource):
             is_movielens = isinstance(section, MovieLensSource)
             opened = open_movielens if is_movielens else open_movietweetings
-            source = opened(self._path, order_by=None)
-            assert isinstance(source, FileSource)  # noqa: S101  # they are files
-            return source.reader
-        reader = make_reader(
-            section,
-            list(columns),
-            numbers=number_columns(self._job),
-            known=sorted(used_columns(self._job)),
-            are_final=True,
-        )
+            return opened(self._path, order_by=None).reader
+        known = sorted(used_columns(self._job))
+        options = ReadOptions(list(columns), number_columns(self._job), known, are_final=True)
+        reader = make_reader(section, options)
         return ConstantColumnsReader(reader, list(columns))
 
     def columns(self) -> Sequence[str]:
@@ -153,7 +145,4 @@ class JobDataFile:
             return own
         if reported is None:
             raise _unknown_format_error(self.file)
-        section: Any = TypeAdapter(SourceSection).validate_python(
-            {"format": reported, "path": self._path}
-        )
-        return section
+        return source_section(format=reported, path=self._path)

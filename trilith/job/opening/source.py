@@ -7,7 +7,7 @@ import os
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from trilith.base.redaction import redact_url
 from trilith.ingest.errors import SourceError
@@ -30,9 +30,14 @@ from trilith.ingest.sources.synthetic import (
 from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
 from trilith.ingest.stream.events import ACTION_DELAY, COUNTER, FINAL_LABEL
 from trilith.job.opening.events import events_address, resolve_events_section
-from trilith.job.opening.reader import make_job_reader, make_reader
+from trilith.job.opening.formats import ReadOptions, make_reader
 from trilith.job.recipe.examples import resolve_event_time
-from trilith.job.schema.columns import attribute_columns, reject_missing_column, serving_columns
+from trilith.job.schema.columns import (
+    attribute_columns,
+    number_columns,
+    reject_missing_column,
+    serving_columns,
+)
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
@@ -107,7 +112,9 @@ def open_source(
                 return topic
         _check_no_output_overlap(job, path, errors)
         wanted = list(dict.fromkeys(wanted))
-        plain = make_job_reader(job, wanted, ids, sorted(attribute_columns(job).intersection(also)))
+        plain = _make_job_reader(
+            job, wanted, ids, sorted(attribute_columns(job).intersection(also))
+        )
         if isinstance(section, ParquetSource):
             table = _try_open_table(section, path, wanted)
             if table is not None:
@@ -115,7 +122,7 @@ def open_source(
         find = DataFileFinder(path)
         if also:
             present = {*_existing_columns(plain, find(), also), *_optional_impression_columns(job)}
-            plain = make_job_reader(
+            plain = _make_job_reader(
                 job, [*wanted, *(name for name in also if name in present)], ids
             )
         if section.follow:
@@ -149,6 +156,19 @@ def open_source(
     if live is not None:
         return live
     return FileSource(files, _apply_order_by(job, reader, errors), find, shuffle)
+
+
+def _make_job_reader(
+    job: LoadedJob, columns: list[str], ids: IdColumns | None, known: Sequence[str] = ()
+) -> Reader:
+    """Return a reader for the given columns of a job's source files."""
+    section: Any = job.settings.source
+    # With a store, a later run may resume the file, so an unterminated last line is not final.
+    are_final = job.settings.store is None and not section.follow
+    # Sorting would hold each line beside its IDs, and a dotted name may need the strings of another column.
+    if section.order_by or any("." in name for name in columns):
+        ids = None
+    return make_reader(section, ReadOptions(columns, number_columns(job), known, are_final, ids))
 
 
 @cache  # a source is opened several times
@@ -212,7 +232,7 @@ def _open_table_source(
     return TableSource(
         table,
         wanted,
-        opener=cast("ColumnarReader", make_reader(section, wanted)).opener,
+        opener=cast("ColumnarReader", make_reader(section, ReadOptions(wanted))).opener,
         ordered=lambda reader: _apply_order_by(job, reader, errors),
         event_time=time if isinstance(time, EventTimeSpec) else None,
         reopen=partial(_try_open_table, section, source_path(job) or "", wanted),

@@ -9,7 +9,6 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from pydantic import TypeAdapter
 
 from trilith.ingest.arrow import concat_batches, decode_columns, filter_rows
 from trilith.ingest.errors import SourceError
@@ -21,9 +20,13 @@ from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.ingest.stream.events import close_stream, count_records
 from trilith.job.data_notes.data_facts import SAMPLE_RECORDS, partitions_to_sample, sample_spans
-from trilith.job.opening.file import FORMATS, all_columns_reader, detect_format
-from trilith.job.opening.reader import make_reader
-from trilith.job.schema.sources import SourceSection
+from trilith.job.opening.file import (
+    all_columns_reader,
+    format_by_signature,
+    format_by_suffix,
+    source_section,
+)
+from trilith.job.opening.formats import FILE_FORMATS, FORMATS, ReadOptions, make_reader
 from trilith.tools.init.columns import ColumnProfile, profile_columns
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.text_format import (
@@ -52,7 +55,8 @@ _KEPT_RECORDS, _FILES = 130_000, 12
 # Many short runs of records represent a sorted file. A file that is too long to parse gives a few long runs,
 # because each may need a scan. Text files with more bytes than this are sampled only from their beginning.
 _LONG_RUNS, _SCANNED_BYTES = 6, 1 << 30
-_SIGNATURES = {b"PAR1": "parquet", b"ARRO": "arrow", b"\xff\xff\xff\xff": "arrow"}
+# The content of these text formats tells them apart, whatever the name of the file.
+_TEXT_FORMATS = ("csv", "tsv", "jsonl")
 
 
 @dataclass(frozen=True)
@@ -104,8 +108,10 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     if not names:
         raise InitError("the file has no named columns; give --no-header or --columns")
     wanted = list(dict.fromkeys([*names, *hive_partition_values(first.path)]))
-    section: Any = TypeAdapter(SourceSection).validate_python({**settings, "path": path})
-    reader = ConstantColumnsReader(make_reader(section, wanted, are_final=True), wanted)
+    section = source_section(**settings, path=path)
+    reader = ConstantColumnsReader(
+        make_reader(section, ReadOptions(wanted, are_final=True)), wanted
+    )
     alike = [file for file in chosen if file is first or _has_most_columns(reader, file, names)]
     if others := [file.partition for file in chosen if file not in alike]:
         notes.append(f"files with other columns are not sampled: {', '.join(others)}")
@@ -144,12 +150,12 @@ def _data_files(path: str) -> list[DataFile]:
 
 def infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
     """Return the source settings of a file, and its column names."""
-    with file.open() as opened:
-        kind = options.format or _SIGNATURES.get(opened.read(4))
-    kind = kind or ("tfrecord" if detect_format(file) == "tfrecord" else None)
+    kind, named = options.format or format_by_signature(file), format_by_suffix(file)
+    if kind is None and named is not None and FILE_FORMATS[named].signature is None:
+        kind = named
     settings: dict[str, Any] = {"format": kind}
     names: list[str] = []
-    if kind not in ("parquet", "arrow", "tfrecord"):
+    if kind is None or kind in _TEXT_FORMATS:
         try:
             settings, names = infer_text_settings(file, options)
         except LookupError as error:

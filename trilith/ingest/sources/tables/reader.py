@@ -13,6 +13,7 @@ from trilith.ingest.arrow import arrow_array
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.columnar import ColumnarReader, ParquetTable
 from trilith.ingest.sources.files import READ_ERRORS, DataFile
+from trilith.ingest.sources.reader import Reader
 from trilith.ingest.sources.stored_columns import find_column, project_columns
 from trilith.ingest.sources.tables.columns import MappedTable
 from trilith.ingest.sources.tables.row_values import row_hashes
@@ -45,7 +46,7 @@ class MaskedFile(DataFile):
     skipped: I64
 
 
-class LakeTableReader:
+class LakeTableReader(Reader):
     """A reader of Delta or Iceberg data files that flags rows to skip, for drop_skipped_rows() to remove later.
 
     Removing them here would change the offsets that a sorting reader assigns to the other rows.
@@ -66,9 +67,6 @@ class LakeTableReader:
     def columns(self, file: DataFile) -> Sequence[str]:
         del file
         return self._names
-
-    def head(self, file: DataFile) -> EventChunk | None:
-        return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         masked = cast("MaskedFile", file)

@@ -1,0 +1,161 @@
+"""The table of file formats, which jobs, commands and Model use to recognize and read files.
+
+`trilith --help` imports this module, so each reader is imported only when it is created.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from trilith.ingest.sources.id_fields import IdColumns
+    from trilith.ingest.sources.reader import Reader
+    from trilith.job.schema.sources import CsvSource, JsonlSource, ParquetSource, TsvSource
+
+
+@dataclass(frozen=True)
+class ReadOptions:
+    """What to read from files, besides the keys of their source section.
+
+    columns: The columns to read, or None for all.
+    numbers: The columns to parse as numbers.
+    known: Extra column names that help to recognize the header.
+    are_final: Whether to read a last line that has no newline.
+    ids: The columns that need not be strings.
+    """
+
+    columns: Sequence[str] | None = None
+    numbers: Collection[str] = ()
+    known: Sequence[str] = ()
+    are_final: bool = False
+    ids: IdColumns | None = None
+
+
+@dataclass(frozen=True)
+class FileFormat:
+    """How to recognize and read the files of one format.
+
+    make_reader: A function that creates the reader from a source section.
+    suffixes: The file extensions. A format without any can be named only in a job file.
+    signature: A function that recognizes the format by a file's first bytes, after decompression.
+    has_types: Whether values have types. Otherwise they are all strings.
+    """
+
+    make_reader: Callable[[Any, ReadOptions], Reader]
+    suffixes: tuple[str, ...] = ()
+    signature: Callable[[bytes], bool] | None = None
+    has_types: bool = True
+
+
+def _delimited(section: CsvSource | TsvSource, options: ReadOptions) -> Reader:
+    from trilith.ingest.sources.delimited import DelimitedReader
+    from trilith.ingest.sources.delimited_text import DelimitedFormat
+    from trilith.ingest.sources.last_line import LastLinePolicy
+    from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
+    from trilith.ingest.sources.text_members import with_json_members
+
+    # A delimiter of several characters cannot be combined with quotes: quoting is off by default.
+    quote = section.quote
+    if len(section.delimiter) > 1 and "quote" not in section.model_fields_set:
+        quote = None
+    layout = DelimitedFormat(
+        delimiter=section.delimiter,
+        columns=section.columns,
+        header=section.header,
+        quote=quote,
+        newlines_in_values=section.newlines_in_values,
+        typed_header=section.typed_header,
+        encoding=section.encoding,
+        max_record_bytes=section.max_record_bytes,
+    )
+    separators = NumberSeparators(section.decimal, section.thousands)
+
+    def make(select: Sequence[str] | None) -> Reader:
+        return DelimitedReader(
+            layout,
+            select=select,
+            known=options.known,
+            numbers=NumberNormalizer(options.numbers, separators),
+            last_lines=LastLinePolicy(are_final=options.are_final),
+            ids=options.ids,
+        )
+
+    return make(None) if options.columns is None else with_json_members(make, options.columns)
+
+
+def _json_lines(section: JsonlSource, options: ReadOptions) -> Reader:
+    from trilith.ingest.sources.jsonl import JsonLinesReader
+    from trilith.ingest.sources.last_line import LastLinePolicy
+
+    return JsonLinesReader(
+        select=options.columns,
+        types=section.columns,
+        max_record_bytes=section.max_record_bytes,
+        last_lines=LastLinePolicy(are_final=options.are_final),
+    )
+
+
+def _parquet(section: ParquetSource, options: ReadOptions) -> Reader:
+    if section.read_with == "ray_data":
+        from trilith.ingest.sources.ray_data import RayDataParquetReader
+
+        return RayDataParquetReader(select=options.columns)
+    from trilith.ingest.sources.columnar import ParquetReader
+
+    return ParquetReader(select=options.columns)
+
+
+def _arrow(_: object, options: ReadOptions) -> Reader:
+    from trilith.ingest.sources.columnar import ArrowReader
+
+    return ArrowReader(select=options.columns)
+
+
+def _tfrecord(_: object, options: ReadOptions) -> Reader:
+    from trilith.ingest.sources.tfrecord import TfRecordReader
+
+    return TfRecordReader(options.columns)
+
+
+def _is_tfrecord(head: bytes) -> bool:
+    from trilith.ingest.sources.files import is_tfrecord
+
+    return is_tfrecord(head)
+
+
+def _click_log(section: Any, _: ReadOptions) -> Reader:
+    from trilith.ingest.sources.click_logs import AvazuReader, criteo_reader
+
+    return criteo_reader() if section.format == "criteo" else AvazuReader()
+
+
+def _starts_with(*prefixes: bytes) -> Callable[[bytes], bool]:
+    return lambda head: head.startswith(prefixes)
+
+
+# By the value of source.format. Each format also has a section in job.schema.sources.
+FILE_FORMATS = {
+    "csv": FileFormat(_delimited, (".csv",), has_types=False),
+    "tsv": FileFormat(_delimited, (".tsv",), has_types=False),
+    "jsonl": FileFormat(_json_lines, (".jsonl", ".ndjson")),
+    "parquet": FileFormat(_parquet, (".parquet",), _starts_with(b"PAR1\x15")),
+    "arrow": FileFormat(
+        _arrow,
+        (".arrow", ".feather", ".ipc", ".arrows"),
+        _starts_with(b"ARROW1\0\0", b"\xff\xff\xff\xff"),  # a file, or a stream
+    ),
+    "tfrecord": FileFormat(_tfrecord, (".tfrecord",), _is_tfrecord),
+    "criteo": FileFormat(_click_log, has_types=False),
+    "avazu": FileFormat(_click_log, has_types=False),
+}
+# The formats that commands infer and that --format accepts, and the same list for help texts.
+FORMATS = tuple(name for name, entry in FILE_FORMATS.items() if entry.suffixes)
+FORMATS_TEXT = f"{', '.join(FORMATS[:-1])} or {FORMATS[-1]}"
+
+
+def make_reader(section: Any, options: ReadOptions) -> Reader:
+    """Return a reader for the files of a source section."""
+    return FILE_FORMATS[section.format].make_reader(section, options)
