@@ -7,7 +7,6 @@ import threading
 from typing import TYPE_CHECKING, Any, Literal
 
 import grpc
-import numpy as np
 
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
@@ -17,7 +16,6 @@ from trilith.ingest.events_service.connection import failure_reason
 from trilith.ingest.events_service.log_feed import LogFeed
 from trilith.ingest.sources.log_names import EventLogSource, parse_log_partition
 from trilith.ingest.stream.events import EventChunk, chunks_for_lost_range, idle_marker_chunk
-from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -158,13 +156,13 @@ class ServedLogSource(EventLogSource):
                 held.append(entry.records)
                 continue
             if held:
-                yield _build_chunk(partition, begin, held)
+                yield EventChunk.from_rows(partition, begin, concat_batches(held))
                 begin += sum(records.num_rows for records in held)
                 held = []
             yield from chunks_for_lost_range(partition, begin, begin + entry.lost, self._columns)
             begin += entry.lost
         if held:
-            yield _build_chunk(partition, begin, held)
+            yield EventChunk.from_rows(partition, begin, concat_batches(held))
 
     def _call_read_rpc(self, request: pb.ReadRequest, timeout: float) -> Any:
         return self._stub.Read(request, timeout=timeout, metadata=self._address.metadata)
@@ -210,9 +208,3 @@ class ServedLogSource(EventLogSource):
 
     def _outage_message(self) -> str:
         return f"the events service at {self._address.target} does not respond; check that it is running"
-
-
-def _build_chunk(partition: str, begin: int, held: Sequence[Any]) -> EventChunk:
-    columns = concat_batches(held)
-    end = begin + columns.num_rows
-    return EventChunk(Span(partition, begin, end), np.arange(begin, end), columns)

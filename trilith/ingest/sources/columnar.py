@@ -7,7 +7,6 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
@@ -24,7 +23,6 @@ from trilith.ingest.sources.stored_columns import (
     undecodable_rows,
 )
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
-from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -113,9 +111,8 @@ class ColumnarReader(Reader):
                         if paths is not None and self._select is not None:
                             rows = project_columns(rows, paths, self._select)
                         raw.check_unchanged()
-                        at = first + start + rows.num_rows
-                        span = Span(file.partition, at - rows.num_rows, at)
-                        chunk = EventChunk(span, np.arange(span.begin, span.end), rows)
+                        chunk = EventChunk.from_rows(file.partition, first + start, rows)
+                        at = chunk.span.end
                         yield reject_rows(chunk, undecodable)
                 if begin > stored.n_rows:
                     raise CutShortError(file.partition, begin, str(file), stored.n_rows)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import islice
@@ -82,13 +82,11 @@ class ItemListSource(WrappedSource):
         columns |= zip(merged.schema.names, merged.columns, strict=True)
         columns[self.event_time.column] = pa.repeat(self._time_of(partition), len(last))
         records = pa.RecordBatch.from_pydict(columns)
-        for chunk in (chunk for chunk in chunks if chunk.span.end > begin):
-            span = replace(chunk.span, begin=max(begin, chunk.span.begin))
-            first, end = np.searchsorted(offsets, [span.begin, span.end]).tolist()
-            rejected = [record for record in chunk.rejected if record.offset >= begin]
-            skipped = span.end - span.begin - (end - first) - len(rejected)
-            own = EventChunk(span, offsets[first:end], records[first:end], rejected, skipped)
-            yield own.with_partition_name(partition)
+        for chunk in chunks:
+            if chunk.span.end > begin:
+                items = EventChunk(chunk.span, offsets, records, chunk.rejected)
+                part = items.slice_offsets(max(begin, chunk.span.begin), chunk.span.end)
+                yield part.with_partition_name(partition)
 
     def skim(self, partition: str, begin: int, skim: Skim) -> Iterator[EventChunk]:
         del skim  # merging variants and skipping events need the parsed columns of every record

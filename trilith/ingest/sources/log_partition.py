@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -21,7 +21,6 @@ from trilith.ingest.errors import (
 from trilith.ingest.log.reader import MOST_MERGED_BYTES, LogCursor
 from trilith.ingest.sources.stored_columns import ColumnSelector
 from trilith.ingest.stream.events import EventChunk, chunks_for_lost_range
-from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -107,14 +106,10 @@ class LogPartition:
         self._cursor.close()
 
     def _build_chunk(self, columns: pa.RecordBatch) -> EventChunk:
-        begin = self.next_offset
+        chunk = EventChunk.from_rows(self._name, self.next_offset, columns)
         self._next_offset += columns.num_rows
-        return EventChunk(
-            Span(self._name, begin, self.next_offset),
-            np.arange(begin, self.next_offset),
-            columns,
-            written_us=self._write_times_us(columns.num_rows),
-        )
+        written_us = self._write_times_us(columns.num_rows)
+        return chunk if written_us is None else replace(chunk, written_us=written_us)
 
     def _write_times_us(self, rows: int) -> I64 | None:
         written = self._cursor.written

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import numpy as np
 import xxhash
 
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.sources.stored_columns import find_column, project_columns, undecodable_rows
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, Source, reject_rows
-from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -54,8 +52,7 @@ class MemorySource(Source):
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         for at in range(begin, self.table.num_rows, DEFAULT_CHUNK_ROWS):
             rows = self._batch_at(at)
-            span = Span(partition, at, at + rows.num_rows)
-            chunk = EventChunk(span, np.arange(span.begin, span.end), self.select_columns(rows))
+            chunk = EventChunk.from_rows(partition, at, self.select_columns(rows))
             yield reject_rows(chunk, undecodable_rows(rows))
 
     def select_columns(self, rows: pa.RecordBatch) -> pa.RecordBatch:

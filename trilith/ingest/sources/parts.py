@@ -193,7 +193,7 @@ class PartReader:
             for chunk in self._reader.read(file, part.first + begin):
                 found = _shift_offsets(chunk, part.first)
                 if size is not None and found.span.end >= size:
-                    yield _truncate_chunk(found, size)
+                    yield found.slice_offsets(found.span.begin, size)
                     return
                 yield found
         except CutShortError as error:
@@ -208,17 +208,4 @@ def _shift_offsets(chunk: EventChunk, first: int) -> EventChunk:
         span=Span(span.partition, span.begin - first, span.end - first),
         offsets=chunk.offsets - first,
         rejected=[replace(record, offset=record.offset - first) for record in chunk.rejected],
-    )
-
-
-def _truncate_chunk(chunk: EventChunk, end: int) -> EventChunk:
-    if chunk.span.end == end:
-        return chunk
-    rows = int((chunk.offsets < end).sum())
-    return replace(
-        chunk,
-        span=replace(chunk.span, end=end),
-        offsets=chunk.offsets[:rows],
-        columns=chunk.columns.slice(0, rows),
-        rejected=[record for record in chunk.rejected if record.offset < end],
     )

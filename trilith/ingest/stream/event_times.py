@@ -40,7 +40,6 @@ from trilith.ingest.stream.time_units import find_wrong_time_units
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
-from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -74,7 +73,7 @@ _NEVER = 1 << 62
 class TimedChunk:
     """A chunk of records from one partition, with their event times.
 
-    event_ts_us: Each row's time, which is negative if it is not trusted (see ingest.stream.events.replaced).
+    event_ts_us: Each row's time, which is negative if it is not trusted (see events.replace_bad_times).
     keys: For each record, the running maximum of the times, by which partitions are merged in time order.
     """
 
@@ -90,16 +89,8 @@ class TimedChunk:
             return self
         end = max(begin, end)
         first, last = np.searchsorted(self.chunk.offsets, (begin, end)).tolist()
-        rejected = [r for r in self.chunk.rejected if begin <= r.offset < end]
         return TimedChunk(
-            replace(
-                self.chunk,
-                span=Span(span.partition, begin, end),
-                offsets=self.chunk.offsets[first:last],
-                columns=self.chunk.columns.slice(first, last - first),
-                rejected=rejected,
-                skipped=end - begin - (last - first) - len(rejected),
-            ),
+            self.chunk.slice_offsets(begin, end),
             self.event_ts_us[first:last],
             self.keys[begin - span.begin : end - span.begin],
         )

@@ -108,6 +108,12 @@ class EventChunk:
     order: I64 | None = None
     keys: I64 | None = None
 
+    @classmethod
+    def from_rows(cls, partition: str, begin: int, rows: pa.RecordBatch) -> EventChunk:
+        """Return the chunk in which each record from the offset `begin` on is one of these rows."""
+        end = begin + rows.num_rows
+        return cls(Span(partition, begin, end), np.arange(begin, end), rows)
+
     @property
     def is_idle_marker(self) -> bool:
         """Whether this chunk only signals that a live partition has no new records. See Source.read()."""
@@ -121,6 +127,19 @@ class EventChunk:
             self,
             span=replace(self.span, partition=partition),
             rejected=[replace(record, partition=partition) for record in self.rejected],
+        )
+
+    def slice_offsets(self, begin: int, end: int) -> EventChunk:
+        """Return the records at the offsets [begin, end). The rows outside that range are dropped."""
+        first, last = np.searchsorted(self.offsets, (begin, end)).tolist()
+        rejected = [record for record in self.rejected if begin <= record.offset < end]
+        return replace(
+            self,
+            span=Span(self.span.partition, begin, end),
+            offsets=self.offsets[first:last],
+            columns=self.columns.slice(first, last - first),
+            rejected=rejected,
+            skipped=end - begin - (last - first) - len(rejected),
         )
 
     def keep_rows(self, kept: Bool) -> EventChunk:
