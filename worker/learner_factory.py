@@ -206,6 +206,7 @@ class LearnerFactory:
             needs_lookups=learner.needs_lookups,
             in_flight=in_flight,
             sampler=self._sampler,
+            partition_share=1.0 if pacing.skips_batches else pacing.share,
         )
         return StepRunner(make_steps(context), learner, in_flight, pacing)
 

@@ -29,7 +29,8 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
     if (exposure := Exposure.from_spec(features)) is not None:
         from trilith.worker.learning.feed import ViewCountStep
 
-        steps.append(ViewCountStep(client, exposure, str(features.recommended)))
+        item = str(features.recommended)
+        steps.append(ViewCountStep(client, exposure, item, context.partition_share))
         number_arrivals_in_turn(context.client, exposure)
     if context.sampler is not None:
         steps.append(partial(context.sampler.attach_sample, client))

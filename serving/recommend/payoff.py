@@ -88,7 +88,8 @@ class ExplorationPayoff:
         # An item's first click is the discovery, and its later clicks are the return. An expired item has none.
         clicks = outcomes.clicks[: len(promising)]
         later = clicks[clicks > 0] - 1
-        earned = max(later.sum() / (len(later) + 1), outcomes.clicks[-1] / (feed.arrivals + 1))
+        items = exposure.arrived_item_count(self._pull)
+        earned = max(later.sum() / (len(later) + 1), outcomes.clicks[-1] / (items + 1))
         earned += _COMING_VIEWS * outcomes.overall_ctr
         # Only exploration could have found the items that have no outside events.
         is_own_find = as_float64(rows[ITEMS])[:, -1] <= clicks
@@ -99,7 +100,7 @@ class ExplorationPayoff:
         outside = self._retrieval.total_event_weight(self._pull) - outcomes.clicks[-1]
         return Payoff(
             float(max(traffic * differences, LEAST_PAYOFF)),
-            _factors_by_arrival(outcomes, outside / (feed.arrivals + 1)),
+            _factors_by_arrival(outcomes, outside / (items + 1)),
         )
 
 

@@ -17,7 +17,7 @@ from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
-from trilith.model.recommender.exposure import Exposure
+from trilith.model.recommender.exposure import OUTCOMES, Exposure, item_arrival_count
 
 RECORDS, FIRST_S = 3_000, 1_700_000_000
 ROWS = np.arange(RECORDS)
@@ -118,13 +118,16 @@ def test_history_keeps_simultaneous_events_of_different_workers_in_order():
     ],
     ids=["feed", "selection rules"],
 )
-def test_every_item_of_a_catalog_can_get_a_trial(tmp_path, changes):
+@pytest.mark.parametrize("files", [1, 4], ids=["turns", "own partitions"])
+def test_every_item_of_a_catalog_can_get_a_trial(tmp_path, changes, files):
     items = range(1, 1_025)
-    lines = ["user_id,item_id,click", *(f",{item}," for item in items), "1,1,1", "1,2,0"]
-    (tmp_path / "items.csv").write_text("\n".join(lines) + "\n")
+    for file in range(files):
+        updates = (f"{1_700_000_000 + item // 512},,{item}," for item in items[file::files])
+        lines = ["ts,user_id,item_id,click", *updates, "1700000003,1,1,1", "1700000003,1,2,0"]
+        (tmp_path / f"items-{file}.csv").write_text("\n".join(lines) + "\n")
     job = {
-        "source": {"format": "csv", "path": "items.csv"},
-        "event_time": {"records_per_s": 1},
+        "source": {"format": "csv", "path": "items-*.csv"},
+        "event_time": {"column": "ts", "unit": "s"},
         "label": {"column": "click"},
         "train": {"batch_size": 256, "workers": 4},
         "store": {"url": "kept"},
@@ -133,8 +136,10 @@ def test_every_item_of_a_catalog_can_get_a_trial(tmp_path, changes):
     slot = plan.examples.features.fid_features[1].slot
     exposure = Exposure(plan.examples.features.selection, slot, (), keeps_clicks=False)
     pull = restored_client(tmp_path, plan, newest(tmp_path)).pull
-    listed = exposure.arrivals_at_ages(np.linspace(0, 1, len(items)), len(items), pull)
-    assert len(set(listed)) == len(items)
+    counter = pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES]
+    count = item_arrival_count(counter)
+    assert len(set(exposure.arrivals_at_ages(np.linspace(0, 1, count), count, pull))) == len(items)
+    assert exposure.arrived_item_count(pull) == len(items)
 
 
 @pytest.mark.parametrize(

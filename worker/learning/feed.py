@@ -51,8 +51,9 @@ def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
 class ViewCountStep:
     """The step that counts views and clicks for the selection rules of a model with embeddings."""
 
-    def __init__(self, client: RoutingClient, exposure: Exposure, item: str) -> None:
+    def __init__(self, client: RoutingClient, exposure: Exposure, item: str, share: float) -> None:
         self._pull, self._exposure, self._item = client.pull, exposure, item
+        self._share = share
         # With pipelining, the shards' count lacks the arrivals of the batches in flight.
         self._arrivals = 0
 
@@ -62,7 +63,7 @@ class ViewCountStep:
             return ready
         names = self._exposure.rules.user or self._item, self._item
         shown = extract_exposures(seen, *(seen.batch.columns[name].fids for name in names))
-        counted = self._exposure.count_impressions(shown, self._pull, self._arrivals)
+        counted = self._exposure.count_impressions(shown, self._pull, self._arrivals, self._share)
         self._arrivals = counted.arrivals
         return ready.with_updates(counted.updates)
 
@@ -74,6 +75,8 @@ def feed_updates(
     guests: U64 | None,
     items: U64,
     pull: Pull,
+    *,
+    share: float,
 ) -> dict[str, StateUpdate]:
     """Return the updates of a feed's own state for the counted records, which belong to `users`."""
     assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
@@ -90,7 +93,7 @@ def feed_updates(
 
             sums = pull({USER_LABELS: known})[USER_LABELS]
             moves[USER_LABELS] = guest_sum_transfers(sums, known, users[logins[first]])
-    counted = retrieval.exposure.count_impressions(shown, pull)
+    counted = retrieval.exposure.count_impressions(shown, pull, share=share)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
     sources = (source for source in retrieval.sources if isinstance(source, FeedSource))
     return concat_updates(

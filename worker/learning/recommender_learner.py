@@ -68,6 +68,7 @@ class PushPlanner:
         """Create the planner, which uses `model` exclusively."""
         client, enrichers = context.client, context.enrichers
         self._stages = context.stages
+        self._share = context.partition_share
         self._options, self._retrieval = model.options, model.retrieval
         self._slots = {
             table: [field.slot for field in model.layout.fields if field.table == table]
@@ -251,7 +252,7 @@ class PushPlanner:
         for other in others:
             updates = other.prepend_to(updates)
         if seen is not None:
-            updates |= feed_updates(self._retrieval, seen, users, guests, items, reads.pull)
+            updates |= feed_updates(self._retrieval, seen, users, guests, items, reads.pull, share=self._share)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         if self._scorer is None:
             counted = {

@@ -36,6 +36,7 @@ class StepContext(NamedTuple):
     needs_lookups: Whether the learner takes batches with deduplicated feature IDs.
     in_flight: The earlier batches that the shards have not acknowledged yet, oldest first.
     sampler: The source of the top-k metrics of a model that retrieves by its embeddings, or None.
+    partition_share: The fraction of the job's partitions that this worker reads. Workers that take turns read all.
     """
 
     model: Model
@@ -49,6 +50,7 @@ class StepContext(NamedTuple):
     needs_lookups: bool
     in_flight: Sequence[Ready]
     sampler: RetrievalSampler | None
+    partition_share: float
 
 
 class StepRunner:

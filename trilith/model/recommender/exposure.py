@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
@@ -52,7 +53,8 @@ _VIEWS_TTL_S = 365 * 86_400
 # By default, a trial lasts until an average item would have had this many clicks.
 _TRIAL_CLICKS, _MOST_TRIAL_VIEWS = 0.3, 10
 _PART = COUNTS + len(HALF_LIVES_S)
-# A page has space for twice its items, because concurrent workers can number their arrivals alike.
+# A page covers this many arrival numbers. It has space for twice as many items, because workers that read the
+# counter at the same time give their items the same numbers.
 PAGE_ITEMS = 16
 # A request draws one page for each power. Its age, as a share of all pages, is a uniform number to that power.
 _POWERS = 4, 2, 1
@@ -125,7 +127,7 @@ class ExposureUpdates(NamedTuple):
     """The result of counting a batch.
 
     items, outcomes: Its distinct items, and their new outcomes, followed by those of all items.
-    arrivals: The number of all arrivals, including those of the batch.
+    arrivals: The next free arrival number after the batch.
     """
 
     updates: dict[str, StateUpdate]
@@ -193,7 +195,10 @@ class Exposure:
 
     @cached_property
     def global_counter_keys(self) -> U64:
-        """The keys of two rows of @outcomes: that of all items, and one whose views are the arrivals so far."""
+        """The keys of two rows of @outcomes: the totals of all items, and the counter of arrivals.
+
+        The counter's views are the next free arrival number, and its clicks are the numbers that were skipped.
+        """
         return self.keys(_TOTALS_SALT, np.arange(2))
 
     def keys(self, salts: U64, values: I64) -> U64:
@@ -204,8 +209,19 @@ class Exposure:
         prefix = np.uint64(self.user_slots[0] << IDENTITY_BITS)
         return hash_id_pairs(users, fids_to_values(items)) | prefix
 
-    def count_impressions(self, shown: Shown, pull: Pull, earlier: int = 0) -> ExposureUpdates:
-        """Count a batch that is not empty. At least `earlier` items have arrived before it."""
+    def arrived_item_count(self, pull: Pull) -> float:
+        """Return the number of items that have arrived so far."""
+        counter = Outcomes.from_rows(pull({OUTCOMES: self.global_counter_keys[1:]})[OUTCOMES])
+        return float(counter.views[0] - counter.clicks[0])
+
+    def count_impressions(
+        self, shown: Shown, pull: Pull, earlier: int = 0, share: float = 1.0
+    ) -> ExposureUpdates:
+        """Count a batch that is not empty.
+
+        earlier: The lowest arrival number that its new items may get.
+        share: This worker's share of the job's partitions. The other workers may number items at the same time.
+        """
         items, first, places = np.unique(shown.items, return_index=True, return_inverse=True)
         rows = pull({OUTCOMES: np.append(items, self.global_counter_keys)})[OUTCOMES]
         outcomes, entries = Outcomes.from_rows(rows), shown.to_update_entries()
@@ -215,9 +231,11 @@ class Exposure:
         new = np.flatnonzero(is_new & ~is_anonymous(items))
         new = new[np.argsort(first[new])]
         earlier = max(earlier, int(outcomes.views[-1]))
-        pages = (earlier + np.arange(len(new))) // PAGE_ITEMS
+        spacing = _arrival_spacing(len(new), share)
+        pages = (earlier + spacing * np.arange(len(new))) // PAGE_ITEMS
+        numbers = spacing * len(new)
         listed = pack_entries(fids_to_values(items[new]) + 1, times_s[new])
-        arrivals = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
+        arrivals = np.array([[times_s.max(), numbers, numbers - len(new)]]).view(np.float32)
         keys = np.concatenate([shown.items, self.global_counter_keys.repeat([len(entries), 1])])
         added = np.concatenate([entries, entries, arrivals])
         AddOutcomes().add(rows, np.append(places, np.full(len(places), len(items))), added[:-1])
@@ -226,7 +244,7 @@ class Exposure:
             ARRIVALS: StateUpdate(self._new_item_block_keys(pages), listed),
         }
         updates |= self._user_state_updates(shown)
-        return ExposureUpdates(updates, items, Outcomes.from_rows(rows[:-1]), earlier + len(new))
+        return ExposureUpdates(updates, items, Outcomes.from_rows(rows[:-1]), earlier + numbers)
 
     def _user_state_updates(self, shown: Shown) -> dict[str, StateUpdate]:
         if not self.user_slots:
@@ -293,6 +311,16 @@ class Exposure:
         return found
 
 
+def _arrival_spacing(items: int, share: float) -> int:
+    """Return the distance between the numbers of a batch's new items, so that they take only `share` of a page's space.
+
+    A few items need no gaps, because they fit into that share of a page's spare half.
+    """
+    if items <= PAGE_ITEMS * share:
+        return 1
+    return 1 << max(0, math.ceil(-math.log2(2 * share)))
+
+
 def item_arrival_count(row: F32) -> int:
-    """Return the number of all arrivals, given the second row of Exposure.global_counter_keys."""
+    """Return the next free arrival number, given the second row of Exposure.global_counter_keys."""
     return int(as_float64(row)[0, _PART - 1])

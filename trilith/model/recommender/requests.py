@@ -22,7 +22,7 @@ class FeedRequests(NamedTuple):
     """What the sources of a feed need for r requests.
 
     views: The users' rows of the @views table. contexts: Feature IDs, uint64[r, any]. seeds: uint64[r].
-    promising: The identities in the @promising table, best first. arrivals: The number of items that have arrived.
+    promising: The identities in the @promising table, best first. arrivals: The next free arrival number.
     """
 
     views: F32
