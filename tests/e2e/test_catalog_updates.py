@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -95,6 +97,46 @@ def test_updates_add_change_withdraw_and_restore_items(tmp_path, kind) -> None:
     assert {*recommend(tags=Not(["garden", "kitchen"]))} == {"lamp", "i5"}
     assert recommend(tags=[None]) == ["i5"]
     assert recommend(price=Between(at_least=100), tags=["sale", "none"]) == ["i7"]
+
+
+@pytest.mark.parametrize("kind", ["fm", "drawn", "recommender"])
+def test_a_record_clears_the_attributes_that_it_lists(tmp_path, kind) -> None:
+    update = {"item": "i1", "stock": True, "@cleared": "price\ttags"}
+    _, recommend = train_and_serve(tmp_path, [*clicks(1_200), update], **KINDS[kind])
+    assert recommend(price=Between(at_most=1)) == ["i0"]
+    assert recommend(tags=[None]) == ["i1"]
+
+
+@pytest.mark.parametrize(
+    ("mark", "updates", "warnings"), [(False, 1, 0), (True, 2, 0), (None, 2, 1)]
+)
+def test_a_mark_tells_updates_from_clicks_without_a_user(tmp_path, caplog, mark, updates, warnings):
+    ambiguous = [{"item": "i1", "price": 1, "@update": mark}, {"item": "lamp", "@update": True}]
+    progress, recommend = train_and_serve(tmp_path, clicks(1_200) + ambiguous, **KINDS["drawn"])
+    assert (progress.catalog_updates, progress.quarantined) == (updates, {})
+    assert "lamp" in recommend()
+    assert caplog.text.count("@update") == warnings
+
+
+def test_item_calls_add_and_clear_in_a_job_with_drawn_negatives(tmp_path) -> None:
+    job = shop_job(
+        tmp_path,
+        [],
+        **KINDS["drawn"],
+        source={"format": "log", "path": "events/clicks"},
+        events={"path": "events", "listen": "127.0.0.1:0"},
+        features=FEATURES,
+        serve={**SERVE, "listen": "127.0.0.1:0", "sync_interval": "50ms"},
+        status_page=None,
+        guard=None,
+    )
+    with trilith.Job(job).serve() as client:
+        client.update_items([{"item": "desk", "price": 90}])
+        client.update_items([{"item": "desk", "price": None}, {"item": "lamp"}])
+        until(lambda: client.progress.catalog_updates == 3)
+        recommend = partial(client.recommend, {"user": 1}, timeout_s=30)
+        until(lambda: {*recommend().items} == {"desk", "lamp"})
+        assert not recommend(where={"price": Between(at_least=1)}).items
 
 
 def test_selective_filter_finds_items_that_no_candidate_source_proposes(tmp_path) -> None:

@@ -252,7 +252,9 @@ class PushPlanner:
         for other in others:
             updates = other.prepend_to(updates)
         if seen is not None:
-            updates |= feed_updates(self._retrieval, seen, users, guests, items, reads.pull, share=self._share)
+            updates |= feed_updates(
+                self._retrieval, seen, users, guests, items, reads.pull, share=self._share
+            )
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         if self._scorer is None:
             counted = {

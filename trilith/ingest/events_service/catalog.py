@@ -6,6 +6,7 @@ from collections import deque
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol
 
+import pyarrow as pa
 from xxhash import xxh3_64_hexdigest
 
 from trilith.base.errors import PsError
@@ -14,12 +15,11 @@ from trilith.ingest.errors import RecordsError, SinkError
 from trilith.ingest.events_service.item_records import MAX_SKEW_US, ItemRecords
 from trilith.ingest.events_service.payload import read_json_lines
 from trilith.ingest.log.writer import SINGLE_USE
+from trilith.model.assembly.catalog_updates import MARK
 from trilith.ps.withdrawals import Cause, WithdrawalChange
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-    import pyarrow as pa
 
     from trilith.ingest.events_service.stream_rules import StreamRules
     from trilith.ingest.log.streams import LogStreams
@@ -73,12 +73,15 @@ class JobCatalog:
             raise RecordsError(
                 "the job does not train on this service's streams; write catalog updates to its source"
             )
-        if self._update_rule is None or not self._update_rule.matches(updates.records).all():
+        rule, rows = self._update_rule, updates.records
+        if rule is not None and rule.reads_marks:
+            rows = rows.append_column(MARK, pa.array([True] * rows.num_rows))
+        if rule is None or not rule.matches(rows).all():
             raise RecordsError(
                 "the job cannot tell these updates from examples; it needs a feature that does not describe "
-                "the item, no explode, and with negatives.draw, an attribute value in each update"
+                "the item, no explode, and with negatives.draw, a feature that is an attribute of the item"
             )
-        stamped = self._items.with_time(updates.records, time_us)
+        stamped = self._items.with_time(rows, time_us)
         changes = self._items.withdrawal_changes(stamped, time_us)
         producer = SINGLE_USE + xxh3_64_hexdigest(request.json_lines, time_us)
         is_new = streams.stream(self._stream).append(stamped, producer, 1)

@@ -8,6 +8,7 @@ no label and no negatives, and is never drawn.
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -21,6 +22,7 @@ from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.stream.events import BEYOND, EventChunk, WrappedSource, read_with_context
 from trilith.ingest.stream.hashing import hash_uniform, salted_hash
+from trilith.model.assembly.catalog_updates import MARK, read_marks
 from trilith.model.assembly.explode import LABEL
 from trilith.model.columns.values import to_identifiers
 from trilith.model.features.slates import DRAWN_SLATE
@@ -35,6 +37,12 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.catalog_updates import UpdateRule
 
+logger = logging.getLogger(__name__)
+
+_UNMARKED = (
+    "%s has records with an item's attributes but no other feature, such as a user. They count as catalog "
+    f"updates, not as clicks; set the field {MARK} to false in clicks, and to true in updates"
+)
 # The attempts to draw an item other than the record's own. If all fail, the negative is omitted.
 _DRAWS = 4
 
@@ -72,6 +80,7 @@ class NegativeSampler(WrappedSource):
         self._updates = updates
         self._spec = spec
         self._record_offsets = 1 + spec.per_record
+        self._has_warned = False
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         return self._sample_chunks(partition, 0, self._source.preview(partition))
@@ -105,6 +114,9 @@ class NegativeSampler(WrappedSource):
         salt = np.uint64(xxh3_64_intdigest(partition.encode()))
         for chunk in chunks:
             pool.add(chunk)
+            if pool.has_unmarked_update and not self._has_warned:
+                self._has_warned = True
+                logger.warning(_UNMARKED, partition)
             if chunk.span.end * self._record_offsets > begin or chunk.span.begin == chunk.span.end:
                 yield self._with_negatives(chunk, begin, pool, salt)
 
@@ -163,6 +175,7 @@ class _RecentItemPool:
     def __init__(self, spec: DrawSection, updates: UpdateRule | None) -> None:
         self._spec, self._updates = spec, updates
         self.is_update: Bool = np.empty(0, np.bool_)
+        self.has_unmarked_update = False
         self.items = pa.RecordBatch.from_pylist([])
         self._offsets: I64 = np.empty(0, np.int64)
         self._ids: U64 = np.empty(0, np.uint64)
@@ -186,6 +199,7 @@ class _RecentItemPool:
         self._ids = np.concatenate([self._ids[first:], ids])
         rule = self._updates
         is_update = np.zeros(len(ids), np.bool_) if rule is None else rule.matches(chunk.columns)
+        self.has_unmarked_update |= bool((is_update & np.isnan(read_marks(chunk.columns))).any())
         self.is_update = np.concatenate([self.is_update[first:], is_update])
 
     def indices_at(self, offsets: I64) -> I64:

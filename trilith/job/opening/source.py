@@ -42,8 +42,14 @@ from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
-from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
+from trilith.job.schema.sources import (
+    JsonlSource,
+    MovieLensSource,
+    MovieTweetingsSource,
+    ParquetSource,
+)
 from trilith.job.tasks import task_of
+from trilith.model.assembly.catalog_updates import CLEARED, MARK
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import is_list
 from trilith.model.columns.packed import packed_statistic_names
@@ -122,6 +128,8 @@ def open_source(
         find = DataFileFinder(path)
         if also:
             present = {*_existing_columns(plain, find(), also), *_optional_impression_columns(job)}
+            if isinstance(section, JsonlSource):
+                present |= {MARK, CLEARED}  # the first records of a file may lack these members
             plain = _make_job_reader(
                 job, [*wanted, *(name for name in also if name in present)], ids
             )

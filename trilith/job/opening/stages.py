@@ -27,6 +27,7 @@ from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.event_source import FilesSource
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.tasks import task_of
+from trilith.model.assembly.catalog_updates import CLEARED, MARK
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.explode import LABEL
 
@@ -219,7 +220,6 @@ def open_with_negatives(
         return open_plain(job, columns, errors, also=also)
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
-    source = open_plain(job, list(wanted), errors)
-    return NegativeSampler(
-        source, draw, None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
-    )
+    rule = None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
+    source = open_plain(job, list(wanted), errors, also=() if rule is None else (MARK, CLEARED))
+    return NegativeSampler(source, draw, rule)

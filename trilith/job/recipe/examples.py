@@ -232,10 +232,11 @@ def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | N
     computed = {name: column.of for name, column in (settings.computed or {}).items()}
     missing = USUAL_MISSING if settings.missing is None else MissingStrings(settings.missing, ())
     features = [section.to_feature() for section in settings.features]
-    # With drawn negatives, an item alone is an anonymous click.
-    return UpdateRule.from_features(
-        features, labels, computed, missing, None if draws_negatives(job) else task_of(job).item
-    )
+    if not draws_negatives(job):
+        return UpdateRule.from_features(features, labels, computed, missing, task_of(job).item)
+    # With drawn negatives, an item alone is an anonymous click, unless it is marked as an update.
+    rule = UpdateRule.from_features(features, labels, computed, missing)
+    return rule and replace(rule, reads_marks=drawn_negative_settings(job) is not None)
 
 
 def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import pyarrow.types as pt
 
 from trilith.model.columns.arrow import as_lists, is_list, null_mask, to_simplest_type
+from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 
@@ -18,13 +19,15 @@ if TYPE_CHECKING:
     import numpy.typing as npt
     import pyarrow as pa
 
-    from trilith.base.arrays import Bool
+    from trilith.base.arrays import F64, Bool
     from trilith.model.columns.missing import MissingStrings
     from trilith.model.features import Feature
     from trilith.model.features.rows import InputRows
 
 # The column in which an update lists the columns that it clears, separated by tabs.
 CLEARED = "@cleared"
+# In a job with drawn negatives, the column that says whether a record is an update (true) or a click (false).
+MARK = "@update"
 _OF_IMPRESSIONS = ("request_id", "position")
 
 
@@ -39,6 +42,13 @@ def read_cleared(rows: InputRows, features: Iterable[Feature]) -> npt.NDArray[np
         for text in {*texts}
     }
     return np.array([masks[text] for text in texts], [(f.name, np.bool_) for f in attributes])
+
+
+def read_marks(columns: pa.RecordBatch) -> F64:
+    """Return each record's value in the column MARK: 1 for true, 0 for false, and NaN if it has neither."""
+    if MARK not in columns.schema.names:
+        return np.full(columns.num_rows, np.nan)
+    return parse_numbers(columns[MARK]).values
 
 
 class _OwnerColumns(NamedTuple):
@@ -56,10 +66,14 @@ class UpdateRule:
     A recommended item needs no attribute.
 
     An example whose label is missing by mistake has other features, such as a user, so it is still rejected.
+
+    reads_marks: Whether a value in the column MARK overrides the test. Jobs with drawn negatives need this,
+        because their clicks have no label, so a click without a user looks like an update.
     """
 
     owners: tuple[_OwnerColumns, ...]
     missing: MissingStrings
+    reads_marks: bool = False
 
     @classmethod
     def from_features(
@@ -101,7 +115,7 @@ class UpdateRule:
     ) -> UpdateRule:
         """Return a rule that also matches a feed's outside events: an item and a user, but none of `others`."""
         events = _OwnerColumns(frozenset([item]), frozenset(users), frozenset(others))
-        return UpdateRule((*self.owners, events), self.missing)
+        return replace(self, owners=(*self.owners, events))
 
     def matches(self, columns: pa.RecordBatch) -> Bool:
         """Return a mask of the records that are catalog updates."""
@@ -116,6 +130,9 @@ class UpdateRule:
                 ids = [self._has_value(columns, name, is_attribute=False) for name in owner.ids]
                 given = [self._has_value(columns, n, is_attribute=True) for n in owner.attributes]
                 found |= own & np.any(ids, axis=0) & np.any(given, axis=0)
+        if self.reads_marks:
+            marks = read_marks(columns)
+            return np.where(np.isnan(marks), found, marks > 0)
         return found
 
     def _has_value(self, columns: pa.RecordBatch, name: str, *, is_attribute: bool) -> Bool:
