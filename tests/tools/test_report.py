@@ -38,7 +38,7 @@ LINES = LineChart(
     bands=(ShadedBand(1, 2, "here"),),
     levels=(ReferenceLine(0.5, "bar"),),
 )
-BARS = latency_chart(np.repeat([*range(47), 48.0], [3, 5] * 24), (("p50", 1.2), ("p99", 1.9)))
+BARS = latency_chart(np.repeat([*range(47), 48.0], [3, 5] * 24))
 
 
 def page() -> Page:
@@ -71,9 +71,7 @@ def test_charts_are_labeled_and_include_every_point() -> None:
 
 
 @pytest.mark.system
-def test_charts_are_drawn_with_gaps_bands_levels_and_marks(
-    browser: Browser, tmp_path: Path
-) -> None:
+def test_charts_are_drawn_with_gaps_bands_and_levels(browser: Browser, tmp_path: Path) -> None:
     file = tmp_path / "report.html"
     file.write_text(render_page(page()), encoding="utf-8")
     with open_page(browser, file.as_uri()) as seen:

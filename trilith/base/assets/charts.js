@@ -97,27 +97,6 @@ const charts = (() => {
     }
     ctx.restore();
   };
-  const inFront = (spec) => (plot) => {
-    const {ctx, bbox} = plot;
-    const ratio = devicePixelRatio;
-    ctx.save();
-    ctx.font = `${12 * ratio}px ${color("font")}`;
-    ctx.textBaseline = "alphabetic";
-    ctx.strokeStyle = ctx.fillStyle = color("ink");
-    ctx.lineWidth = ratio;
-    (spec.marks ?? []).forEach(([label, value], row) => {
-      const x = Math.min(plot.valToPos(value, "x", true), bbox.left + bbox.width);
-      ctx.setLineDash([4 * ratio, 3 * ratio]);
-      ctx.beginPath();
-      ctx.moveTo(x, bbox.top);
-      ctx.lineTo(x, bbox.top + bbox.height);
-      ctx.stroke();
-      const near = x > bbox.left + bbox.width - 110 * ratio;
-      ctx.textAlign = near ? "right" : "left";
-      ctx.fillText(label, x + (near ? -6 : 6) * ratio, bbox.top + (12 + 16 * row) * ratio);
-    });
-    ctx.restore();
-  };
 
   /* A tooltip with the values under the pointer. */
   const tip = (spec) => {
@@ -223,7 +202,6 @@ const charts = (() => {
         hooks: {
           init: [box.init],
           drawAxes: [behind(spec)],
-          draw: [inFront(spec)],
           setCursor: [box.setCursor],
         },
       },

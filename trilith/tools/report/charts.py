@@ -71,8 +71,8 @@ class LineChart:
     y_is_log: bool = False
 
 
-def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) -> str:
-    """Return a histogram of latencies as HTML, without the slowest 0.5 %. `marks` are values to label."""
+def latency_chart(latencies_ms: F64) -> str:
+    """Return a histogram of latencies as HTML, without the slowest 0.5 %."""
     high = float(np.percentile(latencies_ms, 99.5)) if len(latencies_ms) else 1.0
     counts, edges = np.histogram(latencies_ms, bins=_BARS, range=(0.0, high or 1.0))
     return _chart_placeholder(
@@ -87,7 +87,6 @@ def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) ->
             "from_zero": True,
             "bars": True,
             "edges": _round_for_display(edges.tolist()),
-            "marks": [[name, value] for name, value in marks],
             "series": [{"name": "requests", "color": 0}],
             "data": [[_round_for_display(edges[:-1].tolist()), counts.tolist()]],
         }

@@ -27,7 +27,6 @@ from trilith.worker.metrics.verdict import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.tools.report.page import Plot
     from trilith.tools.report.run import Run
     from trilith.worker.metrics.summary import MetricSummary, NumberErrors
 
@@ -42,22 +41,14 @@ _NUMBER_HEADINGS = (
 )
 
 
-def build_run_report(
-    run: Run,
-    found: Mapping[str, object],
-    *,
-    title: str | None = None,
-    subtitle: str = "",
-    tiles: tuple[Tile, ...] | None = None,
-    plots: tuple[Plot, ...] | None = None,
-) -> Page:
-    """Build a training run's report. `found` holds the metrics to list; other arguments override defaults."""
+def build_run_report(run: Run, found: Mapping[str, object], *, subtitle: str = "") -> Page:
+    """Build a training run's report. `found` holds the metrics to list, and `subtitle` replaces the default."""
     return Page(
-        title=title or run.name,
+        title=run.name,
         subtitle=subtitle or _subtitle(run),
         verdict=run.verdict,
-        tiles=run_tiles(run) if tiles is None else tiles,
-        plots=run_plots(run) if plots is None else plots,
+        tiles=run_tiles(run),
+        plots=run_plots(run),
         tables=(
             *_source_table(run),
             *_label_table(run),
