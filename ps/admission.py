@@ -291,10 +291,6 @@ class AdmissionFilter:
         self.apply(earlier._export_lines(earlier._changed_lines()), replace=False)
         self._dirty_lines |= earlier._dirty_lines
 
-    def clear_changes(self) -> None:
-        """Forget which counts have changed. Use this when replicas received the changes another way."""
-        self._dirty_lines[:] = 0
-
     def check(self, delta: FilterDelta) -> None:
         """Validate counts exported by another admission filter. Raises the same errors as apply()."""
         n = delta.lines.size

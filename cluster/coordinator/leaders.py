@@ -68,10 +68,6 @@ class LeaderRegistry:
             return RoutingTable(self._version, leaders)
 
     @property
-    def shard_count(self) -> int:
-        return len(self._leaders)
-
-    @property
     def has_all_leaders(self) -> bool:
         return all(led is not None for led in self._leaders)
 

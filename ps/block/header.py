@@ -13,7 +13,7 @@ from trilith.ps.block.block import Block, DenseDelta, check_state_indexes
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.block.block import Cursor, FilterDelta
+    from trilith.ps.block.block import FilterDelta
 
 # A filter's line begins with the period in which it was last used.
 _PERIOD_BYTES = 8
@@ -24,24 +24,23 @@ def block_header(block: Block) -> Block:
     return replace(block, tables={})
 
 
-def merge_headers(before: Block | None, block: Block, *, at: Cursor | None = None) -> Block:
+def merge_headers(before: Block | None, block: Block) -> Block:
     """Merge an incremental update's header into the accumulated header `before`, and return the result.
 
     The update's stream offsets, partition owners, clocks, counters, dense variables and admission counts
     override the earlier ones. The oldest ingest_us is kept. If `before` is a base snapshot's header, so is
-    the result. For the first update, `before` is None, and the update must follow the version `at`, if given.
+    the result. For the first update, `before` is None.
     Raises ForeignBlockError for a snapshot or another shard's update, and BlockGapError for a gap.
     """
-    cursor = before.cursor if before is not None else at
     if block.base or (before is not None and before.shard != block.shard):
         raise ForeignBlockError(
             f"cannot merge {'a base snapshot' if block.base else 'an update'} of shard {block.shard}; "
             "only consecutive incremental updates of one shard can be merged"
         )
-    if cursor is not None and block.previous_cursor != cursor:
-        raise BlockGapError(block.shard, cursor.epoch + 1, block.epoch)
     if before is None:
         return block_header(block)
+    if block.previous_cursor != before.cursor:
+        raise BlockGapError(block.shard, before.epoch + 1, block.epoch)
     # The freshness of a base is that of its newest block.
     read_us = (None if before.base else before.ingest_us, block.ingest_us)
     filters = {**before.filters}

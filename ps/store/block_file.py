@@ -35,19 +35,18 @@ if TYPE_CHECKING:
 _VERSION_AT = 4
 
 
-def read_block(location: Location, shard: int, at: Cursor, model: str | None = None) -> Block:
+def read_block(location: Location, shard: int, at: Cursor) -> Block:
     """Read a shard's incremental update (block) for the version `at`. Its arrays are read-only.
 
     Raises CorruptFileError if the file is corrupt or does not match its name, ForeignFileError for another
-    format version, ForeignBlockError if `model` is given and differs, FileMissingError or
-    StoreUnavailableError.
+    format version, FileMissingError or StoreUnavailableError.
     """
     data = memoryview(location.read(name := block_name(shard, at)))
     with _translate_block_errors(
         name, lambda offset, size: data[offset : offset + size], len(data)
     ):
         block = decode_block(data)
-    return _validate_block(block, shard, at, model)
+    return _validate_block(block, shard, at)
 
 
 def read_in_pieces(
@@ -74,7 +73,7 @@ def read_in_pieces(
 
     with _translate_block_errors(file.name, read_range, file.size_bytes):
         head, pieces = decode_in_pieces(read_range, file.size_bytes)
-    return _validate_block(head, shard, at, model=None), pieces
+    return _validate_block(head, shard, at), pieces
 
 
 @contextmanager
@@ -93,18 +92,13 @@ def _translate_block_errors(name: str, read: Read, size: int) -> Iterator[None]:
         raise ForeignFileError(name, version, VERSION) from error
 
 
-def _validate_block(block: Block, shard: int, at: Cursor, model: str | None) -> Block:
-    name = block_name(shard, at)
+def _validate_block(block: Block, shard: int, at: Cursor) -> Block:
     if (block.shard, block.cursor, block.base) != (shard, block_end_version(at), False):
         raise CorruptFileError(
-            name,
+            block_name(shard, at),
             "the file does not match its name: it holds "
             f"{'a full snapshot' if block.base else 'an update'} of shard {block.shard} at model "
             f"version {block.epoch} (fencing token {block.generation})",
-        )
-    if model is not None and block.model != model:
-        raise ForeignBlockError(
-            f"checkpoint file {name} belongs to model {block.model}, not {model}"
         )
     return block
 

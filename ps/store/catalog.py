@@ -72,7 +72,7 @@ class CheckpointInfo:
 class CheckpointCatalog:
     """A caching reader of a store's checkpoint manifests. Not thread-safe.
 
-    Corrupt manifests and snapshots are skipped and reported by errors_by_file(). Methods may raise
+    Corrupt manifests and snapshots are skipped, and take_inventory() lists their errors. Methods may raise
     StoreUnavailableError.
     """
 
@@ -113,10 +113,6 @@ class CheckpointCatalog:
     def checkpoints(self) -> list[CheckpointInfo]:
         """Return the checkpoints, oldest first."""
         return summarize_checkpoints(self.take_inventory())
-
-    def errors_by_file(self) -> dict[str, str]:
-        """Return the error of each unreadable manifest or snapshot, by file name."""
-        return dict(self.take_inventory().faults)
 
     def read(self, at: Cursor) -> Manifest:
         """Read a full manifest. Raises NoCheckpointError, CorruptFileError or ForeignFileError."""
@@ -178,14 +174,12 @@ class CheckpointCatalog:
         """Return a manifest for the same checkpoint that avoids the damaged files, or None if impossible."""
         return self.take_inventory().manifest_avoiding_damage(manifest, damaged)
 
-    def newest_intact(
-        self, damaged: Collection[str] = (), *, at_most: Cursor | None = None
-    ) -> Manifest | None:
-        """Return the newest checkpoint, up to `at_most`, that can be restored, or None.
+    def newest_intact(self, damaged: Collection[str] = ()) -> Manifest | None:
+        """Return the newest checkpoint that can be restored, or None.
 
         damaged: Files that are known to be corrupt. Missing files and corrupt manifests are detected here.
         """
-        newest = None if damaged or at_most is not None else self._newest_if_complete()
+        newest = None if damaged else self._newest_if_complete()
         if newest is not None:
             return newest
         inventory = self.take_inventory()
@@ -194,7 +188,7 @@ class CheckpointCatalog:
             left = replace(
                 inventory, manifests={a: c for a, c in inventory.manifests.items() if a not in gone}
             )
-            found = left.newest_intact(damaged, at_most=at_most)
+            found = left.newest_intact(damaged)
             if found is None:
                 return None
             try:

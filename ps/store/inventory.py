@@ -77,13 +77,9 @@ class Inventory:
         found = [chain for chain in chains if chain is not None]
         return replace(manifest, shards=tuple(found)) if len(found) == len(chains) else None
 
-    def newest_intact(
-        self, damaged: Collection[str], *, at_most: Cursor | None = None
-    ) -> Manifest | None:
-        """Return the newest checkpoint, up to `at_most`, that can be restored without the damaged files."""
+    def newest_intact(self, damaged: Collection[str]) -> Manifest | None:
+        """Return the newest checkpoint that can be restored without the damaged files."""
         for at in newest_first(self.manifests):
-            if at_most is not None and age_sort_key(at) > age_sort_key(at_most):
-                continue
             whole = self.manifest_avoiding_damage(self.manifests[at], damaged)
             if whole is not None:
                 return whole

@@ -96,13 +96,11 @@ class StoreVerification:
 def verify_store(
     location: Location,
     *,
-    deep: bool = True,
     only: Cursor | None = None,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> StoreVerification:
     """Verify every file of a checkpoint store. This is safe while a writer is active.
 
-    deep: Read the data files, instead of only checking that they exist.
     only: The one checkpoint to verify. Raises NoCheckpointError if it is unknown.
     on_progress: Called with the bytes read so far and the total.
 
@@ -112,14 +110,14 @@ def verify_store(
     inventory = catalog.take_inventory()
     manifests = inventory.oldest_first() if only is None else [catalog.read(only)]
     verification = _Verification(location, inventory, on_progress)
+    needed = {name for manifest in manifests for name in manifest_file_names(manifest)}
+    files = {block_name(*key): size for key, size in inventory.blocks.items()}
+    files |= {base_name(*key): size for key, size in inventory.bases.items()}
     if only is None:
         verification.verify_metadata()
-        files = {block_name(*key): size for key, size in inventory.blocks.items()}
-        files |= {base_name(*key): size for key, size in inventory.bases.items()}
     else:
-        files = _checkpoint_file_sizes(manifests[0], inventory)
-    if deep:
-        verification.verify_files(files)
+        files = {name: size for name, size in files.items() if name in needed}
+    verification.verify_files(files)
     for manifest in manifests:
         for name in inventory.missing_files(manifest):
             verification.problems.setdefault(name, "is missing")
@@ -127,7 +125,6 @@ def verify_store(
         name for manifest in manifests for name in retired_offset_files(manifest.positions)
     }:
         verification.verify_retired_file(name)
-    needed = {name for manifest in manifests for name in manifest_file_names(manifest)}
     return StoreVerification(
         url=location.url,
         files=verification.files,
@@ -253,17 +250,6 @@ class _Verification:
                 )
             )
         return found
-
-
-def _checkpoint_file_sizes(manifest: Manifest, inventory: Inventory) -> dict[str, int]:
-    sizes: dict[str, int] = {}
-    for chain in manifest.shards:
-        for at in chain.blocks:
-            if (chain.shard, at) in inventory.blocks:
-                sizes[block_name(chain.shard, at)] = inventory.blocks[chain.shard, at]
-        if chain.base is not None and (chain.shard, chain.base) in inventory.bases:
-            sizes[base_name(chain.shard, chain.base)] = inventory.bases[chain.shard, chain.base]
-    return sizes
 
 
 def _unrecognized_files(location: Location) -> list[str]:

@@ -110,7 +110,7 @@ def test_a_rollback_shrinks_the_filter_of_a_standby(small):
     mirror = AdmissionFilter({0: AFTER_THREE})
     mirror.apply(present.table("t").admission.export(), replace=True)
     restored = earlier.table("t").admission
-    restored.clear_changes()
+    restored.take_delta()
     restored.mark_differences(present.table("t").admission)
     mirror.apply(restored.take_delta(), replace=False)
     assert mirror.allocated_bytes == 32 * FIRST

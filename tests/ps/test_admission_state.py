@@ -95,8 +95,6 @@ def test_delta_contains_only_the_changed_filter_lines() -> None:
     assert again.lines[0] in first.lines
     admission.mark_all_changed()
     assert delta_of(admission).lines.tolist() == list(range(65_536))
-    admission.mark_all_changed()
-    admission.clear_changes()
     assert delta_of(admission).lines.size == 0
 
 
@@ -140,7 +138,7 @@ def test_minimal_delta_rolls_back_a_readers_admission_filter(
             admission.advance_clock(10 + 10 * number)
             add(admission, fids_of(batch))
     reader.apply(delta_of(present), replace=False)
-    back.clear_changes()
+    back.take_delta()
     for number, batch in enumerate(after):
         present.advance_clock(10 + 10 * (len(before) + number))
         add(present, fids_of(batch))
@@ -163,7 +161,7 @@ def test_few_writes_produce_a_small_rollback_delta() -> None:
     present, back = (counting_filter(3, remembered_fids=100_000) for _ in range(2))
     for admission in (present, back):
         add(admission, fids_of(range(10_000)))
-        admission.clear_changes()
+        admission.take_delta()
     add(present, fids_of(range(20_000, 20_040)))
     back.mark_differences(present)
     assert 30 <= delta_of(back).lines.size <= 40

@@ -18,7 +18,6 @@ from tests.ps.store.blocks_by_hand import SHAPES, make_block, state_after, table
 from tests.ps.store.folder import Folder, folder
 from trilith.base.errors import (
     CorruptFileError,
-    ForeignBlockError,
     ForeignFileError,
     ShapeError,
     StoreError,
@@ -250,9 +249,7 @@ def test_block_file_round_trips() -> None:
     rng = np.random.default_rng(5)
     block = make_block(4, {"users": table_delta(rng, (3, 2), range(9), (50, 51))}, after=AT)
     assert write_block(location, block) == len(files.files[block_name(2, block.cursor)])
-    assert_same(read_block(location, 2, block.cursor, "m"), block)
-    with pytest.raises(ForeignBlockError, match="model"):
-        read_block(location, 2, block.cursor, "other")
+    assert_same(read_block(location, 2, block.cursor), block)
 
 
 def test_corrupt_and_misplaced_block_files_are_reported_by_name() -> None:

@@ -100,7 +100,7 @@ def test_a_damaged_manifest_is_skipped_and_reported(location: Location) -> None:
     location.write(name, [location.read(name)[:-1]])
     catalog = CheckpointCatalog(location)
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [1, 2]
-    assert list(catalog.errors_by_file()) == [name]
+    assert list(catalog.take_inventory().faults) == [name]
     assert catalog.newest_intact() == make_manifest(2)
     assert catalog.newest_cursor() == Cursor(3, 1)
     with pytest.raises(CorruptFileError):
@@ -122,7 +122,7 @@ def test_snapshot_is_the_fallback_for_a_missing_or_corrupt_manifest(location: Lo
     assert catalog.newest_intact() == make_manifest(2)
     location.write("snapshots/good.snapshot", [b"damaged"])
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [1]
-    assert list(catalog.errors_by_file()) == ["snapshots/good.snapshot"]
+    assert list(catalog.take_inventory().faults) == ["snapshots/good.snapshot"]
 
 
 @pytest.mark.system
@@ -254,9 +254,6 @@ def test_newest_intact_checkpoint_avoids_corrupt_files() -> None:
             assert whole.shards[0] == ShardChain(0, Cursor(5, 1), (), {"p0": 100})
         assert whole.at.epoch == epoch, damaged
     assert found.newest_intact(blocks(1, 3, 6) | base_names(2, 5)) is None
-    before = found.newest_intact(set(), at_most=Cursor(4, 1))
-    assert before is not None
-    assert before.at == Cursor(3, 1)
 
 
 def test_long_chains_are_walked_without_recursion() -> None:

@@ -19,7 +19,6 @@ from tests.ps.store.models import specs
 from tests.ps.store.test_verify import fill
 from trilith.base.errors import (
     CorruptFileError,
-    ForeignBlockError,
     IncompatibleModelError,
     NoCheckpointError,
     ShapeError,
@@ -187,7 +186,8 @@ def test_checkpoints_pruned_during_selection_are_skipped(store, monkeypatch):
         return found
 
     monkeypatch.setattr(catalog, "take_inventory", pruned_after)
-    assert catalog.newest_intact(at_most=Cursor(5, 1)).at == Cursor(3, 1)
+    # Any damaged file makes the catalog take an inventory.
+    assert catalog.newest_intact({block_name(0, Cursor(99, 1))}).at == Cursor(3, 1)
 
 
 def test_an_empty_store_has_nothing_to_resume_or_reset(store):
@@ -235,8 +235,6 @@ def test_files_of_different_models_never_form_one_checkpoint(store, monkeypatch,
     base, update = make_block(1, ROWS, base=True, shard=0), make_block(2, ROWS, shard=0)
     write_block(store, replace(update, model=model))
     write_base(store, base)
-    with pytest.raises(ForeignBlockError):
-        read_block(store, 0, update.cursor, "m")
     with pytest.raises(CorruptFileError, match=f"belongs to model {model}"):
         ChainReader(store, chain(0, 1, [2])).header()
     encode = base_format.encode_footer

@@ -124,18 +124,10 @@ def test_corruption_is_reported_with_its_impact(
 def test_missing_file_is_reported_with_its_impact(store: Location) -> None:
     name = block_name(1, Cursor(4, 1))
     store.delete([name])
-    for deep in (True, False):
-        report = verify_store(store, deep=deep)
-        assert [str(problem) for problem in report.problems] == [f"{name}: is missing"]
-        assert intact_epochs(report) == [1, 2, 3]
-        assert report.checkpoints[-1].faults == report.problems
-
-
-def test_a_shallow_verification_finds_only_missing_files(store: Location) -> None:
-    damage(store, block_name(0, Cursor(5, 1)))
-    report = verify_store(store, deep=False)
-    assert report.problems == ()
-    assert report.files == 5 + 1 + 1 + 1
+    report = verify_store(store)
+    assert [str(problem) for problem in report.problems] == [f"{name}: is missing"]
+    assert intact_epochs(report) == [1, 2, 3]
+    assert report.checkpoints[-1].faults == report.problems
 
 
 def test_misnamed_block_is_reported(store: Location) -> None:
