@@ -15,7 +15,6 @@ from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
 from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.job.plan import Plan
-from trilith.job.schema.train_section import TrainSection
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.batch import Batch, FidColumn
@@ -35,6 +34,7 @@ from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.worker.learning.learners import Ready
 from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import PreparedBatch
 
@@ -94,7 +94,7 @@ def plan_of(store: Path, shards: int, compact_blocks: int) -> Plan:
         source=WideSyntheticClicks(WideStreamSpec(records=BATCH)),
         make_model=deepfm,
         shards=tuple(shard_spec(number, dense=shards == 1) for number in range(shards)),
-        train=TrainSection(
+        train=TrainingSettings(
             batch_size=BATCH,
             grain="batch",
             passes=1,

@@ -34,7 +34,7 @@ from trilith.serving.replica_process import BEAT_S as REPLICA_BEAT_S
 from trilith.worker.accounting.state import WorkerState, read_worker_state
 from trilith.worker.actor import WorkerHello
 from trilith.worker.guard.observation import Observation, ObservedColumns, ObservedWindows
-from trilith.worker.learner_factory import WorkerSettings
+from trilith.worker.loop import STATE_EVERY_S
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.reporting.heartbeat_thread import HeartbeatThread, WorkerIdentity
@@ -127,8 +127,8 @@ class SimulatedWorker:
     """Reports as worker.loop.WorkerLoop does, through the product's heartbeat thread."""
 
     def __init__(self, plan: Plan, number: int, stream: MetricsStream, began_s: float) -> None:
-        clock, settings = SystemClock(), WorkerSettings(plan.train.metrics)
-        self._stream, self._began_s, self._every_s = stream, began_s, settings.state_every_s
+        clock = SystemClock()
+        self._stream, self._began_s, self._every_s = stream, began_s, STATE_EVERY_S
         self._stages = StageTimer(clock)
         self.heartbeats = HeartbeatThread(
             _identity(number),

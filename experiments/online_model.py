@@ -21,8 +21,9 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.shard.shard import Shard
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.served_blocks import build_replica
-from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
+from trilith.worker.learner_factory import LearnerFactory, ModelParts
 from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.replay import with_replays
@@ -74,10 +75,8 @@ class OnlineModel:
         replica = build_replica([spec], SystemClock(), make_model=make_model)
         # Answers requests as of the last publish().
         self.predictor = Predictor(plan.examples.features, make_model, replica, SystemClock())
-        training = WorkerSettings(
-            plan.train.metrics, grain=plan.train.grain or "batch", shards=plan.shards
-        )
-        self._learners = LearnerFactory(make_model(), layout, training, StageTimer(SystemClock()))
+        parts, training = ModelParts(layout, plan.shards), TrainingSettings(grain=plan.train.grain)
+        self._learners = LearnerFactory(make_model(), parts, training, StageTimer(SystemClock()))
         self._learner = self._learners.make_learner(self._client)
         self._lookups = LookupBuilder(layout.tables)
         # All that was learned from, in pieces of one size.

@@ -1,7 +1,7 @@
 """The `serve` section of a job file, which configures inference servers and does not affect training."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, Literal, Self
 
 from trilith.base.rpc.addresses import is_loopback
@@ -112,30 +112,8 @@ class RecommendSettings:
 
 
 @section
-class ServingConfig:
+class ServeSection:
     """Settings for the inference servers of `trilith serve`, including how often they get model updates."""
-
-    schema_name = "ServeSection"
-    # One server's addresses, from `listen`, `http` and `metrics`. Port 0 is any free port; None disables it.
-    host: str = "127.0.0.1"
-    port: int = 0
-    http_host: str = "127.0.0.1"
-    http_port: int | None = None
-    metrics_host: str = "127.0.0.1"
-    metrics_port: int | None = None
-    # Requests that compute concurrently. More than one helps only if large requests mostly release the GIL.
-    parallel_predictions: int = 1
-    # Builds, from this configuration, another base.rpc.http_calls.HttpService for the same HTTP port.
-    beside_http: Callable[[Any], Any] | None = None
-    # Whether other processes may listen on the same ports.
-    shares_port: bool = False
-    # Whether each replica serves from one child process, and if `processes` is None, why it does not.
-    in_child: bool = False
-    why_in_threads: str = ""
-    # How long a child process may be silent before it is replaced. On a cluster, this is cluster.hang_timeout.
-    hang_timeout_s: float = 5.0
-    # The tracing settings for child processes (base.rpc.tracing).
-    tracing: TracingSection | None = None
 
     replicas: int = key(
         "Number of inference servers, each with a full copy of the weights and its own port. If "
@@ -298,6 +276,51 @@ class ServingConfig:
     )
 
     def __post_init__(self) -> None:
+        if not self.http_idle_timeout_s > 0:
+            raise ConfigError("http_idle_timeout is 0; set it above 0, or leave it out")
+        if self.origins and self.tokens:
+            raise ConfigError("a token admits web pages of any origin; remove origins or tokens")
+
+    @property
+    def gather_s(self) -> float:
+        """How long the closed loop gathers records under load, since smaller steps reach no replica sooner.
+
+        A longer sync interval than the default does not raise it, because a crash loses gathered impressions.
+        """
+        return min(self.sync_interval_s, _SYNC_INTERVAL_S)
+
+    @property
+    def split_columns(self) -> tuple[str, ...]:
+        return (self.split_by,) if isinstance(self.split_by, str) else self.split_by
+
+
+@dataclass(frozen=True, slots=True)
+class ServingConfig(ServeSection):
+    """The keys of `serve`, with the addresses and the process settings of a running server."""
+
+    # One server's addresses, from `listen`, `http` and `metrics`. Port 0 is any free port; None disables it.
+    host: str = "127.0.0.1"
+    port: int = 0
+    http_host: str = "127.0.0.1"
+    http_port: int | None = None
+    metrics_host: str = "127.0.0.1"
+    metrics_port: int | None = None
+    # Requests that compute concurrently. More than one helps only if large requests mostly release the GIL.
+    parallel_predictions: int = 1
+    # Builds, from this configuration, another base.rpc.http_calls.HttpService for the same HTTP port.
+    beside_http: Callable[[Any], Any] | None = None
+    # Whether other processes may listen on the same ports.
+    shares_port: bool = False
+    # Whether each replica serves from one child process, and if `processes` is None, why it does not.
+    in_child: bool = False
+    why_in_threads: str = ""
+    # How long a child process may be silent before it is replaced. On a cluster, this is cluster.hang_timeout.
+    hang_timeout_s: float = 5.0
+    # The tracing settings for child processes (base.rpc.tracing).
+    tracing: TracingSection | None = None
+
+    def __post_init__(self) -> None:
+        ServeSection.__post_init__(self)
         for name in (
             "threads",
             "parallel_predictions",
@@ -315,14 +338,10 @@ class ServingConfig:
                 raise ConfigError(f"{name} is {port}; it must be 0 (any) to 65535")
         if not self.grace_s >= 0:
             raise ConfigError(f"grace_s is {self.grace_s}; it must be 0 or more")
-        if not self.http_idle_timeout_s > 0:
-            raise ConfigError("http_idle_timeout is 0; set it above 0, or leave it out")
         if not self.host:
             raise ConfigError(
                 "host is empty; use 127.0.0.1, or 0.0.0.0 to accept connections from other machines"
             )
-        if self.origins and self.tokens:
-            raise ConfigError("a token admits web pages of any origin; remove origins or tokens")
         identifies = self.tokens or (self.tls is not None and self.tls.ca is not None)
         hosts = (self.host, *([] if self.http_port is None else [self.http_host]))
         reached = next((host for host in hosts if not is_loopback(host)), None)
@@ -332,18 +351,6 @@ class ServingConfig:
                 "authentication; add tokens or tls.client_ca, set anonymous if a proxy authenticates "
                 "clients, or listen on 127.0.0.1"
             )
-
-    @property
-    def gather_s(self) -> float:
-        """How long the closed loop gathers records under load, since smaller steps reach no replica sooner.
-
-        A longer sync interval than the default does not raise it, because a crash loses gathered impressions.
-        """
-        return min(self.sync_interval_s, _SYNC_INTERVAL_S)
-
-    @property
-    def split_columns(self) -> tuple[str, ...]:
-        return (self.split_by,) if isinstance(self.split_by, str) else self.split_by
 
     @property
     def is_multiprocess(self) -> bool:

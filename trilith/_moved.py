@@ -48,6 +48,8 @@ _TABLE = {
     ("job", "job.data_notes"): "data_facts label_leakage",
     ("job.data_notes", "job.data_notes"): "order>times shared_users>partitions slates>partitions",
     ("job.opening", "job.opening"): "checkpoint_model>checkpoint reader>formats",
+    ("job.schema", "worker"): "train_section>settings",
+    ("engine", "job"): "worker_settings>model_spec",
     ("tools", "job.opening"): "stored_model>checkpoint",
     ("api.inline", "engine"): "engine original_ids past_tables",
     ("cluster.coordinator", "engine"): "checkpoint_store warm_start",

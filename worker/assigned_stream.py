@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from trilith.worker.learning.frozen_model import FrozenModel
     from trilith.worker.learning.learners import BatchOutcome, Learner
     from trilith.worker.learning.step import BatchResult
-    from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.reporting.heartbeat import Assignment
+    from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.preparation import PreparedBatch
 
 # Abandoned calls have their own deadline, usually 10 seconds.
@@ -57,13 +57,10 @@ class AssignedStream:
     def __init__(
         self,
         assignment: Assignment,
-        metrics: MetricsSpec,
+        settings: TrainingSettings,
         quarantine: Quarantine,
         *,
-        passes: int,
         delays_labels: bool = False,
-        lateness_us: int | None = None,
-        max_unusable: float | None = None,
         before: AssignedStream | None = None,
         on_batch: BatchObserver | None = None,
         on_scored: ScoreObserver | None = None,
@@ -83,10 +80,10 @@ class AssignedStream:
         self.states: Sequence[Positions] = ()
         self.reached: Positions = {}
         self.ledger = Ledger(
-            new_metrics(metrics),
+            new_metrics(settings.metrics),
             quarantine,
-            lateness_us=lateness_us,
-            max_unusable=max_unusable,
+            lateness_us=settings.lateness_us,
+            max_unusable=settings.max_unusable,
             on_batch=on_batch,
             on_scored=on_scored,
             frozen=frozen,
@@ -101,7 +98,7 @@ class AssignedStream:
         self._frozen = frozen
         # Whether the current pass repeats examples without a check on held-out records.
         self.is_unchecked = False
-        self._passes = [*range(passes), *([LABELS] if delays_labels else [])]
+        self._passes = [*range(settings.passes), *([LABELS] if delays_labels else [])]
         # Whether all shards have applied every push since claim_partitions().
         self._is_settled = False
         # By partition, the position that lagging shards must reach to catch up with the others.

@@ -13,15 +13,15 @@ from trilith.ingest.stream.events import close_stream
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.stream import current_stream_stage, parse_stage_partition
-from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
+from trilith.worker.learner_factory import LearnerFactory, ModelParts
 from trilith.worker.lookahead import Lookahead
 from trilith.worker.pacing import choose_pacing
+from trilith.worker.stream.batching import batches_per_read
 from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
     from trilith.ps.stream import Positions
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.pacing import StartPacing
+    from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.preparation import PreparedBatch
 
@@ -55,17 +56,23 @@ class BatchLoop:
     def __init__(
         self,
         model: Model,
-        layout: FeatureLayout,
+        parts: ModelParts,
         open_stream: OpenStream,
-        settings: WorkerSettings,
+        settings: TrainingSettings,
         stages: StageTimer,
     ) -> None:
-        self.learners = LearnerFactory(model, layout, settings, stages)
+        self.learners = LearnerFactory(model, parts, settings, stages)
         # The IDs whose records the next train() skips.
         self.deletions = NO_DELETIONS
         self._open_stream = open_stream
+        self._parts = parts
         self._settings = settings
         self._stages = stages
+        # The number of prefetched batches is fixed, so it must also suit them after they have grown.
+        size = max(settings.batch_size, settings.full_batch_size // 4)
+        self._depth = settings.prefetch_batches * batches_per_read(
+            size, parts.layout.values_per_example
+        )
         # When the stream was last idle.
         self._last_idle_s = 0.0
         self._prefetcher: Prefetcher[Ready] | None = None
@@ -118,7 +125,7 @@ class BatchLoop:
 
     def _pacing_of(self, stream: AssignedStream) -> StartPacing:
         if self._chosen is None or self._chosen[0] is not stream:
-            self._chosen = stream, choose_pacing(stream, self._settings, self._stages)
+            self._chosen = stream, choose_pacing(stream, self._parts, self._settings, self._stages)
         return self._chosen[1]
 
     def _scan_first_pass(
@@ -203,7 +210,7 @@ class BatchLoop:
             learner = self.learners.make_learner(client, own.generation, pacing)
             try:
                 ready = _hide_future_state(self.learners.prepare_batches(batches, learner), pacing)
-                with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
+                with Prefetcher(ready, depth=self._depth) as ahead:
                     self._prefetcher = ahead
                     try:
                         has_ended = self._train_prefetched(

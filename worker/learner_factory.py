@@ -18,91 +18,61 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, supervised_steps
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
-from trilith.worker.learning.grain import Grain, trains_per_example
+from trilith.worker.learning.grain import trains_per_example
 from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
 from trilith.worker.learning.step import Compensation, predict_batch, require_labels
 from trilith.worker.learning.step_runner import StepContext, StepRunner
-from trilith.worker.reporting.heartbeat import BEAT_S
-from trilith.worker.stream.pacing import ALONE, MAX_WAIT_S
+from trilith.worker.stream.pacing import ALONE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
-    from pathlib import Path
 
     from trilith.base.arrays import I64
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.worker.guard.settings import GuardSection
     from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.learning.retrieval_sampler import Recommends, RetrievalSampler
     from trilith.worker.learning.step_runner import MakeSteps
-    from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.metrics.stages import StageTimer
+    from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.preparation import PreparedBatch
-    from trilith.worker.stream.waiting_folder import WaitingFolder
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerSettings:
-    """A worker's training settings. Most correspond to keys in the job file's `train` section.
+class ModelParts:
+    """The parts of a model that a worker needs beside its layers (job.model_spec.ModelSpec.parts).
 
-    quarantine: This worker's file for rejected records. If None, they are only counted.
-    staleness: How many pushes may be unacknowledged when a batch is pulled. 0 disables pipelining.
-    beat_s, state_every_s: The heartbeat interval, and the maximum age of the reported metrics.
-    lateness_us: The event-time lag at which an example counts as late.
-    max_unusable: The largest allowed fraction of rejected records.
-    learns_once: Whether to drop duplicate events.
     make_steps: Returns the steps that the job's task runs on each batch before training.
     plans_pushes: Whether those steps compute the whole push, so that the learner only sends it.
-    compensates: Whether to correct stale gradients (docs/design/parallel-training.md#delay).
-    shrinks_batches: Whether a young model's batches are divided among the workers (docs/design/parallel-training.md#alignment).
     make_recommender: For the top-k metrics of a model with serve.recommend (docs/design/retrieval.md#metrics).
-    waiting: Set if labels are delayed. The folder for what was served until they arrive (docs/design/joiner.md#replay).
     """
 
-    metrics: MetricsSpec
-    quarantine: Path | None = None
-    grain: Grain = "batch"
-    prefetch_batches: int = 2
-    staleness: int = 0
-    passes: int = 1
-    stops_early: bool = False
-    beat_s: float = BEAT_S
-    state_every_s: float = 0.5
-    lateness_us: int | None = None
-    max_unusable: float | None = None
-    guard: GuardSection | None = None
-    learns_once: bool = False
+    layout: FeatureLayout
+    shards: Sequence[ShardSpec] = ()
     enrichers: Sequence[Enricher] = ()
-    compensates: bool = False
-    batch_size: int = 1
-    shrinks_batches: bool = False
-    max_drift_s: float | None = None
-    max_wait_s: float = MAX_WAIT_S
     make_steps: MakeSteps = supervised_steps
     plans_pushes: bool = False
     make_recommender: Callable[[], Recommends] | None = None
-    waiting: WaitingFolder | None = None
-    shards: Sequence[ShardSpec] = ()
 
 
 class LearnerFactory:
     """Builds the steps and the learner of each assignment. The model must not be shared."""
 
     def __init__(
-        self, model: Model, layout: FeatureLayout, settings: WorkerSettings, stages: StageTimer
+        self, model: Model, parts: ModelParts, settings: TrainingSettings, stages: StageTimer
     ) -> None:
-        self._model, self._layout, self._settings, self._stages = model, layout, settings, stages
+        self._model, self._parts, self._layout = model, parts, parts.layout
+        self._settings, self._stages = settings, stages
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
         self._sampler: RetrievalSampler | None = None
-        if settings.make_recommender is not None:
+        if parts.make_recommender is not None:
             from trilith.worker.learning import retrieval_sampler
 
-            recommender, k = settings.make_recommender(), settings.metrics.ndcg_at
+            recommender, k = parts.make_recommender(), settings.metrics.ndcg_at
             self._sampler = retrieval_sampler.RetrievalSampler(recommender, k)
 
     def make_learner(
@@ -110,13 +80,13 @@ class LearnerFactory:
     ) -> StepRunner:
         """Return the steps and the learner of an assignment. Only one runner may be used at a time."""
         learner = self._choose_learner(client, generation, pacing)
-        return self._with_steps(self._settings.make_steps, learner, client, pacing)
+        return self._with_steps(self._parts.make_steps, learner, client, pacing)
 
     def prepare_batches(
         self, batches: Iterable[PreparedBatch], learner: Learner
     ) -> Iterator[Ready]:
         """Yield the batches in the form that the learner takes."""
-        if any(enricher.id_columns for enricher in self._settings.enrichers):
+        if any(enricher.id_columns for enricher in self._parts.enrichers):
             # The IDs are not known yet.
             return batches_with_lookups(batches, self._layout, lookups=False)
         return batches_with_lookups(
@@ -134,7 +104,7 @@ class LearnerFactory:
         limited = np.apply_along_axis(clip_outliers, 0, limited)  # or one outlier would decide
         for part in held:
             examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=lookups)
-            Enrichment(self._settings.enrichers).run(examples, client.pull)
+            Enrichment(self._parts.enrichers).run(examples, client.pull)
             found = predict_batch(self._model, client, lookups, examples.to_batch())
             labels, limited = np.split(limited, [part.batch.size])
             likelihoods = np.where(labels > 0, found, 1 - found).clip(1e-7)
@@ -155,7 +125,7 @@ class LearnerFactory:
         batch = replace(select_rows(seen.batch, rows), labels=None)
         offsets = Examples.for_training(batch, seen.groups[rows]).slates
         examples = Examples(batch, lookups, offsets, now_us=now_us)
-        Enrichment(self._settings.enrichers).run(examples, client.pull)
+        Enrichment(self._parts.enrichers).run(examples, client.pull)
         sample = predict_batch(self._model, client, lookups, examples.to_batch())
         by_row = dict(zip(rows.tolist(), sample.reshape(len(rows), -1).tolist(), strict=True))
         keys = prepared.example_keys()
@@ -171,14 +141,14 @@ class LearnerFactory:
         """
         if not self._is_by_example or prepared.replayed or not len(prepared.counted.groups):
             return {}
-        seen, scratch = prepared.counted, RoutingClient([*map(Shard, self._settings.shards)])
+        seen, scratch = prepared.counted, RoutingClient([*map(Shard, self._parts.shards)])
         first = len(seen.groups) * 4 // 5
         slates, now_us = seen.groups[first:], int(seen.batch.event_ts_us[first])
         predict = partial(self.predict_slates, prepared=prepared, slates=slates, now_us=now_us)
         if predict(scratch) != predict(client):
             return {}  # the model has imported weights
         learner: Learner = create_example_learner(
-            self._model, self._layout, scratch, 0, self._stages, specs=self._settings.shards
+            self._model, self._layout, scratch, 0, self._stages, specs=self._parts.shards
         )
         learner = self._with_steps(lambda context: [EnrichmentStep(context)], learner, scratch)
         start = drop_examples(prepared, seen.places[np.isin(seen.groups, slates)])
@@ -197,8 +167,8 @@ class LearnerFactory:
         context = StepContext(
             model=self._model,
             layout=self._layout,
-            enrichers=self._settings.enrichers,
-            drops_duplicates=self._settings.learns_once,
+            enrichers=self._parts.enrichers,
+            drops_duplicates=self._settings.unique is not None,
             waiting=self._settings.waiting,
             top_k=self._settings.metrics.ndcg_at,
             stages=self._stages,
@@ -212,7 +182,7 @@ class LearnerFactory:
 
     def _choose_learner(self, client: RoutingClient, generation: int, pacing: Pacing) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
-        if settings.plans_pushes:
+        if self._parts.plans_pushes:
             from trilith.worker.learning.recommender_learner import RecommenderLearner
 
             return RecommenderLearner(client, generation, stages)
@@ -232,7 +202,7 @@ class LearnerFactory:
                 generation,
                 stages,
                 compensation=shared,
-                specs=settings.shards,
+                specs=self._parts.shards,
             )
         if settings.staleness == 0 or not pacing.may_pipeline:
             return BatchLearner(model, client, generation, stages, compensation)

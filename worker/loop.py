@@ -20,6 +20,7 @@ from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.connections import LeaderConnections
 from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat import BEAT_S
 from trilith.worker.reporting.heartbeat_thread import HeartbeatThread
 
 if TYPE_CHECKING:
@@ -27,13 +28,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
-    from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.ps.net.routing_table import Leader
     from trilith.worker.accounting.ledger import BatchObserver, ScoreObserver
     from trilith.worker.batch_loop import Interruption, OpenStream
     from trilith.worker.connections import Connect
-    from trilith.worker.learner_factory import WorkerSettings
+    from trilith.worker.guard.settings import GuardSection
+    from trilith.worker.learner_factory import ModelParts
     from trilith.worker.reporting.heartbeat import (
         Assignment,
         DesiredWorkerState,
@@ -41,9 +42,12 @@ if TYPE_CHECKING:
         WorkerPhase,
     )
     from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
+    from trilith.worker.settings import TrainingSettings
 
 logger = logging.getLogger(__name__)
 
+# Reporting the metrics copies them, which is too expensive for every heartbeat.
+STATE_EVERY_S = 0.5
 # How often an idle worker checks for a stop request. A new desired state wakes it immediately.
 _POLL_S = 0.1
 # The exponential backoff after a shard failure.
@@ -68,14 +72,17 @@ class WorkerLoop:
     def __init__(
         self,
         identity: WorkerIdentity,
-        settings: WorkerSettings,
+        settings: TrainingSettings,
         *,
         connect: Connect,
         open_stream: OpenStream,
         make_model: Callable[[], Model],
-        layout: FeatureLayout,
+        parts: ModelParts,
         coordination: WorkerCoordination,
         clock: Clock,
+        guard: GuardSection | None = None,
+        beat_s: float = BEAT_S,
+        state_every_s: float = STATE_EVERY_S,
         on_batch: BatchObserver | None = None,
         on_scored: ScoreObserver | None = None,
         unread: Callable[[], str | None] = lambda: None,
@@ -83,14 +90,16 @@ class WorkerLoop:
         """Create the worker loop. `connect` must create a handle to a shard leader without calling it.
 
         coordination: Must raise JobBusyError within its own deadline if the coordinator is unreachable.
+        beat_s, state_every_s: The heartbeat interval, and the maximum age of the reported metrics.
         unread: Returns why the source is currently unreadable, or None.
         """
-        stages = StageTimer(clock)
+        stages, layout = StageTimer(clock), parts.layout
         self.identity = identity
         self._settings = settings
+        self._beat_s, self._state_every_s = beat_s, state_every_s
         self._clock = clock
         self._stages = stages
-        self._batch_loop = BatchLoop(make_model(), layout, open_stream, settings, stages)
+        self._batch_loop = BatchLoop(make_model(), parts, open_stream, settings, stages)
         self._quarantine = Quarantine(settings.quarantine)
         self._on_batch = on_batch
         self._on_scored = on_scored
@@ -99,19 +108,19 @@ class WorkerLoop:
             None if frozen_s is None else FrozenModel(frozen_s, make_model(), layout, share)
         )
         self._observer = None
-        if settings.guard is not None:
+        if guard is not None:
             from trilith.worker.guard.observation import ObservedColumns
             from trilith.worker.guard.observer import StreamObserver
 
             columns = ObservedColumns.from_layout(layout, settings.metrics)
-            self._observer = StreamObserver(columns, settings.guard, clock.monotonic_s)
+            self._observer = StreamObserver(columns, guard, clock.monotonic_s)
         self._connections = LeaderConnections(connect)
         self._heartbeats = HeartbeatThread(
             identity,
             coordination,
             clock,
             stages,
-            settings.beat_s,
+            beat_s,
             unread,
             on_routing=self._connections.close_replaced_leaders,
             on_change=self._batch_loop.wake,
@@ -140,7 +149,7 @@ class WorkerLoop:
                 while (desired := self._next_desired_state(stop)) is not None:
                     self._reconcile(desired, stop)
                 self._snapshot_state()
-                self._heartbeats.deliver(_POLL_S + self._settings.beat_s)
+                self._heartbeats.deliver(_POLL_S + self._beat_s)
             finally:
                 self._connections.close()
 
@@ -243,15 +252,11 @@ class WorkerLoop:
     def _build_stream(
         self, assignment: Assignment, before: AssignedStream | None
     ) -> AssignedStream:
-        settings = self._settings
         return AssignedStream(
             assignment,
-            settings.metrics,
+            self._settings,
             self._quarantine,
-            passes=settings.passes,
-            delays_labels=settings.waiting is not None,
-            lateness_us=settings.lateness_us,
-            max_unusable=settings.max_unusable,
+            delays_labels=self._settings.waiting is not None,
             before=before,
             on_batch=self._on_batch,
             on_scored=self._on_scored,
@@ -358,7 +363,7 @@ class WorkerLoop:
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
             return
-        if self._clock.monotonic_s() - self._state_at_s >= self._settings.state_every_s:
+        if self._clock.monotonic_s() - self._state_at_s >= self._state_every_s:
             self._snapshot_state()
         elif stream.batches >= self._counted_batches + _COUNT_EVERY:
             self._counted_batches = stream.batches

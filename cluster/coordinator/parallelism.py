@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from trilith.cluster.coordinator.stream_state import restore_metrics
 
 if TYPE_CHECKING:
-    from trilith.job.schema.train_section import TrainSection
     from trilith.worker.accounting.state import WorkerState
+    from trilith.worker.settings import TrainingSettings
 
 # A young model changes too quickly for delayed gradients. It needs this many examples per worker, but within
 # these numbers of batches.
@@ -42,7 +42,7 @@ class WorkerLimit(NamedTuple):
 class Parallelism:
     """The limit on a job's active workers. `cpus` is given if the workers are threads of one process."""
 
-    def __init__(self, train: TrainSection, cpus: int | None) -> None:
+    def __init__(self, train: TrainingSettings, cpus: int | None) -> None:
         self._train, self._cpus = train, cpus
         self._batch = batch = train.full_batch_size
         self._examples_per_worker = min(
@@ -123,15 +123,14 @@ class Parallelism:
 
     def _limit_by_lag(self, workers: int, *, takes_turns: bool) -> WorkerLimit:
         train, batch = self._train, self._batch
-        recommends = train.metrics.top_k is not None
         lag_s, cause, remedy = _LAG_S, "the stream is sparse", ""
         if train.max_drift_s is not None:
             lag_s, remedy = train.max_drift_s, "with a higher train.max_drift, "
         elif self._keeps_up:
             lag_s, cause = _LIVE_LAG_S, "the live stream has little traffic"
-        elif takes_turns and (recommends or train.counts_transitions):
+        elif takes_turns and (train.needs_user_order or train.counts_transitions):
             lag_s, remedy = _TRANSITIONS_LAG_S, "sooner if the log is split by user, "
-        elif recommends:
+        elif train.needs_user_order:
             lag_s = _RECOMMENDER_LAG_S
         if train.growth is not None:
             # A stream that is dense enough for a second worker also lets a recommender's batches grow.

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.parallelism import Parallelism
     from trilith.ingest.stream.events import Source
-    from trilith.job.schema.train_section import TrainSection
     from trilith.model.assembly.event_time import OffsetClock
+    from trilith.worker.settings import TrainingSettings
 
 _SAMPLED_PARTITIONS = 5
 
@@ -30,7 +30,10 @@ class Sharing:
     """Chooses the way to share a stream that keeps the most workers busy."""
 
     def __init__(
-        self, source: Source, train: TrainSection, event_time: EventTimeSpec | OffsetClock | None
+        self,
+        source: Source,
+        train: TrainingSettings,
+        event_time: EventTimeSpec | OffsetClock | None,
     ) -> None:
         self._source, self._train, self._event_time = source, train, event_time
         self._periods: dict[str, tuple[int, int] | None] = {}

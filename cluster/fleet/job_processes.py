@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
-from trilith.engine.worker_settings import worker_settings
 from trilith.ingest.sources.staged import StagedSource
 from trilith.ingest.stream.events import ReadFailures
 from trilith.job.opening.stream import open_stream as stream_of_plan
@@ -60,16 +59,13 @@ def make_worker(
 
     `on_batch` and `on_scored` observe batches (worker.accounting.ledger), and `open_stream` overrides the plan's stream.
     """
-    unread, settings = ReadFailures(plan.source), worker_settings(plan)
+    unread, settings = ReadFailures(plan.source), plan.train
     is_finite = not plan.source.is_live or isinstance(plan.source, StagedSource)
     settings = replace(
         settings,
         quarantine=_worker_quarantine_file(settings.quarantine, number, workers),
         staleness=staleness,
-        stops_early=settings.stops_early and is_finite,
-        beat_s=heartbeat_interval_s(workers),
-        # The guard is needed only if there are replicas.
-        guard=plan.guard if plan.serve.replicas else None,
+        early_stopping=settings.early_stopping and is_finite,
         waiting=None if plan.train.delay is None else delayed_examples_folder(plan),
     )
     return WorkerLoop(
@@ -78,9 +74,12 @@ def make_worker(
         connect=connect,
         open_stream=open_stream or partial(stream_of_plan, plan, clock, unread=unread),
         make_model=plan.make_model,
-        layout=plan.examples.features.layout,
+        parts=plan.parts(),
         coordination=coordination,
         clock=clock,
+        beat_s=heartbeat_interval_s(workers),
+        # The guard is needed only if there are replicas.
+        guard=plan.guard if plan.serve.replicas else None,
         on_batch=on_batch,
         on_scored=on_scored,
         unread=unread,

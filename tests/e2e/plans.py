@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job.plan import Plan
 from trilith.job.schema.operator_sections import AdminSection
-from trilith.job.schema.train_section import TrainSection
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import (
@@ -31,6 +30,7 @@ from trilith.ps.store.settings import StoreSection
 from trilith.ps.table import SlotPolicy, TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.worker.metrics.progressive import MetricsSpec
+from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.replay import ReplaySpec
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ def plan_of(job: Job) -> Plan:
         ),
         make_model=lambda: build_model(job.kind, features.layout, options),
         shards=specs_by_shard(ShardSpec("m", (table,), tuple(dense), seed=3), job.shards),
-        train=TrainSection(
+        train=TrainingSettings(
             batch_size=job.batch_size,
             grain=job.grain,
             passes=job.passes,

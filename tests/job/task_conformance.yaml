@@ -37,9 +37,10 @@ not trained:
 not stored:
   - train\.quarantine
   - cluster\.staleness  # pipelined workers train per batch
-  - join$|serve\.impressions\.item  # the metrics of a closed loop
+  - join$  # it adds the metrics of a closed loop
+  - serve\.impressions\.item  # it names the feature that identifies a request's candidates
 # The fields that only hold the job file, or a key whose decision is stored elsewhere.
-unresolved: [TrainSection.floor, TrainSection.precision, task, builder, definition, warnings, make_shards, open_join, open_topic, follow_model]
+unresolved: [TrainingSettings.floor, TrainingSettings.precision, task, builder, definition, warnings, make_shards, open_join, open_topic, follow_model]
 
 # Values for the keys whose examples do not suit the records, or equal the plain job's values.
 values:

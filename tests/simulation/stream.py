@@ -14,7 +14,6 @@ from tests.simulation.store import URL
 from trilith.ingest.stream.events import EventChunk, Source
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
-from trilith.job.schema.train_section import TrainSection
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, describe_features
@@ -29,6 +28,7 @@ from trilith.ps.table import TableSpec
 from trilith.ps.table.memory import row_bytes
 from trilith.serving.config import ServingConfig
 from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.settings import TrainingSettings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -163,7 +163,7 @@ def plan_for(stream: Stream, setup: Setup, store: StoreSection) -> Plan:
         make_model=lambda: build_model("counting", _FEATURES.layout, {}),
         shards=specs(setup.shards),
         make_shards=specs,
-        train=TrainSection(
+        train=TrainingSettings(
             batch_size=setup.batch_size, metrics=_METRICS, max_jump_s=None, active_workers="all"
         ),
         serve=ServingConfig(replicas=2, sync_interval_s=setup.sync_interval_s),

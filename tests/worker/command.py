@@ -13,11 +13,12 @@ from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
 from trilith.ingest.sources.passes import SourcePass, partition_name_in_pass, skipped_ranges_in_pass
 from trilith.model.models.registry import build_model
-from trilith.worker.learner_factory import WorkerSettings
+from trilith.worker.learner_factory import ModelParts
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.reporting.heartbeat import Assignment, DesiredWorkerState
 from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
+from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest
 from trilith.worker.stream.skip_ranges import drop_skipped_records
@@ -168,17 +169,20 @@ def worker(
 ) -> WorkerLoop:
     return WorkerLoop(
         WorkerIdentity(number, f"process-{number}", "here", "same"),
-        WorkerSettings(
-            metrics or MetricsSpec(window_s=None, total_bins=64, frozen_s=None),
+        TrainingSettings(
+            metrics=metrics or MetricsSpec(window_s=None, total_bins=64, frozen_s=None),
+            batch_size=8_192,  # so that only two batches are prefetched
             staleness=staleness,
             passes=passes,
-            beat_s=BEAT_S,
-            state_every_s=0.0,
+            early_stopping=False,
+            max_unusable=None,
         ),
+        beat_s=BEAT_S,
+        state_every_s=0.0,
         connect=command.shards.connect,
         open_stream=open_stream,
         make_model=make_model or (lambda: build_model("counting", examples.features.layout, {})),
-        layout=examples.features.layout,
+        parts=ModelParts(examples.features.layout),
         coordination=command,
         clock=clock or SystemClock(),
     )

@@ -24,12 +24,14 @@ from trilith.ps.table import TableSpec
 from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
-from trilith.worker.learner_factory import WorkerSettings
+from trilith.worker.learner_factory import ModelParts
 from trilith.worker.learning.example_learners import ExampleLearner
 from trilith.worker.learning.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.reporting.heartbeat import Assignment
+from trilith.worker.settings import TrainingSettings
+from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import PreparedBatch, prepare_batches
 
@@ -179,21 +181,22 @@ class LonelyWorker:
     ) -> None:
         self._shards = shards
         self._model = model or make_model()
-        self._layout = layout
-        self._settings = WorkerSettings(
-            metrics or MetricsSpec(window_s=60.0, frozen_s=None),
+        self._parts = ModelParts(layout, enrichers=() if statistics is None else (statistics,))
+        self._settings = TrainingSettings(
+            metrics=metrics or MetricsSpec(window_s=60.0, frozen_s=None),
             grain="example" if by_example else "batch",
+            batch_size=8_192,  # so that only two batches are prefetched
             passes=passes,
+            early_stopping=False,
+            max_unusable=None,
+            lateness_us=lateness_us,
             staleness=staleness,
-            learns_once=learns_once,
-            enrichers=() if statistics is None else (statistics,),
+            unique=UniqueEvents("id", None) if learns_once else None,
         )
         self.stream = AssignedStream(
             Assignment(generation, tuple(partitions), skips or {}, state, continues=True),
-            self._settings.metrics,
+            self._settings,
             quarantine or Quarantine(),
-            passes=passes,
-            lateness_us=lateness_us,
             on_batch=on_batch,
             frozen=frozen,
         )
@@ -220,5 +223,5 @@ class LonelyWorker:
         """Learn from where the shards stand, to the end (True) or an interruption."""
         client = self.stream.claim_partitions(self._shards, [])
         stages = StageTimer(ManualClock())
-        loop = BatchLoop(self._model, self._layout, open_stream, self._settings, stages)
+        loop = BatchLoop(self._model, self._parts, open_stream, self._settings, stages)
         return loop.train(self.stream, client, interruption)

@@ -6,7 +6,6 @@ import pytest
 
 from tests.e2e.test_many_workers import shared_user
 from trilith.base.clock import ManualClock
-from trilith.engine.worker_settings import worker_settings
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.alignment import Membership, Window
@@ -40,12 +39,12 @@ def test_only_a_dense_window_ends_before_its_push_is_acknowledged(monkeypatch, w
 @pytest.mark.parametrize(("in_job", "members", "share"), [(1, 1, 1), (4, 1, 0.25), (1, 8, 0.125)])
 def test_output_stages_know_the_workers_share(in_job, members, share):
     plan = shared_user([5], "explode")[0].plan(64)
-    model, layout = plan.make_model(), plan.examples.features.layout
-    settings, stages = worker_settings(plan), StageTimer(ManualClock())
+    model, parts = plan.make_model(), plan.parts()
+    settings, stages = plan.train, StageTimer(ManualClock())
     own = Assignment(1, ("p",), {}, partitions_in_job=in_job, members=members)
     client = RoutingClient([Shard(plan.shards[0])])
-    pacing = choose_pacing(Mock(assignment=own), settings, stages)(
+    pacing = choose_pacing(Mock(assignment=own), parts, settings, stages)(
         client, lambda: None, lambda: False
     )
-    LearnerFactory(model, layout, settings, stages).make_learner(client, 1, pacing)
+    LearnerFactory(model, parts, settings, stages).make_learner(client, 1, pacing)
     assert {stage.stream_share for stage in Pipeline.from_model(model).outputs} == {share}

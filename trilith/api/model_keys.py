@@ -19,9 +19,9 @@ from trilith.job.schema.events import LabelSection
 from trilith.job.schema.job_file import validate_job
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.settings import JobSettings
-from trilith.job.schema.train_section import TrainSection
 from trilith.job.tasks import task_type
 from trilith.model.models import MODELS
+from trilith.worker.settings import TrainSection
 
 if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob

@@ -126,6 +126,11 @@ def declared_keys(cls: Any) -> dict[str, dataclasses.Field[Any]]:
     }
 
 
+def extend_section(keys: Any, subclass: type[_S]) -> _S:
+    """Convert a section to its subclass with derived settings, which start at their defaults."""
+    return subclass(**{field.name: getattr(keys, field.name) for field in dataclasses.fields(keys)})
+
+
 def section_to_dict(value: Any) -> Any:
     """Convert a section to a dict with all its job-file keys. Other values are returned unchanged."""
     if isinstance(value, dict):

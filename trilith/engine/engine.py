@@ -12,7 +12,6 @@ import xxhash
 from trilith.base.metrics import sum_records
 from trilith.engine.original_ids import OriginalIds
 from trilith.engine.past_tables import PastTables
-from trilith.engine.worker_settings import worker_settings
 from trilith.ingest.sources.passes import pass_number, positions_in_all_passes
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.model_spec import ModelSpec
@@ -88,9 +87,9 @@ class Engine:
         self.stored_withdrawals = self.withdrawals.current
         # The deleted IDs of the store that the model came from. Training skips their records.
         self.deletions = NO_DELETIONS
-        features, settings = spec.examples.features, worker_settings(spec)
+        features, settings = spec.examples.features, spec.train
         self._loop = BatchLoop(
-            spec.make_model(), features.layout, self._open, settings, StageTimer(clock)
+            spec.make_model(), spec.parts(), self._open, settings, StageTimer(clock)
         )
         self.learners = self._loop.learners
         frozen = None
@@ -101,11 +100,8 @@ class Engine:
             frozen = FrozenModel(frozen_s, spec.make_model(), features.layout, share)
         self._stream = AssignedStream(
             Assignment(0, (), {}, state, continues=True),
-            settings.metrics,
+            settings,
             Quarantine(settings.quarantine),
-            passes=settings.passes,
-            lateness_us=settings.lateness_us,
-            max_unusable=settings.max_unusable,
             on_batch=lambda records, *_: self.ids.add(records.columns),
             frozen=frozen,
         )

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from trilith.job.data_sample import DataSample
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.job.schema.train_section import TrainSection
     from trilith.worker.learning.grain import Grain
+    from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.batching import BatchSizeGrowth
 
 T = TypeVar("T")
@@ -114,7 +114,7 @@ class TrainingMode:
     precision: Decision[str]
     counts_transitions: bool
 
-    def apply_to(self, train: TrainSection) -> TrainSection:
+    def apply_to(self, train: TrainingSettings) -> TrainingSettings:
         return replace(
             train,
             grain=self.grain,

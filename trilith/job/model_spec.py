@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from typing import TYPE_CHECKING, Protocol, Self, TypeVar
 
+from trilith.base.clock import Clock, SystemClock
 from trilith.job.model_recipe import ModelRecipe, TrainingMode
 from trilith.job.tasks.task import Task
 from trilith.model.features.vector import EncodedText
@@ -14,17 +16,18 @@ from trilith.ps.store.description import ModelDescription, describe_model
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.base.clock import Clock
     from trilith.job.data_sample import DataSample
-    from trilith.job.schema.train_section import TrainSection
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.definition import Definition
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.recommend.in_training import TrainingRecommender
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.weights import WeightSource
+    from trilith.worker.learner_factory import ModelParts
+    from trilith.worker.settings import TrainingSettings
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +68,7 @@ class ModelSpec:
     examples: ExampleSpec
     make_model: Callable[[], Model]
     shards: tuple[ShardSpec, ...]
-    train: TrainSection
+    train: TrainingSettings
     task: Task = field(default_factory=Task)
     recommend: RecommendSettings | None = None
     recipe: ModelRecipe = field(default_factory=ModelRecipe)
@@ -120,6 +123,29 @@ class ModelSpec:
             return self.make_shards(shards)
         return redistribute_shards(self.shards, shards)
 
+    def parts(self) -> ModelParts:
+        """Return what a worker needs to train this model, beside its layers and settings."""
+        from trilith.worker.learner_factory import ModelParts
+
+        features, task = self.examples.features, self.task
+        # A model that plans its pushes makes its own top-k requests.
+        recommend = None if task.plans_pushes else self.recommend
+        return ModelParts(
+            features.layout,
+            self.shards,
+            features.enrichers,
+            task.batch_steps(features),
+            task.plans_pushes,
+            partial(self._make_recommender, recommend) if recommend else None,
+        )
+
+    def _make_recommender(self, settings: RecommendSettings) -> TrainingRecommender:
+        """Return the recommender for the top-k metrics of a model that retrieves by its embeddings."""
+        from trilith.serving.recommend.in_training import TrainingRecommender
+
+        features = self.examples.features
+        return TrainingRecommender(features, self.make_model, self.shards, settings, SystemClock())
+
     def predictor(
         self, replica: Replica, clock: Clock, weights: WeightSource | None = None
     ) -> Predictor:
@@ -134,7 +160,7 @@ class ModelSpec:
 AnySpec = TypeVar("AnySpec", bound=ModelSpec)
 
 
-def source_columns(examples: ExampleSpec, train: TrainSection) -> tuple[str, ...]:
+def source_columns(examples: ExampleSpec, train: TrainingSettings) -> tuple[str, ...]:
     """Return the distinct source columns that a job reads."""
     # With explode, the example spec already includes the columns that the metrics need.
     of_metrics = train.metrics.columns if examples.explode is None else ()

@@ -11,11 +11,11 @@ from trilith.job.model_spec import AnySpec, ModelSpec, TrainedModel
 from trilith.job.opening.base import open_base_models
 from trilith.job.opening.guard import column_checks
 from trilith.job.opening.join import resolve_join_spec
-from trilith.job.opening.runtime import resolve_train_section
+from trilith.job.opening.runtime import resolve_training
 from trilith.job.recipe.calibration import resolve_calibration
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.definition import model_definition
-from trilith.job.recipe.delay import resolve_delay, with_delay
+from trilith.job.recipe.delay import with_delay
 from trilith.job.recipe.examples import (
     build_feature_spec,
     features_with_stored_names,
@@ -49,11 +49,11 @@ if TYPE_CHECKING:
     from trilith.job.data_sample import DataSample
     from trilith.job.opening.base_models import StoredBases
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.job.schema.train_section import TrainSection
     from trilith.model.assembly.served_scores import ServedScores
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.serving_record import ModelSource
+    from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.event_keys import UniqueEvents
 
 
@@ -88,7 +88,7 @@ class JobSpecBuilder:
     """
 
     job: LoadedJob
-    train: TrainSection
+    train: TrainingSettings
     shards: int
     bases: StoredBases | None
     is_local: bool
@@ -114,7 +114,7 @@ class JobSpecBuilder:
         return cls(
             # The environment may hold secrets, and the model needs none.
             replace(job, environment={}),
-            replace(resolve_train_section(job, errors), delay=resolve_delay(job, errors)),
+            resolve_training(job, errors),
             job.settings.train.shards if shards is None else shards,
             open_base_models(job, errors, build_spec, base),
             is_local,

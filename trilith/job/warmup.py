@@ -38,13 +38,14 @@ from trilith.ps.shard.delay import warm_up_compensation
 from trilith.ps.shard.shard import Shard
 from trilith.ps.state.tables import ensure_embeddings
 from trilith.ps.stream import Span
-from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
+from trilith.worker.learner_factory import LearnerFactory
 from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.learning.learners import Ready
 from trilith.worker.learning.step import predict_batch
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
 
@@ -111,15 +112,9 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
     shards = [Shard(spec) for spec in specs]
     layout = plan.examples.features.layout
     features, model, train = plan.examples.features, plan.make_model(), plan.train
-    settings = WorkerSettings(
-        train.metrics,
-        grain=train.grain or "batch",
-        learns_once=True,
-        shards=specs,
-        enrichers=features.enrichers,
-        make_steps=plan.task.batch_steps(features),
-        plans_pushes=plan.task.plans_pushes,
-    )
+    parts = replace(plan.parts(), shards=specs, make_recommender=None)
+    # Deduplication adds the enrichment step, whose kernels then compile for any model.
+    settings = replace(train, unique=UniqueEvents("warm-up", None), waiting=None)
     if features.recommended is not None and plan.examples.catalog_update_rule is not None:
         ensure_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     groups = [shards]
@@ -128,7 +123,7 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
         ahead = [Shard(spec) for spec in specs]
         ahead[0].push(Push((Span("warm-up", 0, 2 * _ROWS),), 0))
         groups = [shards, ahead] if is_alone else [ahead]
-    factory = LearnerFactory(model, layout, settings, StageTimer(ManualClock()))
+    factory = LearnerFactory(model, parts, settings, StageTimer(ManualClock()))
     heads, numbers = len(plan.examples.label.loss.heads), len(features.averaged_columns)
     for group in groups:
         learner = factory.make_learner(RoutingClient(group))

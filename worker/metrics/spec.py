@@ -1,7 +1,7 @@
-"""The `train.metrics` section of a job file."""
+"""The `train.metrics` section of a job file, and the settings that are derived from it."""
 
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple, Self
 
 from trilith.base.section import Duration, Text, key, section
@@ -69,39 +69,8 @@ class LoopSpec(NamedTuple):
 
 
 @section
-class MetricsSpec:
+class MetricsSection:
     """Progressive validation, which scores each prediction before the model trains on its example."""
-
-    schema_name = "MetricsSection"
-    # Bins of the histograms for AUC, over logits from -16 to 16; MetricSummary.auc_error bounds the error.
-    total_bins: int = 16_384
-    window_bins: int = 2_048
-    group_bins: int = 512
-    # A window's AUC is exact up to this many examples.
-    exact_limit: int = 10_000
-    # Whether to measure ranking metrics (worker.metrics.ranking), within each record or among the examples
-    # with the same value in impression_column.
-    impressions: bool = False
-    # The item feature for the popularity baseline (worker.metrics.popularity), or None for no baseline.
-    shown: str | None = None
-    # Whether the labels are numeric rather than binary.
-    of_numbers: bool = False
-    # For a multi-task model, each label's name and whether it is numeric. Empty for a single label.
-    heads: tuple[tuple[str, bool], ...] = ()
-    # The cutoff of the top-k metrics (worker.metrics.retrieval), or None if the job does not recommend.
-    top_k: int | None = None
-    # Whether the model predicts labels. A recommender does not, so it has only top-k metrics.
-    has_labels: bool = True
-    # Set if the job reads the examples of its own joiner.
-    loop: LoopSpec | None = None
-    # Whether equal rows are expected: a bandit without event times repeats its choices for returning visitors.
-    expects_repeats: bool = False
-    # Whether recommendations are ranked by value, so that their hit rate on clicks does not judge them.
-    ranks_by_value: bool = False
-    # Whether the job may set train.initial_bias, so that advice may name it.
-    takes_initial_bias: bool = True
-    # Whether frozen predictions check the verdict (worker.lookahead). They need no event times.
-    checks_frozen: bool = False
 
     window_s: Duration | None = key(
         "Length of the event-time windows that get their own metrics. null: no windows.",
@@ -166,6 +135,44 @@ class MetricsSpec:
             raise MetricsError("lateness_s must be 0 or more")
         if self.frozen_s is not None and not self.frozen_s >= 1e-6:
             raise MetricsError("frozen_s must be above 0, or null for no comparison")
+
+
+@dataclass(frozen=True, slots=True)
+class MetricsSpec(MetricsSection):
+    """The keys of `train.metrics`, with the settings that follow from the rest of the job."""
+
+    # Bins of the histograms for AUC, over logits from -16 to 16; MetricSummary.auc_error bounds the error.
+    total_bins: int = 16_384
+    window_bins: int = 2_048
+    group_bins: int = 512
+    # A window's AUC is exact up to this many examples.
+    exact_limit: int = 10_000
+    # Whether to measure ranking metrics (worker.metrics.ranking), within each record or among the examples
+    # with the same value in impression_column.
+    impressions: bool = False
+    # The item feature for the popularity baseline (worker.metrics.popularity), or None for no baseline.
+    shown: str | None = None
+    # Whether the labels are numeric rather than binary.
+    of_numbers: bool = False
+    # For a multi-task model, each label's name and whether it is numeric. Empty for a single label.
+    heads: tuple[tuple[str, bool], ...] = ()
+    # The cutoff of the top-k metrics (worker.metrics.retrieval), or None if the job does not recommend.
+    top_k: int | None = None
+    # Whether the model predicts labels. A recommender does not, so it has only top-k metrics.
+    has_labels: bool = True
+    # Set if the job reads the examples of its own joiner.
+    loop: LoopSpec | None = None
+    # Whether equal rows are expected: a bandit without event times repeats its choices for returning visitors.
+    expects_repeats: bool = False
+    # Whether recommendations are ranked by value, so that their hit rate on clicks does not judge them.
+    ranks_by_value: bool = False
+    # Whether the job may set train.initial_bias, so that advice may name it.
+    takes_initial_bias: bool = True
+    # Whether frozen predictions check the verdict (worker.lookahead). They need no event times.
+    checks_frozen: bool = False
+
+    def __post_init__(self) -> None:
+        MetricsSection.__post_init__(self)
         for name in (
             *("keep_windows", "group_capacity", "ndcg_at"),
             *("total_bins", "window_bins", "group_bins"),

@@ -14,8 +14,9 @@ if TYPE_CHECKING:
 
     from trilith.ps.client import RoutingClient
     from trilith.worker.assigned_stream import AssignedStream
-    from trilith.worker.learner_factory import WorkerSettings
+    from trilith.worker.learner_factory import ModelParts
     from trilith.worker.metrics.stages import StageTimer
+    from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.pacing import Pacing
 
     # Takes the shards' client, the training thread's check for an interruption, and a thread-safe check of
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def choose_pacing(
-    stream: AssignedStream, settings: WorkerSettings, stages: StageTimer
+    stream: AssignedStream, parts: ModelParts, settings: TrainingSettings, stages: StageTimer
 ) -> StartPacing:
     """Return the function that creates an assignment's pacing each time that the worker opens its stream."""
     assignment = stream.assignment
@@ -37,6 +38,6 @@ def choose_pacing(
         from trilith.worker.pacing.windows import start_windows
 
         return lambda client, _, is_over: start_windows(
-            client, assignment, settings, stages.clock, is_over
+            client, assignment, parts, settings, stages.clock, is_over
         )
     return lambda *_: ALONE

@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.ps.client import RoutingClient
-    from trilith.worker.learner_factory import WorkerSettings
+    from trilith.worker.learner_factory import ModelParts
     from trilith.worker.reporting.heartbeat import Assignment
+    from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.pacing import BatchingRules, RecordStage, SizeAt
 
@@ -40,7 +41,8 @@ class LeftBehindError(WorkerError, OperationalError):
 def start_windows(
     client: RoutingClient,
     assignment: Assignment,
-    settings: WorkerSettings,
+    parts: ModelParts,
+    settings: TrainingSettings,
     clock: Clock,
     is_over: Callable[[], bool],
 ) -> Pacing:
@@ -49,14 +51,14 @@ def start_windows(
     if not isinstance(shard, AligningShard):
         return Pacing(len(partitions) / assignment.partitions_in_job)
     # State must be read in exact order, so only the workers of a job without state may drift apart.
-    is_strict = settings.enrichers or settings.plans_pushes or settings.waiting is not None
+    is_strict = parts.enrichers or parts.plans_pushes or settings.waiting is not None
     drift_s = _DEFAULT_MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
     stage = parse_stage_partition(partitions[0])
     membership = Membership(
         partitions,
         assignment.partitions_in_job,
         stage=int(stage is not None and stage[0] == "live"),
-        batch_size=settings.batch_size if settings.shrinks_batches else None,
+        batch_size=settings.batch_size if settings.active_workers == "all" else None,
         drift_ticks=None if is_strict else int(drift_s // TICK_S),
         timeout_s=settings.max_wait_s,
     )

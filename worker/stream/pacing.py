@@ -16,9 +16,6 @@ if TYPE_CHECKING:
     # Returns the batch size limit, given the number of records that precede the batch.
     SizeAt = Callable[[int], int]
 
-# The default of train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions of a silent
-# worker within this wait, so they seldom fall behind.
-MAX_WAIT_S = 15.0
 # started: the state is read, and training has begun. acknowledged: all shards have applied the update.
 RecordStage = Literal["started", "acknowledged"]
 

@@ -28,7 +28,6 @@ from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.coordinator.store import NoStore
 from trilith.ingest.stream.events import Source
-from trilith.job.schema.train_section import TrainSection
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import ShardServerStatus
@@ -36,6 +35,7 @@ from trilith.ps.status import ReplicaStatus
 from trilith.ps.store.settings import StoreSection
 from trilith.serving.heartbeat import ReplicaHeartbeat
 from trilith.worker.reporting.heartbeat import WorkerHeartbeat
+from trilith.worker.settings import TrainingSettings
 
 
 class Instance:
@@ -91,7 +91,7 @@ class Job:
         self.plan = SimpleNamespace(
             name="job",
             store=StoreSection("store"),
-            train=TrainSection(batch_size=10, active_workers="all", **train),
+            train=TrainingSettings(batch_size=10, active_workers="all", **train),
             serve=SimpleNamespace(sync_interval_s=0.25, replicas=1, parts=1, is_multiprocess=False),
             guard=None,
         )

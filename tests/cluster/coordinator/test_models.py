@@ -189,7 +189,9 @@ def test_a_trainer_whose_store_stops_responding_becomes_unknown(world):
 
 def windows(*scores, examples=1):
     """Return closed windows of positive examples, each with one score."""
-    metrics = ProgressiveMetrics(MetricsSpec(2, 2, window_s=1.0, frozen_s=None))
+    metrics = ProgressiveMetrics(
+        MetricsSpec(total_bins=2, window_bins=2, window_s=1.0, frozen_s=None)
+    )
     for second, score in enumerate([*scores, 0.5]):
         count = examples + second % 2
         ones = np.ones(count, np.float32)

@@ -11,11 +11,11 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
-from trilith.job.schema.train_section import TrainSection
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.retrieval import RetrievalSample
 from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
 
 BATCH, AGE = 1_024, 262_144
@@ -25,7 +25,7 @@ TOP_K = MetricsSpec(top_k=1, has_labels=False)
 
 class Training:
     def __init__(self, examples=100 * AGE, cpus=None, live_s=None, **train):
-        self.parallelism = Parallelism(TrainSection(**{"batch_size": BATCH, **train}), cpus)
+        self.parallelism = Parallelism(TrainingSettings(**{"batch_size": BATCH, **train}), cpus)
         self.examples, self.time_us, self.live_s = examples, 10**15, live_s
         self.parallelism.observe(self.examples, self.time_us, live_s)
 
@@ -94,7 +94,7 @@ def test_live_stream_gets_more_workers_only_while_it_catches_up():
 @pytest.mark.parametrize(("rate", "divided", "in_turns"), [(5, 1, 1), (100, 8, 2), (1_000, 8, 8)])
 def test_recommender_needs_a_denser_log_to_take_turns(rate, divided, in_turns):
     growth = BatchSizeGrowth(18, 2, density=DensityLimit(256, 30_000_000))
-    training = Training(batch_size=256, growth=growth, metrics=TOP_K)
+    training = Training(batch_size=256, growth=growth, needs_user_order=True)
     assert training.active_after(rate) == [divided]
     limit = training.parallelism.worker_limit(8, takes_turns=True)
     assert (limit.workers, "split by user" in limit.reason) == (in_turns, in_turns < 8)
@@ -115,7 +115,7 @@ def test_statistics_of_slates_need_a_denser_log_to_take_turns(slates, rate, in_t
 
 def test_first_assignment_after_a_restart_knows_that_the_stream_is_sparse():
     job = Job(ManualClock(), workers=2)
-    job.ownership._parallelism = Parallelism(TrainSection(batch_size=BATCH), None)
+    job.ownership._parallelism = Parallelism(TrainingSettings(batch_size=BATCH), None)
     metrics, ones = new_metrics(MetricsSpec()), np.ones(3, np.float32)
     metrics.update(ones / 2, ones, np.arange(1_000, 1_003) * 3_600_000_000)
     job.members.reset(WorkerState(metrics.to_dict(), examples=100 * AGE), 0)
@@ -189,7 +189,7 @@ def test_all_workers_are_active_if_the_other_batches_cover_at_most_six_minutes(
 
 
 def test_unknown_or_earlier_event_times_do_not_count_as_a_low_event_rate():
-    parallelism = Parallelism(TrainSection(batch_size=BATCH), None)
+    parallelism = Parallelism(TrainingSettings(batch_size=BATCH), None)
     assert parallelism.worker_limit(8) == (
         1,
         f"the model is young; more workers start at {2 * AGE:,} examples",

@@ -289,7 +289,9 @@ def test_a_partition_is_uneven_if_any_shard_is_at_another_offset():
 
 @pytest.mark.parametrize("spec", [{}, {"impressions": True}, {"of_numbers": True}])
 def test_a_summary_has_the_metrics_of_a_window_once_one_has_closed(spec):
-    metrics = ProgressiveMetrics(MetricsSpec(8, 8, window_s=1.0, frozen_s=None, **spec))
+    metrics = ProgressiveMetrics(
+        MetricsSpec(total_bins=8, window_bins=8, window_s=1.0, frozen_s=None, **spec)
+    )
     labels, found = np.array([1, 0], np.float32), []
     for second, score in enumerate((0.75, 0.25)):
         scores, times_us = np.array([score, 1 - score], np.float32), np.full(2, second * 1_000_000)

@@ -230,7 +230,7 @@ def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location
             metrics.update(labels * score, labels, np.full(2, second * 1_000_000))
         return WorkerState(metrics.to_dict())
 
-    spec = MetricsSpec(2, 2, window_s=1.0, frozen_s=None)
+    spec = MetricsSpec(total_bins=2, window_bins=2, window_s=1.0, frozen_s=None)
     made = replace(make_manifest(1, [chain(0, None, ())]), worker=state(0.25).encode())
     location.write(manifest_name(made.at), [encode_manifest(made)])
     job = Job(ManualClock(), metrics=spec)

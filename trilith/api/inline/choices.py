@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.engine.engine import Engine
-    from trilith.serving.config import ServingConfig
+    from trilith.serving.config import ServeSection
     from trilith.serving.exploration.policies import Explore, Slate
 
     Record = dict[str, Any]
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class InlineChooser:
     """Chooses slates with an engine's current model. Not thread-safe."""
 
-    def __init__(self, engine: Engine, serve: ServingConfig) -> None:
+    def __init__(self, engine: Engine, serve: ServeSection) -> None:
         spec, self._random_share = engine.predictor.spec, serve.random_share
         given = spec, serve.max_candidates, serve.max_ids
         self._engine, self._rules = engine, build_query_rules(*given)

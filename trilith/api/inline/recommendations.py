@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.engine.engine import Engine
     from trilith.serving import predict_pb2 as pb
-    from trilith.serving.config import ServingConfig
+    from trilith.serving.config import ServeSection
     from trilith.serving.recommend.messages import Item, Recommendation
     from trilith.serving.requests import FeatureValue
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 class InlineRecommender:
     """Recommends items with an engine's current model. A feed keeps the inputs in `served`. Not thread-safe."""
 
-    def __init__(self, engine: Engine, serve: ServingConfig, served: ServedInputs | None) -> None:
+    def __init__(self, engine: Engine, serve: ServeSection, served: ServedInputs | None) -> None:
         """Create the recommender. Raises SpecError if the model does not recommend."""
         self._spec = engine.predictor.spec
         found = build_recommender(

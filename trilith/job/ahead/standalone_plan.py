@@ -7,12 +7,14 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.section import extend_section
 from trilith.job.errors import JobFileError
 from trilith.job.opening.join import open_join
 from trilith.job.plan import JobConfig
 from trilith.job.schema.document import read_document
 from trilith.job.schema.job_file import validate_job
 from trilith.job.spec_builder import build_spec
+from trilith.serving.config import ServingConfig
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,7 +49,7 @@ def load_standalone_plan(file: Path) -> JobConfig | None:
     # Of the deployment, only these settings decide which kernels a job needs.
     return JobConfig(
         **vars(build_spec(job)),
-        serve=job.settings.serve,
+        serve=extend_section(job.settings.serve, ServingConfig),
         store=job.settings.store,
         open_join=None if job.settings.join is None else partial(open_join, job, workers=1),
     )

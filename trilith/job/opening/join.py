@@ -205,7 +205,7 @@ def open_join(
             partitioner=streams.partitioner,
             updates=join_bypass_rule(job),
             event_time=_logged_event_time(job, errors),
-            is_feed=task_of(job).outside_events is not None,
+            is_feed=task_of(job).is_feed,
             before_append=streams.before_append,
             store=LazyStore(partial(open_location, url), consumer) if url else None,
         )

@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import ALMOST_A_URL, is_malformed_credential_url, redact_url
-from trilith.base.section import section_to_dict
+from trilith.base.section import extend_section, section_to_dict
 from trilith.base.units import format_duration
 from trilith.job.opening.access import LAST_PORT, host_and_port, resolve_tls_and_tokens
 from trilith.job.recipe.defaults import Defaults
+from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.examples import (
     resolve_deduplication,
     resolve_event_time,
@@ -26,6 +27,9 @@ from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.store.settings import InitFromSection, StoreSection
+from trilith.serving.config import ServingConfig
+from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.replay import ReplaySpec
 
 if TYPE_CHECKING:
@@ -36,8 +40,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Deployment
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection
-    from trilith.job.schema.train_section import TrainSection
-    from trilith.serving.config import ImpressionSettings, ServingConfig
+    from trilith.serving.config import ImpressionSettings
 
 # A compactor with less memory would read and write a few rows at a time.
 _LEAST_COMPACTOR_BYTES = 1 << 20
@@ -56,16 +59,15 @@ class ProcessCounts:
     replicas: int | None = None
 
 
-def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSection:
-    """Resolve the train section. Raises JobFileError."""
+def resolve_training(job: LoadedJob, errors: ErrorLocations) -> TrainingSettings:
+    """Derive the training settings from the train section and the rest of the job. Raises JobFileError."""
     timed = not isinstance(resolve_event_time(job, errors), OffsetClock)
-    train, loss = job.settings.train, Defaults(job).loss
-    heads = tuple((head.name, head.loss.of_numbers) for head in task_of(job).heads())
+    train, loss, task = job.settings.train, Defaults(job).loss, task_of(job)
+    heads = tuple((head.name, head.loss.of_numbers) for head in task.heads())
     heads = heads or (("", loss.of_numbers),)
-    task = task_of(job)
     with errors.located_at("train", "metrics"):
         metrics = replace(
-            train.metrics,
+            extend_section(train.metrics, MetricsSpec),
             impressions=has_ranking_metrics(job),
             impression_column=job.settings.slate_column,
             # Durations are meaningless if time is only the record order.
@@ -91,23 +93,25 @@ def resolve_train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSectio
     share: Any = train.replay
     sources = {"history": stages and stages.history, "live": source}
     is_endless = not (stages or train.max_examples or getattr(source, "records", True))
-    train = replace(
-        train,
-        early_stopping=train.early_stopping and not is_endless,
+    lateness_s = getattr(source, "lateness", None) if timed else None
+    return replace(
+        extend_section(train, TrainingSettings),
+        early_stopping=train.early_stopping and task.may_stop_early and not is_endless,
         padded=tuple(
             k for k, source in sources.items() if getattr(source, "payload", None) == "arrow"
         ),
-        compensates=True,
+        compensates=task.compensates,
+        needs_user_order=task.needs_user_order,
         passes=train.passes if stages is None else stages.passes,
         metrics=task.metrics(metrics, is_timed=timed),
         # Time derived from record order cannot jump.
         max_jump_s=train.max_jump_s if timed else None,
         quarantine=train.quarantine and job.document.folder / train.quarantine,
-        lateness_s=getattr(source, "lateness", None) if timed else None,
+        lateness_us=None if lateness_s is None else round(lateness_s * 1e6),
         replay=None if share is None else ReplaySpec(share),
         unique=resolve_deduplication(job, errors),
+        delay=resolve_delay(job, errors),
     )
-    return task.train_settings(train)
 
 
 def resolve_serve_section(
@@ -137,7 +141,7 @@ def resolve_serve_section(
     reached = resolve_tls_and_tokens(job, errors, "serve", serve)
     with errors.located_at("serve"):
         found = replace(
-            serve,
+            extend_section(serve, ServingConfig),
             replicas=replicas,
             host=host,
             port=port,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Deployment, JobConfig
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.job.schema.train_section import TrainSection
+    from trilith.worker.settings import TrainingSettings
 
 
 def resolve_delay(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
@@ -41,7 +41,7 @@ def resolve_delay(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
     )
 
 
-def with_delay(train: TrainSection, *, is_live: bool) -> TrainSection:
+def with_delay(train: TrainingSettings, *, is_live: bool) -> TrainingSettings:
     """Prepare to replay delayed labels. The labels of a live stream have already waited in the joiner."""
     if train.delay is None or is_live:
         return replace(train, delay=None)

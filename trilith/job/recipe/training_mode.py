@@ -23,31 +23,35 @@ if TYPE_CHECKING:
 
     from trilith.job.model_recipe import ModelRecipe, RecipeInputs
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.job.schema.train_section import TrainSection
     from trilith.model.features import FeatureSpec
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.table.spec import TableSpec
     from trilith.worker.learning.grain import Grain
+    from trilith.worker.settings import TrainingSettings
 
 # Examples per push with per-example updates, and examples per mini-batch step otherwise.
 _PUSH_EXAMPLES = 1_024
 _STEP_EXAMPLES = 64
 # The step size of multi-label models. Small steps partly make up for the lack of per-example updates.
 _HEADS_EXAMPLES = 32
-# The step size with statistics. They already describe new IDs, so larger steps lose little quality. Under a
-# stacked regression, a model with per-example updates needs no smaller steps than one without layers.
+# The step size of a model with layers and statistics. Statistics already describe new IDs, so larger steps lose
+# little quality. If the model also updates per example, on the logistic loss and without slates, its stacked
+# regression makes up for even larger steps, so it uses _PUSH_EXAMPLES as a model without layers does.
 _COUNTED_EXAMPLES = 512
-# Each example changes an older model less. So the batches of layers double after 2**10 batches, up to 2**12 examples.
+# Each example changes an older model less, so an older model tolerates larger batches. The batches of a model
+# with layers therefore start to double after 2**10 batches, and grow to at most 2**12 examples.
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
 # From this many IDs per example, DeepFM learns almost as much from batches as from single examples, in less time.
 _WIDE_IDS = 128
-# Its batches start small, because a young model changes quickly, and grow from 32 to 256 examples.
+# The batches of such a DeepFM start small, because a young model changes quickly, and grow from 32 to 256 examples.
 _WIDE_EXAMPLES, _OF_WIDE = 32, BatchSizeGrowth(10, 3)
 _WIDE = Decision["Grain"]("batch", "the default for a DeepFM with this many IDs", "train.grain")
-# For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (docs/design/tables.md#row-cache).
+# The growth of batches with per-example updates. Two doublings give most of the gain in speed, and larger
+# batches would take more memory while they are prefetched (docs/design/tables.md#row-cache).
 _OF_EXAMPLES = BatchSizeGrowth(16, 2)
-# Pair counts are fresh in any batch, and the regression on them tolerates the steps of layers at the same age.
+# The growth of batches with pair counts. The counts are current for every example, whatever the batch size. Their
+# regression steps once per batch, as layers do, so its batches also grow after 2**10 batches (2**20 examples).
 _OF_PAIRS = BatchSizeGrowth(20, 2)
 _LOCAL_ONLY = "per-example updates need one local shard"
 
@@ -120,7 +124,7 @@ def _decide_grain(
     settings, defaults, sampling = job.settings, Defaults(job), resolve_negative_sampling(job)
     if settings.train.grain:
         return Decision(settings.train.grain, "the job sets it", "train.grain")
-    if defaults.supports_per_example and task_of(job).outside_events is not None:
+    if defaults.supports_per_example and task_of(job).is_feed:
         return Decision("batch", "a feed trains its model together with its counts", "candidates")
     if not defaults.supports_per_example or task_of(job).presets.grain == "batch":
         key = "labels" if settings.labels else "model.kind"
@@ -163,7 +167,7 @@ def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
     return _STEP_EXAMPLES if model.has_layers or (in_steps and model.by_example) else _PUSH_EXAMPLES
 
 
-def batch_size_schedule(train: TrainSection, shards: int) -> Callable[[int], int]:
+def batch_size_schedule(train: TrainingSettings, shards: int) -> Callable[[int], int]:
     """Return the function that gives the batch size after a number of records."""
     # A running job that gets more shards may stop updating per example.
     if train.growth is None or (

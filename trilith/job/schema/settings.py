@@ -25,7 +25,6 @@ from trilith.job.schema.parameters import (
 from trilith.job.schema.section import PydanticSection
 from trilith.job.schema.slates import SlatesSection
 from trilith.job.schema.sources import SourceSection, StagesSection
-from trilith.job.schema.train_section import TrainSection
 from trilith.model.assembly.explode import ExplodeSpec
 from trilith.model.bandit.options import BanditSection
 from trilith.model.features.pair_counts import PairsSection
@@ -33,8 +32,9 @@ from trilith.model.features.statistics import StatisticsSection
 from trilith.model.labeling.sample_weights import WeightSpec
 from trilith.model.models.recommender import CandidatesSection
 from trilith.ps.store.settings import InitFromSection, StoreSection
-from trilith.serving.config import ServingConfig
+from trilith.serving.config import ServeSection
 from trilith.worker.guard.settings import GuardSection
+from trilith.worker.settings import TrainSection
 
 _model_key = partial(key, scope="model")
 _run_key = partial(key, scope="run")
@@ -189,8 +189,8 @@ class JobSettings(PydanticSection):
     train: TrainSection = _model_key(
         "Training settings.", {"batch_size": 256}, default=TrainSection()
     )
-    serve: ServingConfig = _run_key(
-        "Settings for the prediction servers.", {"listen": "0.0.0.0:8500"}, default=ServingConfig()
+    serve: ServeSection = _run_key(
+        "Settings for the prediction servers.", {"listen": "0.0.0.0:8500"}, default=ServeSection()
     )
     store: StoreSection | None = _run_key(
         "Checkpoint store. If null, the model is lost when the process exits.",

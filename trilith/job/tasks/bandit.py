@@ -12,7 +12,6 @@ from trilith.ps.optimizers import Sgd
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.job.schema.train_section import TrainSection
     from trilith.worker.metrics.spec import MetricsSpec
 
 
@@ -20,6 +19,7 @@ class Bandit(Task):
     """Choose among given items. The pushes are changes to sums, which shards must add unchanged."""
 
     default_kind = "logistic"
+    compensates = False
     shuffles_updates = False  # a server trains on feedback in the order of arrival
 
     @classmethod
@@ -44,9 +44,6 @@ class Bandit(Task):
             batch_size=256,  # the prior variances take one step per batch
             grain="example",
         )
-
-    def train_settings(self, train: TrainSection) -> TrainSection:
-        return replace(train, compensates=False)
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
         return replace(spec, expects_repeats=not is_timed)

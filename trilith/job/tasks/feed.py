@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 class Feed(NextItem):
     """Recommend items, and also train on the clicks of the impressions that follow."""
 
+    is_feed = True
+
     @property
     def _click(self) -> LabelSection:
         settings = self.job.settings

@@ -17,7 +17,6 @@ from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.job.schema.train_section import TrainSection
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.model.models.recommender import RecommenderCore, RecommenderModel
@@ -33,6 +32,7 @@ class NextItem(Task):
 
     calls = ("Recommend",)
     blas_threads = 1  # its matrix products are always small
+    compensates = False
     plans_pushes = True
     # The section of the job that has the keys of the sources.
     _section = "model"
@@ -206,9 +206,6 @@ class NextItem(Task):
             return count_listed()
         # One row holds totals and is not an item.
         return max(sum(len(shard.table(ITEMS)) for shard in shards) - 1, 0)
-
-    def train_settings(self, train: TrainSection) -> TrainSection:
-        return replace(train, compensates=False)
 
     def batch_steps(self, features: FeatureSpec) -> MakeSteps:
         from trilith.worker.retrieval_steps import recommender_steps

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.spec import LabelSpec as JoinedLabel
     from trilith.job.model_recipe import Slates
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.job.schema.train_section import TrainSection
     from trilith.model.features import FeatureSpec
     from trilith.model.labeling.heads import Head, HeadLabels
     from trilith.model.labeling.labels import LabelSpec
@@ -85,6 +84,9 @@ class Task:
     calls: The prediction calls that the model answers, whatever its other settings.
     default_kind, shuffles_updates, blas_threads: The defaults of the Python API.
     plans_pushes: Whether the steps of a batch compute its whole push, so that no learner computes gradients.
+    compensates: Whether shards may correct stale pushes, which is valid only for gradients.
+    may_stop_early: Whether the loss on held-out records may end the extra passes.
+    is_feed: Whether the job trains on impressions, and also on the events that arrive among them.
     """
 
     _job: LoadedJob | None = field(default=None, repr=False)
@@ -94,6 +96,9 @@ class Task:
     shuffles_updates: ClassVar[bool] = True
     blas_threads: ClassVar[int | None] = None
     plans_pushes: ClassVar[bool] = False
+    compensates: ClassVar[bool] = True
+    may_stop_early: ClassVar[bool] = True
+    is_feed: ClassVar[bool] = False
 
     # The job's keys.
 
@@ -254,9 +259,10 @@ class Task:
 
     # Training.
 
-    def train_settings(self, train: TrainSection) -> TrainSection:
-        """Return the settings of training, given the general ones."""
-        return train
+    @property
+    def needs_user_order(self) -> bool:
+        """Whether the model must see each user's events in order, as any job that recommends does."""
+        return self.item is not None
 
     def batch_steps(self, features: FeatureSpec) -> MakeSteps:
         """Return the function that lists the steps that a worker runs on each batch before training."""

@@ -14,9 +14,10 @@ from trilith.model.features.lookup import LookupBuilder
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.tools.backtest.replay import first_label_column
-from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
+from trilith.worker.learner_factory import LearnerFactory, ModelParts
 from trilith.worker.learning.step import predict_batch
 from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import PreparedBatch
 
@@ -105,13 +106,9 @@ class WarmStart:
         """Start with new weights. The examples already have their statistics, so the learner adds none."""
         plan = self._plan
         self._client = RoutingClient([Shard(spec) for spec in plan.shards])
-        settings = WorkerSettings(
-            plan.train.metrics, grain=plan.train.grain or "batch", shards=plan.shards
-        )
-        layout = plan.examples.features.layout
-        self._learners = LearnerFactory(
-            plan.make_model(), layout, settings, StageTimer(self._clock)
-        )
+        parts = ModelParts(plan.examples.features.layout, plan.shards)
+        settings, stages = TrainingSettings(grain=plan.train.grain), StageTimer(self._clock)
+        self._learners = LearnerFactory(plan.make_model(), parts, settings, stages)
         self._learner = self._learners.make_learner(self._client)
         self._known_count = self._offset = 0
 

@@ -1,38 +1,25 @@
-"""The `train` section of a job file."""
+"""The `train` section of a job file, and the training settings that are derived from it."""
 
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
 from trilith.base.section import Count, Duration, Size, Text, bounded, key, section, written_as
 from trilith.model.assembly.label_delay import LabelDelay
-from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.metrics.spec import MetricsSection, MetricsSpec
 from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
 from trilith.worker.stream.event_keys import UniqueEvents
-from trilith.worker.stream.pacing import MAX_WAIT_S
 from trilith.worker.stream.replay import ReplaySpec
 from trilith.worker.stream.waiting_folder import WaitingFolder
+
+# The default of train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions of a silent
+# worker within this wait, so they seldom fall behind.
+_MAX_WAIT_S = 15.0
 
 
 @section
 class TrainSection:
     """How the model trains on the stream."""
-
-    # How far behind the event clock an example may be before it is reported as late. None means no limit.
-    lateness_s: float | None = None
-    # How the batch size grows with the stream. None means that it is fixed.
-    growth: BatchSizeGrowth | None = None
-    # Whether statistics count which item follows which for a user.
-    counts_transitions: bool = False
-    # The stages ("history", "live") whose source reserves a range of offsets for each message.
-    padded: tuple[str, ...] = ()
-    # Whether shards correct stale gradients (docs/design/parallel-training.md#delay).
-    compensates: bool = False
-    # How to recognize duplicate events. None means that the stream has no duplicates.
-    unique: UniqueEvents | None = None
-    # When the labels of a replay arrive. None means at once.
-    delay: LabelDelay | None = None
-    # The temporary folder for examples that wait for labels, which a job without a store uses.
-    waiting: WaitingFolder | None = None
 
     grain: Annotated[
         Literal["batch", "example", "auto"] | None, written_as(Literal["batch", "example"] | None)
@@ -121,10 +108,10 @@ class TrainSection:
         default="refuse",
     )
     seed: int = key("Random seed for the initial weights.", 7, ge=0, lt=1 << 63, default=1)
-    metrics: MetricsSpec = key(
+    metrics: MetricsSection = key(
         "Metrics to compute during training.",
         {"window": "1d", "group_by": ["device"]},
-        default=MetricsSpec(),
+        default=MetricsSection(),
     )
     max_jump_s: Duration | None = key(
         "How far a record's event time may be ahead of most nearby records. A record that is further "
@@ -195,8 +182,43 @@ class TrainSection:
         "1m",
         name="max_wait",
         scope="both",
-        default=MAX_WAIT_S,
+        default=_MAX_WAIT_S,
     )
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingSettings(TrainSection):
+    """The keys of `train` with their defaults resolved, and the settings that follow from the rest of the job.
+
+    Workers, the coordinator and the engine all read this object, so a new key needs no further passing on.
+    """
+
+    metrics: MetricsSpec = MetricsSpec()  # noqa: RUF009  # it is frozen
+    # How far behind the event clock an example may be before it is reported as late. None means no limit.
+    lateness_us: int | None = None
+    # How the batch size grows with the stream. None means that it is fixed.
+    growth: BatchSizeGrowth | None = None
+    # Whether the task needs each user's events in order, which limits the number of workers.
+    needs_user_order: bool = False
+    # Whether statistics count which item follows which for a user.
+    counts_transitions: bool = False
+    # The stages ("history", "live") whose source reserves a range of offsets for each message.
+    padded: tuple[str, ...] = ()
+    # How many pushes may be unacknowledged when a batch is pulled. 0 disables pipelining.
+    staleness: int = 0
+    # Whether shards correct stale gradients (docs/design/parallel-training.md#delay).
+    compensates: bool = False
+    # How to recognize duplicate events. None means that the stream has no duplicates.
+    unique: UniqueEvents | None = None
+    # When the labels of a replay arrive. None means at once.
+    delay: LabelDelay | None = None
+    # The folder in which examples wait for delayed labels (docs/design/joiner.md#replay).
+    waiting: WaitingFolder | None = None
+
+    @property
+    def stops_early(self) -> bool:
+        """Whether the last records are held out to decide when the extra passes end."""
+        return self.early_stopping and self.passes > 1 and self.delay is None
 
     @property
     def full_batch_size(self) -> int:
