@@ -82,8 +82,8 @@ def make_events_actor(
     return _create_actor(actor, args, needs, events_name(job), _THREADS, strategy)
 
 
-def make_witness(job: str, actor: type, node_id: str) -> ActorHandle:
-    """Get or create the actor that checks the job's paths on one machine."""
+def make_path_checker(job: str, actor: type, node_id: str) -> ActorHandle:
+    """Get or create the actor that tells other machines how this one sees the job's paths (sharing.Witness)."""
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
     name = member_name(job, f"witness-{node_id[:8]}")
     return _create_actor(actor, (), ResourcesSection(num_cpus=0), name, _THREADS, strategy)

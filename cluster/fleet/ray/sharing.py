@@ -88,9 +88,12 @@ class SharedPaths:
         here = ray.get_runtime_context().get_node_id()
         if (chosen := next((node_id for node_id in wanted if node_id in alive), here)) == here:
             return []
-        from trilith.cluster.fleet.ray.actors import make_witness  # slow to import
+        from trilith.cluster.fleet.ray.actors import make_path_checker  # slow to import
 
-        witness, where = make_witness(self.job, Witness, chosen), f"the check of {redact_url(url)}"
+        witness, where = (
+            make_path_checker(self.job, Witness, chosen),
+            f"the check of {redact_url(url)}",
+        )
         try:
             if not (offered := call_actor(where, witness, "offer", _CALL_S, kind, url)):
                 return None

@@ -19,8 +19,8 @@ from trilith.model.models.options import (
     Width,
     Widths,
     dim_option,
-    hidden_option,
     kind_option,
+    layer_widths_option,
 )
 from trilith.model.models.scratch import SavedForward, Scratch
 
@@ -139,7 +139,7 @@ class DcnModel(ModelOptions):
     mixes_dims = True
 
     dim: int = dim_option()
-    hidden: Widths = hidden_option()
+    hidden: Widths = layer_widths_option()
     cross_layers: int = key("Number of cross layers.", 3, ge=1, le=MOST_LAYERS, default=2)
     rank: Width | None = key(
         "Rank of the cross layers' weight matrices. Lower ranks are cheaper. If null, full-rank "

@@ -17,8 +17,8 @@ from trilith.model.models.options import (
     ModelOptions,
     Widths,
     dim_option,
-    hidden_option,
     kind_option,
+    layer_widths_option,
 )
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.scratch import SavedForward, Scratch
@@ -159,7 +159,7 @@ class DeepFmModel(ModelOptions):
     pools = True
 
     dim: int = dim_option()
-    hidden: Widths | None = hidden_option(
+    hidden: Widths | None = layer_widths_option(
         None,
         "null: [64, 64] for one binary label, and [256, 128] for other labels, feeds, stores of earlier "
         "releases, and stores created with `train.keep_adapting: false`.",

@@ -27,7 +27,7 @@ def dim_option() -> Any:
     return key("Size of each ID's embedding vector.", 8, ge=1, le=4_096, default=16)
 
 
-def hidden_option(default: Widths | None = WIDE_LAYERS, note: str = "") -> Any:
+def layer_widths_option(default: Widths | None = WIDE_LAYERS, note: str = "") -> Any:
     """Return the job-file key `hidden`, which several model kinds share."""
     return key(
         f"Widths of the MLP's layers, first to last. {note}".strip(),

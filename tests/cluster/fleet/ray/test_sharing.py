@@ -89,7 +89,7 @@ def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machines:
     monkeypatch.setattr(
         ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "late")
     )
-    monkeypatch.setattr(actors, "make_witness", lambda _, __, node: node)
+    monkeypatch.setattr(actors, "make_path_checker", lambda _, __, node: node)
     monkeypatch.setattr(sharing, "call_actor", machines.call)
     monkeypatch.setattr(opening, "_checks", [])
     return machines
