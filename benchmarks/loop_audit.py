@@ -9,10 +9,11 @@ import numpy as np
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.joiner.keys import compute_join_keys
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import count_only_mask
+from trilith.ingest.stream.events import tally_kinds
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.model.columns.packed import unpack_column
+from trilith.model.record_kinds import is_count_only
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -56,8 +57,7 @@ def audit(job: Path) -> tuple[Checksum, Checksum]:
 def _checksum(stream: Path, inputs_of: Callable[[pa.RecordBatch], F32]) -> Checksum:
     source, count, total = LogSource(stream, follow=False), 0, 0
     for chunk in (chunk for name in source.partitions() for chunk in source.read(name, 0)):
-        is_counter = count_only_mask(chunk.columns)
-        records = chunk.columns if is_counter is None else filter_rows(chunk.columns, ~is_counter)
+        records = filter_rows(chunk.columns, ~is_count_only(tally_kinds(chunk.columns)))
         if records.num_rows:
             bits = inputs_of(records).view(np.uint32)
             factors = np.random.default_rng(0).integers(1 << 63, size=bits.shape[1], dtype="u8")

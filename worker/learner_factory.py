@@ -129,7 +129,7 @@ class LearnerFactory:
         sample = predict_batch(self._model, client, lookups, examples.to_batch())
         by_row = dict(zip(rows.tolist(), sample.reshape(len(rows), -1).tolist(), strict=True))
         keys = prepared.example_keys()
-        trained = range(len(keys)) if seen.learned is None else seen.learned.tolist()
+        trained = seen.training_rows.tolist()
         return {key: by_row[row] for key, row in zip(keys, trained, strict=False) if row in by_row}
 
     def predict_end_of_first_batch(

@@ -12,9 +12,10 @@ import pyarrow as pa
 from trilith.demo.history import FILE
 from trilith.demo.loop import stage_offsets, stage_records
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import COUNTER, NOT, SHOWN, counting_mode_mask
+from trilith.ingest.stream.events import COUNTER, tally_kinds
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.fids import make_fid
+from trilith.model.record_kinds import Kind, is_kind
 from trilith.ps.state.counters import total_counts
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
@@ -65,8 +66,10 @@ def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
     named = {feature.name: feature for feature in features.fid_features}
     past_users, past_items = _read_history(folder, stage_records(manifest.positions, "history"))
     live = _read_live(folder, stage_offsets(manifest.positions, "live"))
-    users = np.concatenate([past_users, live[NOT][:, 0]])
-    items, views = np.unique(np.concatenate([past_items, live[SHOWN][:, 1]]), return_counts=True)
+    users = np.concatenate([past_users, live[Kind.JOINED][:, 0]])
+    items, views = np.unique(
+        np.concatenate([past_items, live[Kind.VIEW][:, 1]]), return_counts=True
+    )
     slot, rows = named["item"].slot, shard.table(features.statistics.table).export()
     of_items = rows.fids >> np.uint64(48) == slot
     counted = total_counts(features.statistics.rule, rows.weights[of_items])[:, -1, 0]
@@ -74,8 +77,8 @@ def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
     differences.subtract(
         {make_fid(slot, item): n for item, n in zip(items.tolist(), views.tolist(), strict=True)}
     )
-    waiting = len(live[SHOWN]) - len(live[NOT])
-    _, shown, clicks = live[NOT].T
+    waiting = len(live[Kind.VIEW]) - len(live[Kind.JOINED])
+    _, shown, clicks = live[Kind.JOINED].T
     is_new = ~np.isin(shown, past_items)
     return Audit(
         examples_logged=len(users),
@@ -96,15 +99,17 @@ def _read_history(folder: Path, end: int) -> tuple[I64, I64]:
     return table["user"].to_numpy()[:end], table["item"].to_numpy()[:end]
 
 
-def _read_live(folder: Path, ends: dict[str, int]) -> dict[str, I64]:
-    """Return the user, item and click, int64[n, 3], of the examples (NOT) and views (SHOWN) before `ends`."""
+def _read_live(folder: Path, ends: dict[str, int]) -> dict[Kind, I64]:
+    """Return the user, item and click, int64[n, 3], of the examples and views before `ends`."""
     names = ("user", "item", "click")
-    found = {kind: [np.empty((0, len(names)), np.int64)] for kind in (NOT, SHOWN)}
+    found = {kind: [np.empty((0, len(names)), np.int64)] for kind in (Kind.JOINED, Kind.VIEW)}
     source = LogSource(folder / "events" / "examples", [*names, COUNTER], follow=False)
     for partition, end in ends.items():
         for chunk in source.read(partition, 0):
             for kind, parts in found.items():
-                if (rows := (chunk.offsets < end) & counting_mode_mask(chunk.columns, kind)).any():
+                if (
+                    rows := (chunk.offsets < end) & is_kind(tally_kinds(chunk.columns), kind)
+                ).any():
                     columns = [parse_numbers(chunk.columns.column(name)).values for name in names]
                     parts.append(np.nan_to_num(np.stack(columns, 1)[rows]).astype(np.int64))
     return {kind: np.concatenate(parts) for kind, parts in found.items()}

@@ -45,9 +45,10 @@ from trilith.worker.learning.step import predict_batch
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.stream.counted import CountedExamples
 from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
+from trilith.worker.stream.preparation import PreparedBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -255,7 +256,9 @@ def warm_up_learner(
         if step and batch.labels is not None:
             batch.labels[:] = 1  # a recommender only counts positive events
         if impressions is not None:
-            batch = replace(batch, impressions=np.zeros_like(impressions.blank_values(_ROWS)))
+            shown = impressions.blank_values(_ROWS)
+            shown.values[:] = 0
+            batch = replace(batch, impressions=shown)
         indexes, numbers = np.arange(_ROWS), np.zeros((_ROWS, counted_numbers))
         seen = CountedExamples(
             batch, indexes, indexes, numbers=numbers if counted_numbers else None

@@ -11,13 +11,14 @@ import numpy as np
 from trilith.model.fid_columns import FidColumn as FidColumn  # noqa: PLC0414
 from trilith.model.fid_columns import PackedColumns
 from trilith.model.products import FLOAT32, LayerProducts
+from trilith.model.record_kinds import Effect, Kind, has_effect, is_kind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     import numpy.typing as npt
 
-    from trilith.base.arrays import F32, I64, U32, U64, Bool
+    from trilith.base.arrays import F32, I64, U8, U32, U64, Bool
     from trilith.model.calibration import NegativeSampling
     from trilith.ps.stream import Spans
 
@@ -38,6 +39,39 @@ class IdTexts(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class Impressions:
+    """What each record says about its impression. The properties are writable views, with NaN for unknown values.
+
+    values: One row for each record, with its position, its click, its inputs and its `label_count` labels.
+    """
+
+    values: F32
+    label_count: int = 0
+
+    @property
+    def positions(self) -> F32:
+        return self.values[:, 0]
+
+    @property
+    def clicks(self) -> F32:
+        """A feed's labels. They are not in Batch.labels, which has the weights of the feed's events."""
+        return self.values[:, 1]
+
+    @property
+    def inputs(self) -> F32:
+        """The inputs that a feed's click model had when it served the impression."""
+        return self.values[:, 2 : self.values.shape[1] - self.label_count]
+
+    @property
+    def labels(self) -> F32:
+        """A feed's further labels, such as a purchase."""
+        return self.values[:, self.values.shape[1] - self.label_count :]
+
+    def __getitem__(self, rows: I64 | slice) -> Impressions:
+        return Impressions(self.values[rows], self.label_count)
+
+
+@dataclass(frozen=True, slots=True)
 class Batch:
     """A batch of examples, stored by column. The fields after event_ts_us are only set for training.
 
@@ -52,8 +86,9 @@ class Batch:
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
     hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
     repeats: A mask of the examples that were trained on before, if any. They update no output stage.
-    impressions: With selection rules, what each record says about its impression (model.recommender.impressions).
+    impressions: With selection rules, what each record says about its impression.
     cleared: If catalog updates clear attributes, a structured array with a mask for each attribute's name.
+    kinds: Each record's kind (model.record_kinds), or None if all are plain examples.
     """
 
     size: int
@@ -71,8 +106,21 @@ class Batch:
     served: F32 | None = None
     hashes: U64 | None = None
     repeats: Bool | None = None
-    impressions: F32 | None = None
+    impressions: Impressions | None = None
     cleared: npt.NDArray[np.void] | None = None
+    kinds: U8 | None = None
+
+    @property
+    def record_kinds(self) -> U8:
+        return np.zeros(self.size, np.uint8) if self.kinds is None else self.kinds
+
+    def is_kind(self, kind: Kind) -> Bool:
+        """Return a mask of the records of one kind."""
+        return is_kind(self.record_kinds, kind)
+
+    def has_effect(self, effect: Effect) -> Bool:
+        """Return a mask of the records whose kinds have an effect."""
+        return has_effect(self.record_kinds, effect)
 
     def packed_columns(self, names: tuple[str, ...] | None = None) -> PackedColumns:
         """Return the named columns, by default all, in the form that kernels take."""
@@ -131,6 +179,7 @@ class Batch:
             repeats=None if self.repeats is None else self.repeats[rows],
             impressions=None if self.impressions is None else self.impressions[rows],
             cleared=None if self.cleared is None else self.cleared[rows],
+            kinds=None if self.kinds is None else self.kinds[rows],
         )
 
 

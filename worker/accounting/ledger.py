@@ -13,6 +13,7 @@ import numpy as np
 from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import COUNTER
 from trilith.model.assembly.assemble import select_rows
+from trilith.model.record_kinds import Kind
 from trilith.ps.stream import max_positions
 from trilith.worker.accounting.state import PassProgress, WorkerState
 from trilith.worker.accounting.usability import UsabilityMonitor
@@ -215,7 +216,7 @@ class Ledger:
             self._track_unusable_records(prepared, learned)
             self.counters.repeated += prepared.repeated
             if prepared.updates is not None:
-                self.counters.catalog_updates += prepared.updates.records
+                self.counters.catalog_updates += prepared.updates.counted.batch.size
             if self._observer is not None:
                 dropped = 0 if learned.dropped is None else batch.size
                 self._observer.record_rejected(len(records.rejected) + dropped)
@@ -242,11 +243,11 @@ class Ledger:
             retrieval.update(learned.retrieval, batch.event_ts_us)
         size, times_us = batch.size, batch.event_ts_us
         observer = self._observer
-        is_update = (labels == 0) & (not self._metrics.spec.has_labels)
+        listings = 0 if batch.kinds is None else int(batch.is_kind(Kind.LISTING).sum())
         if learned.labels is not None:
-            # Only impressions are predicted. The other records are events and catalog updates.
+            # Only impressions are predicted. The other records are events and listings.
             clicks, rows = learned.labels, np.flatnonzero(~np.isnan(at_training))
-            is_update, labels = (labels == 0) & np.isnan(clicks), clicks[rows]
+            labels = clicks[rows]
             self._record_impressions(batch, clicks, unshrunk)
             observer = None
             batch, records = (
@@ -280,12 +281,11 @@ class Ledger:
                 self._on_scored(records, scored)
         self._record_event_times(times_us)
         self.counters.retimed += prepared.retimed
-        updates = int(np.count_nonzero(is_update))
-        self.examples += size - updates
-        self.counters.catalog_updates += updates
+        self.examples += size - listings
+        self.counters.catalog_updates += listings
         if self._on_batch is not None:
             self._on_batch(prepared.records, as_logged, probabilities)
-        return size - updates
+        return size - listings
 
     def _buffer_loop_traffic(self, raw: MicroBatch) -> None:
         """Buffer the records of a closed loop that lie beyond the counted offsets."""

@@ -27,8 +27,9 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
     from trilith.ps.stream import Span
+    from trilith.worker.stream.counted import CountedExamples
     from trilith.worker.stream.delayed import Arrivals
-    from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
+    from trilith.worker.stream.preparation import PreparedBatch
     from trilith.worker.stream.waiting_folder import WaitingFolder
 
 

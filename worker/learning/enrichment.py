@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.assembly.assemble import concat_batches, select_rows
+from trilith.model.assembly.assemble import concat_batches, select_rows, select_rows_with_names
 from trilith.model.batch import Batch
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
-from trilith.model.recommender.impressions import CLICK
+from trilith.model.record_kinds import Effect
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.worker.learning.learners import PendingUpdate, Ready
@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from trilith.model.batch import IdTexts
     from trilith.worker.learning.delayed_labels import DelayedLabels
     from trilith.worker.learning.step_runner import BatchStep, StepContext
-    from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, PreparedBatch
+    from trilith.worker.stream.counted import CountedExamples
+    from trilith.worker.stream.preparation import PreparedBatch
+    from trilith.worker.stream.state_records import CatalogUpdates
 
 NOT_SERVED = (
     "its served features are missing, because the store's folder `waiting` was deleted or the job's "
@@ -92,7 +94,9 @@ class EnrichmentStep:
                 enriched = seen.batch if seen.is_late else examples.to_batch()
                 if prepared.updates is not None:
                     updates |= _new_item_updates(prepared.updates, prepared.batch.names, seen.batch)
-                    event_ts_us = max(event_ts_us, prepared.updates.event_ts_us)
+                    event_ts_us = max(
+                        event_ts_us, int(prepared.updates.counted.batch.event_ts_us.max())
+                    )
                 state = BatchState(updates, event_ts_us, survives_drop=True)
             if delayed is not None and arrivals is not None:
                 delayed.record_predictions(arrivals, seen, enriched)
@@ -118,14 +122,15 @@ class EnrichmentStep:
     ) -> tuple[Examples, int]:
         """Fill in stateful features and collect their updates. Return the examples and the latest event time."""
         pulls = any(enricher.needs_dense_variables for enricher in self._enrichers)
-        shown = seen.batch.impressions
+        batch = seen.batch
+        is_plain = batch.kinds is None and not seen.has_drawn_negatives
         examples = Examples.for_training(
-            seen.batch,
+            batch,
             seen.groups,
             lookups=self._lookups,
-            views=seen.views,
-            stores=seen.stores,
-            outside=None if shown is None else np.isnan(shown[:, CLICK]),
+            views=None if is_plain else batch.has_effect(Effect.COUNTS_VIEW),
+            stores=None if is_plain else seen.stores_attributes,
+            outside=None if batch.impressions is None else ~batch.has_effect(Effect.IS_IMPRESSION),
             numbers=seen.numbers,
             needs_inputs=needs_all or seen.learned is None or bool((seen.learned >= 0).any()),
             variables=self._client.begin_pull({}, dense=True).result().dense if pulls else {},
@@ -210,16 +215,13 @@ def drop_examples(prepared: PreparedBatch, places: I64) -> PreparedBatch:
     """Remove the examples of the records at these stream positions. Replayed examples are kept."""
     records, batch = prepared.records, prepared.batch
     rows = np.flatnonzero(~np.isin(records.places, places))
-    kept = select_rows(
-        batch, np.append(rows, np.arange(batch.size - prepared.replayed, batch.size))
-    )
-    if batch.names is not None and kept.size:
-        fids = kept.packed_columns().compact().fids
-        kept = replace(kept, names=batch.names.subset(fids))
+    kept = np.append(rows, np.arange(batch.size - prepared.replayed, batch.size))
+    if (seen := prepared.seen) is not None:
+        seen = seen.select(np.flatnonzero(~np.isin(seen.places, places))).with_training_rows(kept)
     return replace(
         prepared,
         records=records.select_rows(rows),
-        batch=kept,
+        batch=select_rows_with_names(batch, kept),
         lookups=None,
-        seen=None if prepared.seen is None else prepared.seen.without_examples(places, rows),
+        seen=seen,
     )

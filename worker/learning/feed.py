@@ -13,12 +13,12 @@ from trilith.model.recommender.contexts import context_fids
 from trilith.model.recommender.exposure import VIEWS, Shown, position_bias_weights
 from trilith.model.recommender.feed_sources import Feedback, FeedSource
 from trilith.model.recommender.guests import guest_history_transfers
-from trilith.model.recommender.impressions import CLICK, INPUTS, POSITION
 from trilith.model.recommender.kernels.merges import HISTORY_USED
 from trilith.model.recommender.ranker import RANKER
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import USERS
 from trilith.model.recommender.updates import concat_updates
+from trilith.model.record_kinds import Effect
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from trilith.ps.messages import StateUpdate
     from trilith.worker.learning.batch_reads import BatchReads
     from trilith.worker.learning.learners import Ready
-    from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
+    from trilith.worker.stream.counted import CountedExamples
+    from trilith.worker.stream.preparation import PreparedBatch
 
 _US = 1_000_000
 
@@ -41,9 +42,9 @@ def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
     batch = seen.batch
     assert batch.labels is not None  # noqa: S101  # it is a training batch
     assert batch.impressions is not None  # noqa: S101  # the job has selection rules
-    is_impression = ~np.isnan(batch.impressions[:, CLICK])
-    is_view = is_impression if seen.views is None else is_impression & seen.views
-    views = np.where(is_view, position_bias_weights(batch.impressions[:, POSITION]), np.float32(0))
+    is_impression = batch.has_effect(Effect.IS_IMPRESSION)
+    is_view = is_impression & batch.has_effect(Effect.COUNTS_VIEW)
+    views = np.where(is_view, position_bias_weights(batch.impressions.positions), np.float32(0))
     is_click = is_impression & (batch.labels.reshape(batch.size, -1)[:, 0] > 0)
     return Shown(users, items, batch.event_ts_us, views, is_click.astype(np.float32))
 
@@ -111,28 +112,26 @@ def click_model_step(
 ) -> tuple[F32, dict[str, F32]]:
     """Predict a batch's impressions, and return the predictions with the push that trains the click model.
 
-    An impression without logged inputs gets those that a request would have now, unless the state already has
-    its click. Then it does not train, and its prediction is NaN, like that of a record that is no impression.
+    If an impression has no logged inputs, they are computed from the current state. If that state already includes
+    the impression's click, the impression is not trained on. Its prediction is then NaN, as it is for events.
     """
     batch, seen, clicks = prepared.batch, prepared.seen, retrieval.clicks
     assert batch.impressions is not None  # noqa: S101  # the caller has a feed
     assert clicks is not None  # noqa: S101
-    labels = batch.impressions[:, CLICK]
-    inputs = batch.impressions[:, INPUTS : INPUTS + len(clicks.names)].copy()
+    labels, inputs = batch.impressions.clicks, batch.impressions.inputs.copy()
+    is_impression = batch.has_effect(Effect.IS_IMPRESSION)
     of_sources = inputs[:, : clicks.scorer_inputs.start]
-    is_lacking = ~np.isnan(labels) & np.isnan(of_sources).all(axis=1)
+    is_lacking = is_impression & np.isnan(of_sources).all(axis=1)
     if seen is not None:
-        rows = np.flatnonzero(
-            is_lacking if seen.learned is None else is_lacking & (seen.learned >= 0)
-        )
+        rows = np.flatnonzero(is_lacking & (seen.training_rows >= 0))
         if len(rows):
             current = _recompute_inputs(retrieval, prepared, rows, users, items, dense, reads)
             of_sources[rows] = current[:, : clicks.scorer_inputs.start]
-    rows = np.flatnonzero(~np.isnan(labels) & ~np.isnan(of_sources).all(axis=1))
+    rows = np.flatnonzero(is_impression & ~np.isnan(of_sources).all(axis=1))
     predictions = np.full(batch.size, np.nan, np.float32)
     if not len(rows):
         return predictions, {}
-    inputs = clicks.with_positions(inputs[rows], batch.impressions[rows, POSITION])
+    inputs = clicks.with_positions(inputs[rows], batch.impressions.positions[rows])
     predictions[rows] = clicks.probabilities(dense[CLICKS], inputs)
     weights = None if batch.weights is None else batch.weights[rows]
     return predictions, {CLICKS: clicks.training_samples(inputs, labels[rows], weights)}

@@ -13,21 +13,22 @@ from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.loss import LOGISTIC
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.exposure import position_bias_weights
-from trilith.model.recommender.impressions import CLICK, INPUTS, POSITION
 from trilith.model.recommender.label_model import Pairs
 from trilith.model.recommender.label_sums import LABEL_SUMS
 from trilith.model.recommender.tables import PROMISING
 from trilith.model.recommender.updates import concat_updates
+from trilith.model.record_kinds import Kind
 from trilith.worker.learning.feed import extract_exposures
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, U64
+    from trilith.model.batch import Impressions
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.retrieval import Retrieval
     from trilith.ps.messages import StateUpdate
-    from trilith.worker.stream.preparation import CountedExamples
+    from trilith.worker.stream.counted import CountedExamples
 
 
 def label_step(
@@ -46,41 +47,39 @@ def label_step(
     model, impressions = retrieval.labels, seen.batch.impressions
     assert model is not None  # noqa: S101  # the caller has a feed with several labels
     assert impressions is not None  # noqa: S101
-    labels = impressions[:, -len(model.labels) :]
-    rows = np.flatnonzero(~np.isnan(labels).all(axis=1))
+    labels = impressions.labels
+    rows = np.flatnonzero(~np.isnan(labels).all(axis=1) & ~seen.batch.is_kind(Kind.READ))
     assert retrieval.exposure is not None  # noqa: S101
     counted = retrieval.exposure.count_impressions(extract_exposures(seen, users, items), pull)
     if not len(rows):
         return {}, {PROMISING: model.list_update(counted.items, counted.outcomes, None, pull)}, seen
     clicks = _click_probabilities(retrieval, impressions, dense, counted.outcomes.overall_ctr)
-    learned = np.arange(len(predicted)) if seen.learned is None else seen.learned
+    learned = seen.training_rows
     is_predicted = (learned >= 0) & ~np.isnan(predicted)
     clicks[learned[is_predicted]] = predicted[is_predicted]
     batch = select_rows(seen.batch, rows)
     groups = model.affinities.example_groups(batch, items[rows], np.arange(len(rows)))
     numbers = model.affinities.stored_numbers(fids_to_values(items[rows]), pull)
     assert retrieval.clicks is not None  # noqa: S101
-    logits = impressions[rows, INPUTS:][:, retrieval.clicks.scorer_inputs]
+    logits = impressions.inputs[rows][:, retrieval.clicks.scorer_inputs]
     pairs = Pairs(users[rows], groups, numbers, clicks[rows], logits)
-    if seen.views is not None:
-        # A label's own record is days old, and must not count as an event or a login.
-        seen = seen.without_examples(seen.places[rows[~seen.views[rows]]], np.arange(len(learned)))
-    scaled = scale_sample_weights(replace(batch, labels=impressions[rows, CLICK]), LOGISTIC, dense)
+    scaled = scale_sample_weights(replace(batch, labels=impressions.clicks[rows]), LOGISTIC, dense)
     samples, parts = model.train(pairs, labels[rows], pull, scaled.batch.weights)
     updates = concat_updates(*parts)
     updates[PROMISING] = model.list_update(
         counted.items, counted.outcomes, updates[LABEL_SUMS], pull
     )
-    return samples, updates, seen
+    # A final label's record can be days old, and must not count as an event or a login.
+    return samples, updates, seen.without_kind(Kind.FINAL_LABEL)
 
 
 def _click_probabilities(
-    retrieval: Retrieval, impressions: F32, dense: Mapping[str, F32], overall_ctr: float
+    retrieval: Retrieval, impressions: Impressions, dense: Mapping[str, F32], overall_ctr: float
 ) -> F32:
     """Predict impressions from their logged inputs, or else from the overall click rate."""
     clicks = retrieval.clicks
     assert clicks is not None  # noqa: S101  # the caller has a feed
-    inputs, positions = impressions[:, INPUTS:][:, : len(clicks.names)], impressions[:, POSITION]
+    inputs, positions = impressions.inputs, impressions.positions
     return np.where(
         np.isnan(inputs[:, : clicks.scorer_inputs.start]).all(axis=1),
         overall_ctr * position_bias_weights(positions),

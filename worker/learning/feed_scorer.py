@@ -14,7 +14,7 @@ from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
 from trilith.model.pipeline import Pipeline
-from trilith.model.recommender.impressions import CLICK, INPUTS
+from trilith.model.record_kinds import Effect, Kind
 from trilith.worker.learning.step import (
     Compensation,
     compute_step,
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.batch import Batch
+    from trilith.model.batch import Batch, Impressions
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
     from trilith.model.recommender.clicks import ClickModel
@@ -52,15 +52,16 @@ class ScorerTraining:
         self._enrichers = enrichers
         self._lookups = LookupBuilder(model.spec.layout.tables)
         self._compensation = Compensation(model.spec.layout.feature_count)
-        # The columns of Batch.impressions with the logits. Those of the further labels follow.
-        self._logits = slice(
-            INPUTS + clicks.scorer_inputs.start, INPUTS + clicks.scorer_inputs.stop
-        )
+        # The columns of Impressions.inputs that hold the scorer's logits.
+        self._logits = clicks.scorer_inputs
         self._failures = 0
 
     def train(self, step: TrainingStep, prepared: PreparedBatch) -> TrainingStep:
-        """Return the step with the gradients. Impressions without logged logits get the current ones, in place."""
-        rows = np.flatnonzero(~np.isnan(_impressions(prepared.batch)[:, CLICK]))
+        """Return `step` with the scorer's gradients added.
+
+        If an impression has no logged logits, the scorer's current logits are written into `prepared`.
+        """
+        rows = np.flatnonzero(prepared.batch.has_effect(Effect.IS_IMPRESSION))
         late_rows, late = self._late_labels(prepared)
         batch = concat_batches([select_rows(prepared.batch, rows), *late])
         if not batch.size:
@@ -69,17 +70,17 @@ class ScorerTraining:
         fids = {table: lookup.fids for table, lookup in lookups.items()}
         pulled = self._client.begin_pull(fids, dense=True).result()
         shown = _impressions(batch)
-        if np.isnan(logits := shown[:, self._logits]).any():
+        if np.isnan(logits := shown.inputs[:, self._logits]).any():
             request = replace(batch, labels=None, impressions=None)
             current = self._model.forward(
                 Inputs(request, lookups, pulled.rows, pulled.dense)
             ).reshape(logits.shape)
             np.copyto(logits, current, where=np.isnan(logits) & np.isfinite(current))
             self._write_logits(prepared, rows, late_rows, logits)
-        labels = shown[:, CLICK].copy()
+        labels = shown.clicks.copy()
         if self._model.loss.heads:
             labels[len(rows) :] = np.nan  # each click trains once, with its own example
-            labels = np.column_stack([labels, shown[:, self._logits.stop :]])
+            labels = np.column_stack([labels, shown.labels])
         if (slates := prepared.slates) is not None:  # a late label is alone in its slate
             slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
         trained = self._gradients(
@@ -91,14 +92,10 @@ class ScorerTraining:
     def _late_labels(self, prepared: PreparedBatch) -> tuple[I64, list[Batch]]:
         """Return the rows of `seen` in which a joiner sends a further label, and their batch if there are any."""
         seen, raw = prepared.seen, prepared.raw
-        if seen is None or seen.views is None or not self._model.loss.heads:
+        if seen is None or not len(rows := np.flatnonzero(seen.batch.is_kind(Kind.FINAL_LABEL))):
             return np.empty(0, np.int64), []
-        labels = _impressions(seen.batch)[:, self._logits.stop :]
-        is_late = ~np.isnan(labels).all(axis=1) & ~np.isin(seen.places, prepared.records.places)
-        if not len(rows := np.flatnonzero(is_late)):
-            return rows, []
         batch = select_rows(seen.batch, rows)
-        if raw is not None:  # by now, a history holds the click itself
+        if raw is not None:  # use the logged histories, because the current ones include the click
             records = raw.select_rows(np.searchsorted(raw.places, seen.places[rows]))
             for enricher in self._enrichers:
                 batch = enricher.with_served_values(
@@ -110,13 +107,15 @@ class ScorerTraining:
         self, prepared: PreparedBatch, rows: I64, late_rows: I64, logits: F32
     ) -> None:
         """Write the logits of the examples `rows`, and then of the counted records `late_rows`."""
-        _impressions(prepared.batch)[rows, self._logits] = logits[: len(rows)]
+        _impressions(prepared.batch).inputs[rows, self._logits] = logits[: len(rows)]
         if (seen := prepared.seen) is not None:
-            counted = np.append(rows if seen.learned is None else seen.learned[rows], late_rows)
-            _impressions(seen.batch)[counted[counted >= 0], self._logits] = logits[counted >= 0]
+            counted = np.append(seen.training_rows[rows], late_rows)
+            _impressions(seen.batch).inputs[counted[counted >= 0], self._logits] = logits[
+                counted >= 0
+            ]
 
     def _gradients(self, inputs: Inputs) -> TrainingStep:
-        """Return gradients that every shard accepts, because the batch's counts share their push."""
+        """Return only finite gradients. A shard would reject any others, and with them the counts in the same push."""
         step = compute_step(
             self._model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense, inputs.slates
         )
@@ -135,6 +134,6 @@ class ScorerTraining:
         return step
 
 
-def _impressions(batch: Batch) -> F32:
+def _impressions(batch: Batch) -> Impressions:
     assert batch.impressions is not None  # noqa: S101  # the job is a feed
     return batch.impressions

@@ -9,14 +9,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.features.entries import is_missing
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
 from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.loss import LOGISTIC
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.contexts import context_fids
 from trilith.model.recommender.guests import event_owners, login_changes
-from trilith.model.recommender.impressions import CLICK, INPUTS
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
 from trilith.model.recommender.updates import (
@@ -24,13 +22,14 @@ from trilith.model.recommender.updates import (
     concat_updates,
     hidden_item_changes,
 )
+from trilith.model.record_kinds import Effect, Kind
 from trilith.ps.messages import Origin, RowGradients, StateUpdate
 from trilith.ps.shard.handle import BundlingShard
 from trilith.ps.state.names import untruncated_name_mask
 from trilith.worker.learning.batch_reads import BatchReads
 from trilith.worker.learning.feed import click_model_step, feed_updates
 from trilith.worker.learning.learners import BatchOutcome, PlannedPush, SynchronousLearner
-from trilith.worker.learning.step import BatchState, empty_step, id_string_updates, require_labels
+from trilith.worker.learning.step import BatchState, empty_step, id_string_updates
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
@@ -48,14 +47,16 @@ if TYPE_CHECKING:
     from trilith.worker.learning.step import BatchResult, TrainingStep
     from trilith.worker.learning.step_runner import StepContext
     from trilith.worker.metrics.stages import StageTimer
-    from trilith.worker.stream.preparation import CountedExamples, PreparedBatch
+    from trilith.worker.stream.counted import CountedExamples
+    from trilith.worker.stream.preparation import PreparedBatch
 
-# A request costs as much as counting ten events. The share of events that become requests is 1 for this many
-# events, and then falls in inverse proportion, down to the first _LEAST_REQUESTS events of each batch.
+# The ranker trains on events that are replayed as requests, and one request costs as much as counting ten events.
+# All of a model's first _ALL_EVENTS events become requests. After N events, only the share _ALL_EVENTS / N does,
+# but at least _LEAST_REQUESTS in each batch.
 _ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
-# A large batch keeps this share. With half of it, batches of 1,024 lose 1% of the hits on news.
+# At least this share of a batch's events become requests. Half of it cost 1% of the hit rate on a news log.
 _LEAST_SHARE = 1 / 32
-# Concurrent changes of the ranker add up to this many steps, and are averaged beyond that.
+# Shards sum the workers' concurrent changes of the ranker up to this many gradient steps, and average larger ones.
 _ADDED_STEPS = 16
 # A worker warns about this many items that are not in the catalog.
 _MOST_UNLISTED = 20
@@ -94,10 +95,7 @@ class PushPlanner:
         if not (options.catalog_only or options.has_catalog) or batch.names is None:
             return ready
         users, _, items = self._user_guest_item_ids(batch)
-        is_update = is_anonymous(users) & (batch.labels == 0)
-        if batch.impressions is not None:
-            is_update &= np.isnan(batch.impressions[:, CLICK])
-        others = np.setdiff1d(items, items[is_update])
+        others = np.setdiff1d(items, items[is_anonymous(users) & batch.is_kind(Kind.LISTING)])
         find = partial(
             untruncated_name_mask,
             others,
@@ -129,11 +127,8 @@ class PushPlanner:
         """Read the state that a batch needs, and return the batch with its push."""
         prepared = ready.prepared
         if prepared.updates is not None and (seen := prepared.seen) is not None:
-            # The updates of profiles have been stored, and are no events.
-            places = seen.places[is_missing(seen.batch.columns[self._options.item].fids)]
-            prepared = replace(
-                prepared, seen=seen.without_examples(places, np.arange(prepared.batch.size))
-            )
+            # The enrichment has already stored these attributes, and they must not count as events.
+            prepared = replace(prepared, seen=seen.without_kind(Kind.CATALOG_UPDATE))
         if not prepared.batch.size and (prepared.seen is None or self._retrieval.clicks is None):
             return ready._replace(plan=PlannedPush(empty_step(prepared.batch), {}, sample=None))
         with self._stages.measure("compute"):
@@ -171,7 +166,7 @@ class PushPlanner:
         users, items = self._owner_and_item_ids(counted)
         users = users[np.asarray(counted.labels) > 0]
         if self._retrieval.clicks is not None and batch.impressions is not None:
-            lacks_inputs = np.isnan(batch.impressions[:, INPUTS])
+            lacks_inputs = np.isnan(batch.impressions.inputs[:, 0])
             users = np.append(users, self._owner_and_item_ids(batch)[0][lacks_inputs])
         yield from self._retrieval.batch_keys(users, items)
 
@@ -302,7 +297,7 @@ class PushPlanner:
         if retrieval.clicks is not None and batch.impressions is not None:
             scores = retrieval.clicks.logits(dense[CLICKS], retrieval.click_inputs(found, scores))
             # A feed would always find the items that it has shown itself.
-            own = own & np.isnan(batch.impressions[changes.rows, CLICK])
+            own = own & ~batch.has_effect(Effect.IS_IMPRESSION)[changes.rows]
         top, popular = self._model_top_k(found, scores), self._popular_top_k(found, targets)
         rows = changes.rows[own]
         return RetrievalSample(rows, items[rows], top[own], popular[own], changes.weight, items)
@@ -348,12 +343,10 @@ class RecommenderLearner(SynchronousLearner):
         step, updates, sample = ready.plan
         state = BatchState({**ready.state.updates, **updates}, ready.state.event_ts_us)
         result = replace(step.to_result(applied=True), retrieval=sample, gradients=None)
-        is_catalog_update = require_labels(ready.prepared.batch) == 0
         if (impressions := ready.prepared.batch.impressions) is not None:
-            result = replace(result, labels=impressions[:, CLICK])
-            is_catalog_update &= np.isnan(impressions[:, CLICK])
+            result = replace(result, labels=impressions.clicks)
         push = step.to_push(self._generation, ready.prepared, state)
-        push.examples -= int(is_catalog_update[: push.examples].sum())
+        push.examples -= int(ready.prepared.batch.is_kind(Kind.LISTING)[: push.examples].sum())
         # Even if the call fails, it may have reached some shards.
         self._in_doubt = BatchOutcome.from_result(ready.prepared, result)
         with self._stages.measure("push"):

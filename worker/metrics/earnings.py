@@ -11,11 +11,12 @@ from trilith.ingest.arrow import arrow_array, concat_batches, filter_rows
 from trilith.ingest.joiner.keys import hash_column
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import CORRECTS, ITEM, REQUEST, TIME
-from trilith.ingest.stream.events import FINAL_LABEL, LABELED, count_only_mask, counting_mode_mask
+from trilith.ingest.stream.events import FINAL_LABEL, tally_kinds
 from trilith.model.columns.arrow import dictionary_encode
 from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids
 from trilith.model.recommender.logged import AB_ARM, AB_GROUP, CATALOG, SOURCE, WAIT
+from trilith.model.record_kinds import Kind, is_kind
 from trilith.worker.metrics import traffic
 from trilith.worker.metrics.distinct import DistinctCount
 from trilith.worker.metrics.outcomes import ArmOutcomes, label_due_times, realized_labels
@@ -67,8 +68,8 @@ class Earnings:
     def update(self, batches: Sequence[pa.RecordBatch]) -> None:
         """Count records of the examples stream, including any that are not trained on."""
         records = concat_batches(batches)
-        if (is_counter := count_only_mask(records)) is not None:
-            records = filter_rows(records, ~is_counter | counting_mode_mask(records, LABELED))
+        if (is_repeated := np.isin(tally_kinds(records), (Kind.VIEW, Kind.ACTION))).any():
+            records = filter_rows(records, ~is_repeated)
         hashes, has_request = hash_column(records, REQUEST)
         shown_us, is_timed = event_times(records, AFTER_ALL - 1)
         if not (is_usable := has_request & is_timed).any():
@@ -90,8 +91,7 @@ class Earnings:
         """Return the traffic of each period. `keys` and `period` give each record's request and period."""
         position, propensity, greedy, randomly = (numeric_column(records, name) for name in _LOGGED)
         is_correction = numeric_column(records, CORRECTS) == 1
-        is_late = count_only_mask(records)
-        is_impression = ~is_correction if is_late is None else ~(is_correction | is_late)
+        is_impression = ~(is_correction | is_kind(tally_kinds(records), Kind.FINAL_LABEL))
         clicks = numeric_column(records, self.spec.label)
         has_clicks = is_impression | (is_correction & self.spec.adds_late)
         clicks = np.where(np.isfinite(clicks) & has_clicks, clicks, 0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -34,8 +33,7 @@ def drop_deleted_records(
             columns = (
                 features.with_computed_columns(rows.columns)[0] if is_computed else rows.columns
             )
-            is_dropped = np.isin(records.places, rows.places[deleted_record_mask(columns, ids)])
-            kept = records.select_rows(np.flatnonzero(~is_dropped))
-            yield replace(kept, skipped=records.skipped + int(is_dropped.sum()))
+            deleted = rows.places[deleted_record_mask(columns, ids)]
+            yield records.skip_rows(np.isin(records.places, deleted))
     finally:
         close_stream(stream)

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I32, I64, Bool
+    from trilith.model.assembly.assemble import BadRow
     from trilith.ps.stream import Positions, Spans
 
 
@@ -261,6 +262,16 @@ class MicroBatch:
                 [*self.invalid_records, *found], key=lambda invalid_record: invalid_record.place
             ),
         )
+
+    def reject_bad_rows(self, bad_rows: Sequence[BadRow]) -> MicroBatch:
+        """Reject the records whose rows could not be assembled."""
+        reasons = {bad.row: bad.reason for bad in bad_rows}
+        return self.reject(reasons, {bad.row: bad.value for bad in bad_rows})
+
+    def skip_rows(self, is_skipped: Bool) -> MicroBatch:
+        """Remove the rows of a mask, and count them as skipped on purpose."""
+        kept = self.select_rows(np.flatnonzero(~is_skipped))
+        return replace(kept, skipped=self.skipped + int(is_skipped.sum()))
 
     def _offsets_at(self, places: I64) -> I64:
         offsets = np.tile(np.array(self.offsets, np.int64), (len(places), 1))

@@ -12,7 +12,7 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.stream.hashing import hash_uniform, salted_hash
-from trilith.model.assembly.assemble import select_rows
+from trilith.model.assembly.assemble import select_rows_with_names
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64
@@ -33,13 +33,10 @@ def downsample(
         return records, replace(batch, sampling=sampling), None
     keys = row_position_hashes(records)
     rows = np.flatnonzero((labels > 0) | (hash_uniform(keys, 0) < sampling.rate))
-    kept = select_rows(batch, rows)
+    kept = select_rows_with_names(batch, rows)
     if sampling.correction == "weight":
         counts = sampling.sampling_weights(labels[rows])
         kept = replace(kept, weights=counts if kept.weights is None else kept.weights * counts)
-    if batch.names is not None and len(rows):
-        fids = kept.packed_columns().compact().fids
-        kept = replace(kept, names=batch.names.subset(fids))
     return records.select_rows(rows), replace(kept, sampling=sampling), rows
 
 

@@ -12,7 +12,6 @@ from trilith.ingest.arrow import concat_batches
 from trilith.job.data_notes.data_facts import profile_data
 from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import load_job
-from trilith.model.recommender.impressions import INPUTS
 
 pytestmark = pytest.mark.system
 
@@ -77,7 +76,7 @@ def test_served_inputs_are_read_from_a_kafka_topic(tmp_path):
         columns = concat_batches([chunk.columns for chunk in plan.source.read("examples/0", 0)])
     assert columns.schema.names.count("tally_label") == 1
     assembled = plan.examples.assemble(columns, np.zeros(3, np.int64))
-    inputs = assembled.batch.impressions[:, INPUTS : INPUTS + 2]
+    inputs = assembled.batch.impressions.inputs[:, :2]
     np.testing.assert_array_equal(inputs, [[-0.5, 3], [-0.5, np.nan]])
     assert [bad.row for bad in assembled.bad_rows] == [2]
 

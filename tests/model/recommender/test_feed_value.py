@@ -99,7 +99,7 @@ def test_new_feed_does_not_take_the_logged_prices_of_an_older_feed_for_logarithm
     reader = model._require_engine("test").spec.examples.impressions
     column = packed_column_name(("feed: next event", "feed: value of price"))
     records = pa.record_batch({column: pack_column(np.float32([[-2, 150]]))})
-    values = reader.extract(InputRows(records, np.zeros(1, np.int64)), np.float32(0))
+    values = reader.extract(InputRows(records, np.zeros(1, np.int64)), np.float32(0)).inputs
     assert -2 in values
     assert 150 not in values
 

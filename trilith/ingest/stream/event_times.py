@@ -28,18 +28,17 @@ from trilith.ingest.stream.clock_errors import (
 from trilith.ingest.stream.events import (
     FINAL_LABEL,
     NO_TIME,
-    NOT,
-    count_only_mask,
-    counting_mode_mask,
     final_label_mask,
     has_final_labels,
     read_with_context,
     reject_rows,
+    tally_kinds,
 )
 from trilith.ingest.stream.time_units import find_wrong_time_units
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
+from trilith.model.record_kinds import Kind, is_kind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -334,8 +333,7 @@ def _extract_times(
             chunk = replace(chunk, columns=skim.complete(chunk.columns))
         values = {row: format_scalar(chunk.columns[spec.column][row]) for row in reasons}
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
-    is_tallied = count_only_mask(chunk.columns) is not None
-    kinds = counting_mode_mask(chunk.columns, NOT) if is_tallied else np.zeros_like(times)
+    kinds = is_kind(tally_kinds(chunk.columns), Kind.JOINED).astype(np.int64)
     if has_final_labels(chunk.columns):
         # Each label's records lag by its own window.
         for label in map(str, chunk.columns[FINAL_LABEL].unique().drop_null()):

@@ -20,12 +20,13 @@ from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.model.columns.values import python_value
 from trilith.model.recommender import logged
+from trilith.model.record_kinds import Kind
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import I64, Bool
+    from trilith.base.arrays import I64, U8, Bool
     from trilith.ingest.stream.skimming import Skim
 
 # More records than any partition has.
@@ -41,13 +42,18 @@ KEY_BITS = 44
 _MAX_RECORD_CHARS = 1_000
 
 
-# The column that says how a record updates statistics, which are known before its example is due. NOT marks a
-# training example that is not counted. SHOWN and ACTED mark count-only records. OUTSIDE marks a feed's outside
-# events and catalog updates, which other models on the same stream skip if they cannot use them.
+# The column in which a joiner marks the kind of each record, and the marks that it stores.
 COUNTER = "tally"
 NOT, SHOWN, ACTED, OUTSIDE = "not", "shown", "acted", "outside"
 # A LABELED record follows its example when a deferred label is final. The column FINAL_LABEL names that label.
 LABELED, FINAL_LABEL = "labeled", logged.FINAL_LABEL
+_KINDS_BY_MARK = {
+    NOT: Kind.JOINED,
+    SHOWN: Kind.VIEW,
+    ACTED: Kind.ACTION,
+    OUTSIDE: Kind.OUTSIDE,
+    LABELED: Kind.FINAL_LABEL,
+}
 # The column of an ACTED record with the time from the impression to the action.
 ACTION_DELAY = "tally_delay_us"
 # The prefix of the columns that Trilith adds to records for its own use.
@@ -442,12 +448,19 @@ def row_text(columns: pa.RecordBatch, row: int) -> str:
     return json.dumps(record, default=str)[:_MAX_RECORD_CHARS]
 
 
-def count_only_mask(columns: pa.RecordBatch) -> Bool | None:
-    """Return a mask of the rows that only update statistics, or None if the stream has no such rows."""
+def is_tallied(columns: pa.RecordBatch) -> bool:
+    """Return whether a joiner has marked the records with their kinds."""
     at = columns.schema.get_field_index(COUNTER)
-    if at < 0 or not pt.is_string(columns.column(at).type):
-        return None
-    return np.asarray(pc.is_in(columns.column(at), pa.array([SHOWN, ACTED, LABELED])))
+    return at >= 0 and pt.is_string(columns.column(at).type)
+
+
+def tally_kinds(columns: pa.RecordBatch) -> U8:
+    """Return the kinds with which a joiner has marked the records. An unmarked record is an example."""
+    if not is_tallied(columns):
+        return np.zeros(columns.num_rows, np.uint8)
+    marks: Any = pc.index_in(columns[COUNTER], pa.array([*_KINDS_BY_MARK]))
+    kinds = np.array([*_KINDS_BY_MARK.values(), Kind.EXAMPLE], np.uint8)
+    return kinds[np.asarray(marks.fill_null(-1), np.int32)]
 
 
 def has_final_labels(columns: pa.RecordBatch) -> bool:
@@ -461,13 +474,6 @@ def final_label_mask(columns: pa.RecordBatch, label: str) -> Bool:
     if not has_final_labels(columns):
         return np.zeros(columns.num_rows, np.bool_)
     return np.asarray(pc.is_in(columns[FINAL_LABEL], pa.array([label])))
-
-
-def counting_mode_mask(columns: pa.RecordBatch, how: str) -> Bool:
-    """Return a mask of the rows marked `how` for statistics: NOT (uncounted), SHOWN and so on."""
-    equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
-    found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
-    return found
 
 
 def count_records(read: Callable[[int], Iterator[EventChunk]], default: int = BEYOND) -> int:

@@ -23,7 +23,7 @@ from trilith.model.columns.computed import nondeterminism_warning, nondeterminis
 from trilith.model.features import FidFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
-from trilith.model.recommender.impressions import CLICK
+from trilith.model.record_kinds import Effect
 from trilith.ps.stream import display_name
 from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.stream.batching import OffsetSizes
@@ -211,7 +211,7 @@ class _SampleTotals:
             self._rejected.setdefault(record.reason, Counter())[record.value] += 1
         self._examples += batch.size
         if batch.impressions is not None:
-            self._has_events |= bool(np.isnan(batch.impressions[:, CLICK]).any())
+            self._has_events |= not batch.has_effect(Effect.IS_IMPRESSION).all()
         if batch.labels is not None:
             first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
             self._labels += first[~np.isnan(first)].tolist()

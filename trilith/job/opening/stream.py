@@ -20,7 +20,7 @@ from trilith.ingest.sources.passes import (
     strip_pass_suffix,
 )
 from trilith.ingest.sources.staged import source_for_partitions
-from trilith.ingest.stream.events import COUNTER, DEFAULT_CHUNK_ROWS, FINAL_LABEL, count_only_mask
+from trilith.ingest.stream.events import COUNTER, DEFAULT_CHUNK_ROWS, FINAL_LABEL, is_tallied
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.job.recipe.training_mode import batch_size_schedule
@@ -246,7 +246,7 @@ def _check_no_pending_labels(plan: Plan, partitions: Sequence[str], at: Position
 def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
     """Return a key for each record, such that records of the same slate have equal keys."""
     keys = plan.examples.features.slate_keys(columns)
-    if plan.open_join is None and count_only_mask(columns) is None:
+    if plan.open_join is None and not is_tallied(columns):
         return keys
     # A joiner writes a slate's examples together. Its other records of that request are later events.
     return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)

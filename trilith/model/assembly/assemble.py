@@ -19,11 +19,12 @@ from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import DRAWN_SLATE
 from trilith.model.fid_columns import PackedColumns
 from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
+from trilith.model.record_kinds import Kind, is_kind
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from trilith.base.arrays import F32, F64, I64, Bool
+    from trilith.base.arrays import F32, F64, I64, U8, Bool
     from trilith.model.assembly.checks import ColumnCheckSection
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.assembly.explode import ExplodeSpec
@@ -150,11 +151,12 @@ class ExampleSpec:
         event_ts_us: I64,
         spans: Spans = (),
         ingest_us: int | None = None,
+        kinds: U8 | None = None,
     ) -> AssembledBatch:
         """Build a training batch from n raw rows, and report rows with invalid values as bad rows.
 
         event_ts_us: int64[n]. spans: The stream offsets that the batch covers, including records without
-            examples.
+            examples. kinds: The records' kinds, or None if all are examples.
         Raises FeatureError if a column is missing or has the wrong type.
         """
         raw = columns
@@ -171,12 +173,13 @@ class ExampleSpec:
         extracted = self.features.extract(columns, event_ts_us)
         ids = extracted.columns
         clicks = self.label.clicks(rows)
-        if (updates := self.label.update_mask(labels, clicks)) is not None:
-            ids = self._mark_cleared_lists(ids, rows, updates)
+        kinds, has_events = self.label.classify(kinds, labels, clicks), self.label.has_events
+        if has_events and kinds is not None:
+            ids = self._mark_cleared_lists(ids, rows, is_kind(kinds, Kind.LISTING))
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
         rejections, spec = {**extracted.rejections}, self.features
-        if rejections and spec.computed and updates is not None and (rule := self.unskipped_rule):
-            # A catalog update lacks the inputs of other features, whose functions may raise.
+        if rejections and spec.computed and has_events and (rule := self.unskipped_rule):
+            # A listing lacks the inputs of other features, whose functions may raise.
             own = (f for f in spec.features if spec.recommended in (f.name, f.attribute_of))
             is_update = rule.matches(raw)
             rejections = {at: found for at, found in rejections.items() if not is_update[at]}
@@ -197,6 +200,7 @@ class ExampleSpec:
             served=None if self.served is None else self.served.extract(columns, labels, spans),
             impressions=impressions,
             cleared=read_cleared(rows, self.features.features),
+            kinds=kinds,
         )
         return replace(_drop_rejected(batch, numbers, rejections, columns), notes=rows.notes)
 
@@ -214,10 +218,21 @@ class ExampleSpec:
 
     def _update_rule(self, labels: Sequence[str], item: str | None) -> UpdateRule | None:
         spec = self.features
-        if self.explode is not None or not (spec.is_stateful or item):
+        has_attributes = spec.is_stateful and any(f.attribute_of for f in spec.input_features)
+        if self.explode is not None or not (has_attributes or item):
             return None
         computed = {column.name: column.of for column in spec.computed}
         return UpdateRule.from_features(spec.input_features, labels, computed, spec.missing, item)
+
+    def catalog_update_mask(self, columns: pa.RecordBatch, rule: UpdateRule) -> Bool:
+        """Return a mask of the catalog updates, given the job's `catalog_update_rule`."""
+        if not (is_update := rule.matches(columns)).any():
+            return is_update
+        # A record with an empty label is an example if positive_if lists the empty value.
+        columns, _ = self.features.with_computed_columns(columns)
+        rows = InputRows(columns, np.empty(0, np.int64), self.features.missing)
+        self.label.extract(rows)
+        return is_update & np.isin(np.arange(rows.size), [*rows.rejections])
 
     def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> AssembledBatch:
         """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""
@@ -250,12 +265,16 @@ class ExampleSpec:
             exact=spec.unrounded_numerics(rows),
             impressions=None if self.impressions is None else self.impressions.blank_values(size),
             cleared=read_cleared(rows, spec.features),
+            kinds=np.full(size, Kind.CATALOG_UPDATE, np.uint8),
         )
         rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
         numbers = np.full((size, len(spec.averaged_columns)), np.nan)
-        return _drop_rejected(
+        if self.availability is not None:
+            self.availability.read(rows)  # for its warning
+        assembled = _drop_rejected(
             batch, numbers if spec.averaged_columns else None, rejections, columns
         )
+        return replace(assembled, notes=rows.notes)
 
     def _mark_cleared_lists(
         self, columns: Mapping[str, FidColumn], rows: InputRows, is_update: Bool
@@ -323,7 +342,16 @@ def select_rows(batch: Batch, rows: I64) -> Batch:
         repeats=None if batch.repeats is None else batch.repeats[rows],
         impressions=None if batch.impressions is None else batch.impressions[rows],
         cleared=None if batch.cleared is None else batch.cleared[rows],
+        kinds=None if batch.kinds is None else batch.kinds[rows],
     )
+
+
+def select_rows_with_names(batch: Batch, rows: I64) -> Batch:
+    """Return a new batch of the given rows, which also keeps the original strings of their IDs."""
+    kept = select_rows(batch, rows)
+    if batch.names is None or not kept.size:
+        return kept
+    return replace(kept, names=batch.names.subset(kept.packed_columns().compact().fids))
 
 
 def concat_batches(batches: Sequence[Batch]) -> Batch:
@@ -334,6 +362,7 @@ def concat_batches(batches: Sequence[Batch]) -> Batch:
     exact = [batch.exact for batch in batches if batch.exact is not None]
     hashes = [np.zeros(b.size, np.uint64) if b.hashes is None else b.hashes for b in batches]
     served = [batch.served for batch in batches if batch.served is not None]
+    has_kinds = any(batch.kinds is not None for batch in batches)
     shown = [batch.impressions for batch in batches if batch.impressions is not None]
     cleared = next((batch.cleared for batch in batches if batch.cleared is not None), None)
     if cleared is not None:
@@ -356,5 +385,8 @@ def concat_batches(batches: Sequence[Batch]) -> Batch:
         exact=np.concatenate(exact) if len(exact) == len(batches) else None,
         served=np.concatenate(served) if len(served) == len(batches) else None,
         hashes=None if first.hashes is None else np.concatenate(hashes),
-        impressions=np.concatenate(shown) if len(shown) == len(batches) else None,
+        impressions=replace(shown[0], values=np.concatenate([part.values for part in shown]))
+        if len(shown) == len(batches)
+        else None,
+        kinds=np.concatenate([batch.record_kinds for batch in batches]) if has_kinds else None,
     )

@@ -69,17 +69,19 @@ class UpdateRule:
 
     reads_marks: Whether a value in the column MARK overrides the test. Jobs with drawn negatives need this,
         because their clicks have no label, so a click without a user looks like an update.
+    labels: The label columns, in which no matching record has a value.
     """
 
     owners: tuple[_OwnerColumns, ...]
     missing: MissingStrings
     reads_marks: bool = False
+    labels: tuple[str, ...] = ()
 
     @classmethod
     def from_features(
         cls,
         features: Sequence[Feature],
-        labels: Iterable[str],
+        labels: Sequence[str],
         computed: Mapping[str, Iterable[str]],
         missing: MissingStrings,
         recommended: str | None = None,
@@ -108,18 +110,20 @@ class UpdateRule:
             if owner.name == recommended:
                 # An anonymous user's impression that lacks its label is no update.
                 owners.append(_OwnerColumns(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
-        return cls(tuple(owners), missing) if owners else None
+        return cls(tuple(owners), missing, labels=tuple(labels)) if owners else None
 
     def with_feed_events(
         self, item: str, users: Iterable[str], others: Iterable[str]
     ) -> UpdateRule:
         """Return a rule that also matches a feed's outside events: an item and a user, but none of `others`."""
         events = _OwnerColumns(frozenset([item]), frozenset(users), frozenset(others))
-        return replace(self, owners=(*self.owners, events))
+        return replace(self, owners=(*self.owners, events), labels=())
 
     def matches(self, columns: pa.RecordBatch) -> Bool:
         """Return a mask of the records that are catalog updates."""
         found = np.zeros(columns.num_rows, np.bool_)
+        if any(self._has_value(columns, name, is_attribute=False).all() for name in self.labels):
+            return found  # most batches end here
         for owner in self.owners:
             own = np.ones(columns.num_rows, np.bool_)
             for name in sorted(owner.others):

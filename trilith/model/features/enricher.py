@@ -70,7 +70,7 @@ class Examples:
     ticks: The time bucket of each example in training, or None in serving.
     now_us: In serving, the event time at which state is read.
     views: A mask of the impressions, as opposed to later user actions. None means all examples.
-    stores: A mask of the examples whose attributes are stored. None means those of `views`.
+    stores: A mask of the examples whose attributes are stored. None means all examples.
     outside: A mask of the records that belong to no impression, such as a feed's outside events.
     numbers: The values of FeatureSpec.averaged_columns, if there are any.
     needs_inputs: False if the batch only updates state and is not used for training.
@@ -108,8 +108,7 @@ class Examples:
 
     def mask_to_store(self, given: Bool) -> Bool:
         """Narrow a mask of the examples that have an attribute to those whose value is stored."""
-        allowed = self.views if self.stores is None else self.stores
-        return given if allowed is None else given & allowed
+        return given if self.stores is None else given & self.stores
 
     def writable_dense(self) -> F32:
         """Return the dense inputs for writing. The first call copies them."""

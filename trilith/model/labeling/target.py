@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import F32, Bool
+    from trilith.base.arrays import F32, U8
     from trilith.model.features.rows import InputRows
     from trilith.model.labeling.sample_weights import WeightSpec
 
@@ -18,6 +18,9 @@ class Target:
     """The columns and rules of a training target. The defaults suit records that all have labels."""
 
     __slots__ = ()
+
+    # Whether records without a label are a recommender's events and listings.
+    has_events: ClassVar[bool] = False
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -36,7 +39,7 @@ class Target:
 
     @property
     def example_columns(self) -> tuple[str, ...]:
-        """The columns whose values show that a rejected record is no update of attributes."""
+        """The columns whose values show that a record is no catalog update."""
         return self.columns
 
     def required_slate_columns(self, columns: Sequence[str]) -> Sequence[str]:
@@ -48,17 +51,17 @@ class Target:
         return columns
 
     def update_key(self, item: str | None) -> str | None:
-        """Return the feature whose ID alone makes a rejected record a catalog update."""
+        """Return the feature whose ID alone makes a record a catalog update."""
         return item
 
     def clicks(self, rows: InputRows) -> F32 | np.float32:
-        """Return the column CLICK of Batch.impressions."""
+        """Return Impressions.clicks."""
         return np.float32(0)
 
     def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
         """Return Batch.weights. A subclass may also apply the weights to `labels`, in place."""
         return weight.extract(rows)
 
-    def update_mask(self, labels: F32, clicks: F32 | np.float32) -> Bool | None:
-        """Return which rows are catalog updates, or None if extract() rejects such rows."""
-        return None
+    def classify(self, kinds: U8 | None, labels: F32, clicks: F32 | np.float32) -> U8 | None:
+        """Return the records' kinds, after marking those that only their labels can tell apart."""
+        return kinds

@@ -12,11 +12,12 @@ from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.recommender.impressions import POSITION_COLUMN
 from trilith.model.recommender.logged import SOURCE
+from trilith.model.record_kinds import Kind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import F32, U64, Bool
+    from trilith.base.arrays import F32, U8, U64, Bool
     from trilith.model.features.rows import InputRows
     from trilith.model.labeling.sample_weights import WeightSpec
 
@@ -26,7 +27,7 @@ _LARGEST_WEIGHT = 100  # as in model.weights
 
 @dataclass(frozen=True, slots=True)
 class EventWeights(LabelSpec):
-    """The weights of events. A record without a user or guest is a catalog update, and has the weight 0.
+    """The weights of events. A record without a user or guest lists an item in the catalog, and has the weight 0.
 
     column, user, guest: The columns of the item, of the user and of the guest, if any.
     event, weights: The column with the event's type, if any, and the weight of each type.
@@ -38,6 +39,8 @@ class EventWeights(LabelSpec):
     event: str | None = None
     weights: tuple[tuple[str, float], ...] = ()
     click: LabelSpec | None = None
+
+    has_events = True
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -62,9 +65,11 @@ class EventWeights(LabelSpec):
     def update_key(self, item: str | None) -> None:
         del item  # the updates of items are read as events
 
-    def update_mask(self, labels: F32, clicks: F32 | np.float32) -> Bool:
-        is_update: Bool = (labels == 0) & np.isnan(clicks)
-        return is_update
+    def classify(self, kinds: U8 | None, labels: F32, clicks: F32 | np.float32) -> U8:
+        others = np.where(labels == 0, np.uint8(Kind.LISTING), np.uint8(Kind.EVENT))
+        return np.where(
+            np.isnan(clicks), others, np.uint8(Kind.EXAMPLE) if kinds is None else kinds
+        )
 
     @property
     def example_columns(self) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.batch import Impressions
 from trilith.model.columns.packed import packed_column_name
 from trilith.model.features.counted import read_packed_values
 
@@ -15,9 +16,6 @@ if TYPE_CHECKING:
     from trilith.model.features.rows import InputRows
     from trilith.model.recommender.further_labels import FurtherLabel
 
-# The columns of Batch.impressions. An unknown value is NaN, and CLICK is NaN unless the record is an impression.
-# Only a feed has its label there, because it keeps the weights of events in Batch.labels.
-POSITION, CLICK, INPUTS = range(3)
 POSITION_COLUMN = "position"
 _LARGEST_POSITION = 1e6
 
@@ -42,28 +40,28 @@ class ImpressionReader:
             else (POSITION_COLUMN,)
         )
 
-    def blank_values(self, size: int) -> F32:
+    def blank_values(self, size: int) -> Impressions:
         """Return the values of records that are no impressions."""
-        return np.full((size, INPUTS + len(self.inputs) + len(self.labels)), np.nan, np.float32)
+        width = 2 + len(self.inputs) + len(self.labels)
+        return Impressions(np.full((size, width), np.nan, np.float32), len(self.labels))
 
-    def extract(self, rows: InputRows, clicks: F32 | np.float32) -> F32:
-        """Return float32[n, INPUTS + any]. An impression without a position counts as the first of its slate."""
+    def extract(self, rows: InputRows, clicks: F32 | np.float32) -> Impressions:
+        """Read the records' values. An impression without a position counts as the first of its slate."""
         found = self.blank_values(rows.size)
-        found[:, POSITION], found[:, CLICK] = 0, clicks
+        found.positions[:], found.clicks[:] = 0, clicks
         if rows.has_typed_column(POSITION_COLUMN):
             positions = rows.numeric_column(POSITION_COLUMN, POSITION_COLUMN)
             is_valid = (positions.values >= 0) & (positions.values <= _LARGEST_POSITION)
             problem = "is not a position; count from 0"
             rows.reject(~(is_valid | positions.missing_mask), "selection", POSITION_COLUMN, problem)
-            found[is_valid, POSITION] = positions.values[is_valid]
-        end = INPUTS + len(self.inputs)
+            found.positions[is_valid] = positions.values[is_valid]
         if self.inputs and rows.has_typed_column(self.inputs[0]):
-            self._read_unpacked_inputs(rows, found[:, INPUTS:end])
-        read_packed_values(rows, self.inputs, found[:, INPUTS:end])
+            self._read_unpacked_inputs(rows, found.inputs)
+        read_packed_values(rows, self.inputs, found.inputs)
         if self.labels:
             from trilith.model.recommender.further_labels import read_further_labels
 
-            found[:, end:] = read_further_labels(rows, found[:, CLICK], self.labels)
+            found.labels[:] = read_further_labels(rows, found.clicks, self.labels)
         return found
 
     def _read_unpacked_inputs(self, rows: InputRows, out: F32) -> None:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.recommender.exposure import position_bias_weights
-from trilith.model.recommender.impressions import POSITION
 from trilith.model.stages.stage import OffsetStage
 
 if TYPE_CHECKING:
@@ -37,7 +36,7 @@ class PositionBias(OffsetStage):
         del dense
         offsets = np.zeros((batch.size, self._heads or 1), np.float32)
         if batch.impressions is not None:
-            offsets[:, 0] = np.log(position_bias_weights(batch.impressions[:, POSITION]))
+            offsets[:, 0] = np.log(position_bias_weights(batch.impressions.positions))
         return offsets if self._heads else offsets[:, 0]
 
     def update(self, dense: Mapping[str, F32]) -> Mapping[str, F32]:

@@ -1,0 +1,77 @@
+"""The kinds of record in a training stream, and the table of what each kind does (docs/architecture.md#one-batch)."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import U8, Bool
+
+
+class Kind(IntEnum):
+    """The kind of a record. worker.stream.preparation.classify_records() assigns it."""
+
+    EXAMPLE = 0
+    # A joiner sends an impression's view and actions at once, and its example when the label's window closes.
+    # A deferred label, such as a purchase, follows even later.
+    VIEW, ACTION, JOINED, FINAL_LABEL = 1, 2, 3, 4
+    # A replay with a label delay reads each record twice: when it is shown, and when its label arrives.
+    UNLABELED, LATE_LABEL = 5, 6
+    # A record that reached a joiner without an impression. A model that cannot use it skips it.
+    OUTSIDE = 7
+    # A recommender's record that is no impression: a user's event, or a listing, which adds an item to the catalog.
+    EVENT, LISTING = 8, 9
+    # An item's or a user's ID with its attributes, and no label.
+    CATALOG_UPDATE = 10
+    # An extra copy of an example, which only reads the state at the start of its slate.
+    READ = 11
+
+
+class Effect(IntEnum):
+    """A column of the table below."""
+
+    TRAINS = 0  # the record is in the batch that the learner gets
+    COUNTS_VIEW = 1
+    COUNTS_OUTCOME = 2  # its labels update counts and histories
+    STORES_ATTRIBUTES = 3
+    IS_IMPRESSION = 4  # statistics and selection rules count only records about impressions
+
+
+_EFFECTS = {
+    #                    trains view outcome attributes impression
+    Kind.EXAMPLE:        (1,    1,   1,      1,         1),
+    Kind.VIEW:           (0,    1,   1,      1,         1),
+    Kind.ACTION:         (0,    0,   1,      0,         1),
+    Kind.JOINED:         (1,    0,   0,      0,         1),
+    Kind.FINAL_LABEL:    (0,    0,   0,      0,         1),
+    Kind.UNLABELED:      (0,    1,   0,      1,         1),
+    Kind.LATE_LABEL:     (1,    0,   1,      0,         1),
+    Kind.OUTSIDE:        (1,    1,   1,      1,         1),
+    Kind.EVENT:          (1,    1,   1,      1,         0),
+    Kind.LISTING:        (1,    1,   1,      1,         0),
+    Kind.CATALOG_UPDATE: (0,    0,   0,      1,         0),
+    Kind.READ:           (0,    0,   0,      0,         0),
+}  # fmt: skip
+_COLUMNS = np.array([_EFFECTS[kind] for kind in Kind], np.bool_).T
+
+
+def has_effect(kinds: U8, effect: Effect) -> Bool:
+    """Return a mask of the records whose kinds have an effect."""
+    mask: Bool = _COLUMNS[effect].take(kinds)
+    return mask
+
+
+def is_kind(kinds: U8, kind: Kind) -> Bool:
+    """Return a mask of the records of one kind."""
+    mask: Bool = kinds == kind.value  # NumPy compares with a plain integer several times faster
+    return mask
+
+
+def is_count_only(kinds: U8) -> Bool:
+    """Return a mask of a joiner's views, actions and final labels, which accompany its examples."""
+    return (
+        is_kind(kinds, Kind.VIEW) | is_kind(kinds, Kind.ACTION) | is_kind(kinds, Kind.FINAL_LABEL)
+    )

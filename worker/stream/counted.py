@@ -1,0 +1,118 @@
+"""The records of a batch that read and update state, such as counts, histories and attributes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.assembly.assemble import concat_batches, select_rows
+from trilith.model.record_kinds import Effect, Kind
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F64, I64, Bool
+    from trilith.model.batch import Batch
+
+
+class CountedExamples(NamedTuple):
+    """The records that update state, including those that do not train. Their kinds say what each one updates.
+
+    batch: Their features. groups: Their slate numbers. places: Their indices in the stream.
+    learned: The value of `training_rows`, or None if row i of `batch` is training example i.
+    numbers: The values whose means are tracked (model.assembly.assemble), if any.
+    has_drawn_negatives: Whether the negative examples were drawn, instead of shown to a user.
+    is_late: Whether the stored state may include later events, so that no example may use it.
+    """
+
+    batch: Batch
+    groups: I64
+    places: I64
+    learned: I64 | None = None
+    numbers: F64 | None = None
+    has_drawn_negatives: bool = False
+    is_late: bool = False
+
+    @property
+    def training_rows(self) -> I64:
+        """Each training example's index in `batch`, or -1 if the example must not read the current state."""
+        return np.arange(self.batch.size) if self.learned is None else self.learned
+
+    @property
+    def stores_attributes(self) -> Bool:
+        """A mask of the records whose attributes are stored."""
+        batch = self.batch
+        if not self.has_drawn_negatives:
+            return batch.has_effect(Effect.STORES_ATTRIBUTES)
+        # A drawn negative repeats the attributes of an old record, or those of another item.
+        return (np.asarray(batch.labels) > 0) | batch.is_kind(Kind.CATALOG_UPDATE)
+
+    def with_training_rows(self, rows: I64) -> CountedExamples:
+        """Return a copy in which only the training examples `rows` remain. All records still update state."""
+        return self._replace(learned=self.training_rows[rows])
+
+    def select(self, rows: I64) -> CountedExamples:
+        """Return the records `rows` in that order. A training example that is left out reads no state."""
+        index = np.full(self.batch.size + 1, -1)  # the extra entry maps -1 to itself
+        index[rows] = np.arange(len(rows))
+        return self._replace(
+            batch=select_rows(self.batch, rows),
+            groups=self.groups[rows],
+            places=self.places[rows],
+            learned=index[self.training_rows],
+            numbers=None if self.numbers is None else self.numbers[rows],
+        )
+
+    def without_kind(self, kind: Kind) -> CountedExamples:
+        """Return the records of all other kinds."""
+        is_dropped = self.batch.is_kind(kind)
+        return self.select(np.flatnonzero(~is_dropped)) if is_dropped.any() else self
+
+    def followed_by(self, other: CountedExamples) -> CountedExamples:
+        """Append records that do not train."""
+        if not self.batch.size:
+            return self._replace(
+                batch=other.batch,
+                groups=other.groups,
+                places=other.places,
+                learned=self.training_rows,
+                numbers=other.numbers,
+            )
+        return self._replace(
+            batch=concat_batches([self.batch, other.batch]),
+            groups=np.append(self.groups, other.groups),
+            places=np.append(self.places, other.places),
+            learned=self.training_rows,
+            numbers=None
+            if self.numbers is None or other.numbers is None
+            else np.vstack([self.numbers, other.numbers]),
+        )
+
+    def with_outcomes_hidden(self, blank: float) -> CountedExamples:
+        """Set the labels to `blank` in the records whose kinds count no outcome."""
+        labels, numbers = np.array(self.batch.labels), self.numbers
+        has_outcome = self.batch.has_effect(Effect.COUNTS_OUTCOME)
+        labels[~has_outcome] = blank
+        return self._replace(
+            batch=replace(self.batch, labels=labels),
+            numbers=None if numbers is None else np.where(has_outcome[:, None], numbers, np.nan),
+        )
+
+    def with_reads_at_slate_starts(self) -> CountedExamples:
+        """Duplicate each example, so that interleaved slates see statistics as of the slate's start.
+
+        One copy reads the counts where its slate begins, and the other updates them in stream order.
+        """
+        size = self.batch.size
+        _, firsts, slates = np.unique(self.groups, return_index=True, return_inverse=True)
+        starts = firsts[slates]
+        order = np.argsort(np.append(2 * starts, 2 * np.arange(size) + 1), kind="stable")
+        rows, is_read = order % size, order < size
+        twice = self.select(rows)
+        batch = replace(
+            twice.batch,
+            event_ts_us=self.batch.event_ts_us[np.where(is_read, starts[rows], rows)],
+            kinds=np.where(is_read, np.uint8(Kind.READ), twice.batch.record_kinds),
+        )
+        groups = np.where(is_read, twice.groups, -1)
+        return twice._replace(batch=batch, groups=groups, learned=np.argsort(order)[:size])

@@ -1,0 +1,115 @@
+"""Assemble the records that update state without being examples: catalog updates, and a joiner's views and actions."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.ingest.arrow import arrow_array
+from trilith.ingest.joiner.spec import TIME
+from trilith.ingest.stream.events import ACTION_DELAY
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.columns.numbers import parse_numbers
+from trilith.model.features.id_names import extract_id_strings
+from trilith.model.fids import IDENTITY_BITS
+from trilith.model.labeling.heads import HeadLabels
+from trilith.model.record_kinds import Kind
+from trilith.worker.stream.counted import CountedExamples
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64, U8, U64
+    from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.model.batch import IdTexts
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+
+class CatalogUpdates(NamedTuple):
+    """A batch's catalog updates, and the items that they make recommendable.
+
+    items: The feature IDs of those items and of their named attribute values, by embedding table.
+    names: Their original strings. notes: Warnings about the attributes' values.
+    """
+
+    counted: CountedExamples
+    items: Mapping[str, U64]
+    names: IdTexts | None
+    notes: Collection[str]
+
+    def insert_into(self, seen: CountedExamples) -> CountedExamples:
+        """Insert each update among the counted records, before the first slate that begins after it."""
+        size, places = seen.batch.size, self.counted.places
+        at = np.searchsorted(np.maximum.accumulate(seen.groups), places, side="right")
+        order = np.insert(np.arange(size), at, size + np.arange(len(places)))
+        return seen.followed_by(self.counted).select(order)
+
+
+def assemble_catalog_updates(
+    records: MicroBatch, event_ts_us: I64, examples: ExampleSpec
+) -> tuple[CatalogUpdates | None, MicroBatch]:
+    """Return the valid updates, if there are any, and `records` with the invalid ones rejected."""
+    assembled = examples.assemble_updates(records.columns, event_ts_us)
+    records = records.reject_bad_rows(assembled.bad_rows)
+    if not assembled.batch.size:
+        return None, records
+    features, items, names = examples.features, {}, None
+    if item := features.recommended:
+        named = [
+            feature for feature in examples.named if item in (feature.name, feature.attribute_of)
+        ]
+        columns, _ = features.with_computed_columns(records.columns)
+        names = extract_id_strings(named, columns, features.missing)
+        for table in {feature.table for feature in named}:
+            slots = [feature.slot for feature in named if feature.table == table]
+            items[table] = names.fids[np.isin(names.fids >> np.uint64(IDENTITY_BITS), slots)]
+    places = records.places
+    counted = CountedExamples(assembled.batch, places, places, numbers=assembled.numbers)
+    return CatalogUpdates(counted, items, names, assembled.notes), records
+
+
+def assemble_count_only_records(
+    records: MicroBatch, kinds: U8, examples: ExampleSpec
+) -> tuple[CountedExamples, MicroBatch]:
+    """Return a joiner's valid views, actions and final labels, and `records` with the invalid labels rejected.
+
+    An invalid view or action is dropped, because its example has the same fault and reports it.
+    """
+    columns, shown_us, counted_us = _at_impression_time(records, examples)
+    if isinstance(examples.label, HeadLabels):
+        examples = replace(examples, label=examples.label.without_conditions())
+    assembled = examples.assemble(columns, shown_us, kinds=kinds)
+    usable = np.delete(np.arange(len(kinds)), [bad.row for bad in assembled.bad_rows])
+    batch = replace(assembled.batch, event_ts_us=counted_us[usable])
+    counted = CountedExamples(batch, records.slate_starts[usable], records.places[usable])
+    # Only a feed trains on final labels. Its other records must not train those labels a second time.
+    is_final = is_useless = batch.is_kind(Kind.FINAL_LABEL)
+    if batch.impressions is not None:
+        batch.impressions.labels[~is_final] = np.nan
+        is_useless = is_final & np.isnan(batch.impressions.labels).all(axis=1)
+    if is_final.any():
+        counted = counted.select(np.flatnonzero(~is_useless)).with_outcomes_hidden(0.0)
+    bad_labels = [bad for bad in assembled.bad_rows if kinds[bad.row] == Kind.FINAL_LABEL]
+    return counted, records.reject_bad_rows(bad_labels)
+
+
+def _at_impression_time(
+    records: MicroBatch, examples: ExampleSpec
+) -> tuple[pa.RecordBatch, I64, I64]:
+    """Return count-only records as of their impressions, the impressions' times, and the times to count them at.
+
+    An action counts at its own time. But features such as the hour of the day must be those of its impression.
+    """
+    columns, times_us = records.columns, records.event_ts_us
+    if ACTION_DELAY not in columns.schema.names or isinstance(examples.event_time, OffsetClock):
+        return columns, times_us, times_us
+    delays_us = np.nan_to_num(parse_numbers(columns[ACTION_DELAY]).values).astype(np.int64)
+    if examples.event_time.column != TIME:  # the joiner copies other columns from the impression
+        return columns, times_us, times_us + delays_us
+    shown_us = times_us - delays_us
+    at = columns.schema.get_field_index(TIME)
+    return columns.set_column(at, TIME, arrow_array(shown_us)), shown_us, times_us
