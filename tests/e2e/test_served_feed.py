@@ -174,14 +174,14 @@ def test_a_model_with_candidates_trains_on_what_it_served(tmp_path, monkeypatch)
         ("labels",): [{"column": "click"}, {"column": "buy", "given": "click"}],
         ("join", "labels", "buy"): {"window": "3m"},
     }
-    trained, compute_step = [], feed_scorer.compute_step
+    trained, compute_step = [], feed_scorer.compute_checked_step
 
-    def record_batch(model, batch, *rest):
-        if batch.spans[0].partition != "warm-up":
-            trained.append(batch)
-        return compute_step(model, batch, *rest)
+    def record_batch(model, inputs):
+        if inputs.batch.spans[0].partition != "warm-up":
+            trained.append(inputs.batch)
+        return compute_step(model, inputs)
 
-    monkeypatch.setattr(feed_scorer, "compute_step", record_batch)
+    monkeypatch.setattr(feed_scorer, "compute_checked_step", record_batch)
     with served(job, changes) as (site, page):
         site.wait_for_items(len(ITEMS))
         site.post(EVENTS, [{"user": "ada", "age": 30}, {"user": "ada", "item": "i1"}])

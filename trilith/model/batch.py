@@ -14,6 +14,7 @@ from trilith.model.products import FLOAT32, LayerProducts
 from trilith.model.record_kinds import Effect, Kind, has_effect, is_kind
 
 if TYPE_CHECKING:
+    import builtins
     from collections.abc import Iterator, Sequence
 
     import numpy.typing as npt
@@ -162,17 +163,29 @@ class Batch:
         names = self.names
         if names is not None:
             names = names.subset(PackedColumns.pack(columns, rows.stop - rows.start).compact().fids)
+        return self.with_rows(rows, columns, spans, names)
+
+    def with_rows(
+        self,
+        rows: I64 | builtins.slice,
+        columns: Mapping[str, FidColumn],
+        spans: Spans,
+        names: IdTexts | None = None,
+    ) -> Batch:
+        """Return a batch of some rows, given the feature IDs `columns` of those rows."""
+        event_ts_us = self.event_ts_us[rows]
         return Batch(
-            size=rows.stop - rows.start,
+            size=len(event_ts_us),
             columns=columns,
             dense=self.dense[rows],
-            event_ts_us=self.event_ts_us[rows],
+            event_ts_us=event_ts_us,
             labels=None if self.labels is None else self.labels[rows],
             spans=spans,
             ingest_us=self.ingest_us,
             names=names,
             weights=None if self.weights is None else self.weights[rows],
             sampling=self.sampling,
+            ranks=None if self.ranks is None else self.ranks[rows],
             exact=None if self.exact is None else self.exact[rows],
             served=None if self.served is None else self.served[rows],
             hashes=None if self.hashes is None else self.hashes[rows],

@@ -8,19 +8,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.errors import NonFiniteGradientError
 from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
 from trilith.model.pipeline import Pipeline
 from trilith.model.record_kinds import Effect, Kind
-from trilith.worker.learning.step import (
-    Compensation,
-    compute_step,
-    non_finite_reason,
-    step_without_outliers,
-)
+from trilith.worker.learning.step import Compensation, compute_checked_step
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -116,13 +110,7 @@ class ScorerTraining:
 
     def _gradients(self, inputs: Inputs) -> TrainingStep:
         """Return only finite gradients. A shard would reject any others, and with them the counts in the same push."""
-        step = compute_step(
-            self._model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense, inputs.slates
-        )
-        try:
-            step.check()
-        except NonFiniteGradientError as error:
-            step = step_without_outliers(self._model, inputs, non_finite_reason(error))
+        step = compute_checked_step(self._model, inputs)
         if step.dropped is not None or step.spoilers is not None:
             self._failures += 1
             if self._failures.bit_count() == 1:

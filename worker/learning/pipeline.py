@@ -9,15 +9,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.base.contexts import CloseOnExit
-from trilith.base.errors import NonFiniteGradientError
 from trilith.model.batch import Inputs
 from trilith.worker.learning.learners import BatchOutcome
-from trilith.worker.learning.step import (
-    compute_step,
-    empty_step,
-    non_finite_reason,
-    step_without_outliers,
-)
+from trilith.worker.learning.step import compute_checked_step, empty_step
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -168,13 +162,9 @@ class PipelinedLearner(CloseOnExit):
         if pulled is None:
             return empty_step(ready.prepared.batch)
         batch, slates, lookups = ready.prepared.batch, ready.prepared.slates, ready.lookups
-        step = compute_step(self._model, batch, lookups, pulled.rows, pulled.dense, slates)
-        # Check here, because a rejected push also fails the pushes sent after it.
-        try:
-            step.check()
-        except NonFiniteGradientError as error:
-            inputs = Inputs(batch, lookups, pulled.rows, pulled.dense, slates=slates)
-            step = step_without_outliers(self._model, inputs, non_finite_reason(error))
+        # Check the gradients here, because a rejected push also fails the pushes sent after it.
+        inputs = Inputs(batch, lookups, pulled.rows, pulled.dense, slates=slates)
+        step = compute_checked_step(self._model, inputs)
         if self._compensation is None:
             return step
         return self._compensation.apply_to(step, ready.prepared, pulled)

@@ -62,7 +62,7 @@ class BatchResult:
     retrieval: What the model would have recommended for some of the examples, if the job recommends.
     metrics_unit: The divisor of the example weights in metrics.
     unshrunk: The predictions before the floor (model.stages.floor), if they may differ.
-    labels: The predicted labels, if they are not Batch.labels. They are NaN for records that are no impressions.
+    labels: A feed's clicks, which it predicts instead of Batch.labels. They are NaN for events and listings.
     """
 
     probabilities: F32 | None
@@ -208,6 +208,18 @@ def compute_step(
     inputs = Inputs(batch, lookups, rows, dense, slates=slates)
     step = _step_excluding_rows(Pipeline.from_model(model), inputs)
     return step or step_without_outliers(model, inputs, "the model's output is not finite")
+
+
+def compute_checked_step(model: Model, inputs: Inputs) -> TrainingStep:
+    """Compute a step whose gradients every shard accepts, by leaving out the examples that spoil them."""
+    step = compute_step(
+        model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense, inputs.slates
+    )
+    try:
+        step.check()
+    except NonFiniteGradientError as error:
+        return step_without_outliers(model, inputs, non_finite_reason(error))
+    return step
 
 
 def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> TrainingStep:

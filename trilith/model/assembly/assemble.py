@@ -24,7 +24,7 @@ from trilith.model.record_kinds import Kind, is_kind
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from trilith.base.arrays import F32, F64, I64, U8, Bool
+    from trilith.base.arrays import F64, I64, U8, Bool
     from trilith.model.assembly.checks import ColumnCheckSection
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.assembly.explode import ExplodeSpec
@@ -322,27 +322,10 @@ def _drop_rejected(
 
 def select_rows(batch: Batch, rows: I64) -> Batch:
     """Return a new batch of the given rows (int64[k]), in that order. Batch-level metadata is kept."""
-    labels: F32 | None = None if batch.labels is None else batch.labels[rows]
-    return Batch(
-        size=len(rows),
-        columns=batch.columns.take(rows)
-        if isinstance(batch.columns, PackedColumns)
-        else {name: column.take(rows) for name, column in batch.columns.items()},
-        dense=batch.dense[rows],
-        event_ts_us=batch.event_ts_us[rows],
-        labels=labels,
-        spans=batch.spans,
-        ingest_us=batch.ingest_us,
-        weights=None if batch.weights is None else batch.weights[rows],
-        sampling=batch.sampling,
-        ranks=None if batch.ranks is None else batch.ranks[rows],
-        exact=None if batch.exact is None else batch.exact[rows],
-        served=None if batch.served is None else batch.served[rows],
-        hashes=None if batch.hashes is None else batch.hashes[rows],
-        repeats=None if batch.repeats is None else batch.repeats[rows],
-        impressions=None if batch.impressions is None else batch.impressions[rows],
-        cleared=None if batch.cleared is None else batch.cleared[rows],
-        kinds=None if batch.kinds is None else batch.kinds[rows],
+    if isinstance(columns := batch.columns, PackedColumns):
+        return batch.with_rows(rows, columns.take(rows), batch.spans)
+    return batch.with_rows(
+        rows, {name: ids.take(rows) for name, ids in columns.items()}, batch.spans
     )
 
 
