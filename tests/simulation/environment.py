@@ -20,7 +20,8 @@ import pytest
 # The product imports these on first use, which would be too late to replace their threads and IDs.
 import trilith.engine.checkpoint_store
 import trilith.engine.warm_start
-import trilith.worker.learning.pipeline  # noqa: F401
+import trilith.worker.learning.pipeline
+import trilith.worker.pacing.windows  # noqa: F401
 from tests.simulation import threads
 from tests.simulation.scheduler import Scheduler, describe
 from trilith.base import clock, priority
