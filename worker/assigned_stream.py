@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.preparation import PreparedBatch
 
-# Abandoned calls have their own deadline, usually 10 seconds.
+# How long to wait for a closed learner's calls to end. This exceeds their own deadline, usually 10 seconds.
 _SWEEP_S = 15.0
 
 
@@ -67,7 +67,7 @@ class AssignedStream:
         frozen: FrozenModel | None = None,
         observer: StreamObserver | None = None,
     ) -> None:
-        """Create the stream, taking over from `before` the unacknowledged pushes of partitions still owned.
+        """Create the stream. It inherits the unacknowledged pushes of `before` for the partitions that both own.
 
         on_batch: Called for every trained batch. on_scored: Called for every batch that the metrics score.
         observer: Collects data for the anomaly guard.
@@ -96,7 +96,7 @@ class AssignedStream:
         else:
             self.ledger.reset_to_state(known)
         self._frozen = frozen
-        # Whether the current pass repeats examples without a check on held-out records.
+        # Whether this is an extra pass over the data that no held-out records check for overfitting.
         self.is_unchecked = False
         self._passes = [*range(settings.passes), *([LABELS] if delays_labels else [])]
         # Whether all shards have applied every push since claim_partitions().
@@ -137,7 +137,10 @@ class AssignedStream:
 
     @property
     def offsets_with_retired(self) -> Sequence[Positions]:
-        """`states` with the retired offsets. Without them, a source would treat those files as never read."""
+        """`states` plus the offsets of finished files, which are stored separately (ps.store.retired).
+
+        Without those offsets, a source would treat the finished files as never read.
+        """
         retired = self.assignment.retired
         return (
             [expand_retired_offsets(state, retired) for state in self.states]
@@ -200,7 +203,10 @@ class AssignedStream:
                     del self.uneven[span.partition]
 
     def skip_counted_records(self, counted: Positions) -> None:
-        """Leave the records before these offsets, and the unapplied pushes, to the other workers in a rotation."""
+        """Treat the records before these offsets as counted by the workers with which this one takes turns.
+
+        This worker still counts its own unacknowledged pushes before these offsets, and forgets the later ones.
+        """
         reached, uneven = dict(self.reached), dict(self.uneven)
         self._resolve_unacknowledged(counted)
         self.reached, self.uneven = reached, uneven  # some shards may lack those pushes
@@ -208,7 +214,7 @@ class AssignedStream:
         self.ledger.mark_counted(counted)
 
     def forget_uncertain_pushes(self) -> None:
-        """Never count the unacknowledged pushes, even if the shards' offsets pass them."""
+        """Discard the unacknowledged pushes, so that this worker never counts their records in its metrics."""
         self._uncertain_pushes.clear()
 
     def close_learner(self, learner: Learner) -> None:

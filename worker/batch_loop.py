@@ -37,13 +37,15 @@ if TYPE_CHECKING:
     # The remaining passes, each as its number and its training batches.
     Passes = Iterator[tuple[int, Iterator[PreparedBatch]]]
     OpenStream = Callable[[StreamRequest], Passes]
-    # land: wait for the calls in flight. drop: abandon them, because some will never return.
+    # What to do with the shard calls in flight. "land" waits for them. "drop" abandons them, because some will never
+    # return.
     Interruption = Literal["land", "drop"]
 
 
 # How long to wait for the stream before checking for other work, with and without batches in flight.
 _QUIET_S, _IDLE_S = 0.02, 0.25
-# The frozen check waits this long for upcoming batches. A source that takes longer is blocked, as a pipe may be.
+# The frozen check (worker.lookahead) predicts upcoming batches, and waits at most this long for them. A slower source,
+# such as a pipe, is assumed to be blocked.
 _BLOCKED_S = 5.0
 
 
@@ -68,7 +70,7 @@ class BatchLoop:
         self._parts = parts
         self._settings = settings
         self._stages = stages
-        # The number of prefetched batches is fixed, so it must also suit them after they have grown.
+        # The number of prefetched batches cannot change later, so choose it for the largest batch size.
         size = max(settings.batch_size, settings.full_batch_size // 4)
         self._depth = settings.prefetch_batches * batches_per_read(
             size, parts.layout.values_per_example
@@ -135,7 +137,9 @@ class BatchLoop:
         stopping: EarlyStopping,
         interruption: Callable[[], Interruption | None],
     ) -> bool:
-        """Read the rest of the first pass to find its last batches. Return False if interrupted."""
+        """Read the rest of the first pass, to find the batches that early stopping holds out. Return False if
+        interrupted.
+        """
         own = stream.assignment
         pacing = self._pacing_of(stream)(client, interruption, lambda: False)
         request = StreamRequest(
@@ -243,7 +247,7 @@ class BatchLoop:
     ) -> bool:
         """Train on prefetched batches until they end (return True) or an interruption occurs."""
         in_flight = 0
-        # If the reader waits for this thread, this thread must not wait for upcoming batches.
+        # With windows, the reader thread waits for this thread, so waiting for upcoming batches would block both.
         may_wait = not pacing.cuts_batches
         held, held_s = None, 0.0  # a batch whose frozen check waits for the next ones
         while (reason := interruption()) is None:
@@ -297,14 +301,17 @@ class BatchLoop:
             self._stages.backlog.record_wait(began_s)
         if ready is IDLE:
             return None
-        # Count-only records are newer than the examples beside them.
+        # Prefer the times in `seen`, because a joiner's views and actions are more recent than its examples.
         if (batch := (ready.prepared.seen or ready.prepared).batch).size:
             self._stages.backlog.record_batch(int(batch.event_ts_us.max()), clock.monotonic_s())
         return ready
 
 
 def _hide_future_state(batches: Iterator[Ready], pacing: Pacing) -> Iterator[Ready]:
-    """Yield the batches. Those that are late get no stateful features, which could include future events."""
+    """Yield the batches, marked as late while this worker lags behind the others.
+
+    A late batch gets no stateful features, because the shards' state may already include later events.
+    """
     try:
         for ready in batches:
             yield ready._replace(prepared=ready.prepared.mark_late()) if pacing.is_behind else ready

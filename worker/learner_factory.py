@@ -87,7 +87,7 @@ class LearnerFactory:
     ) -> Iterator[Ready]:
         """Yield the batches in the form that the learner takes."""
         if any(enricher.id_columns for enricher in self._parts.enrichers):
-            # The IDs are not known yet.
+            # An enricher adds feature IDs later, so the lookups cannot be built yet.
             return batches_with_lookups(batches, self._layout, lookups=False)
         return batches_with_lookups(
             batches, self._layout, lookups=learner.needs_lookups, flat=self._is_by_example
@@ -101,7 +101,8 @@ class LearnerFactory:
         limited = np.concatenate(
             [require_labels(part.batch) for part in held] or [np.zeros(1, np.float32)]
         )
-        limited = np.apply_along_axis(clip_outliers, 0, limited)  # or one outlier would decide
+        # Clip extreme labels, so that a single outlier cannot dominate the loss.
+        limited = np.apply_along_axis(clip_outliers, 0, limited)
         for part in held:
             examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=lookups)
             Enrichment(self._parts.enrichers).run(examples, client.pull)
@@ -194,7 +195,8 @@ class LearnerFactory:
         shards, is_local = len(client.shards), has_local_shard(client)
         self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
         if self._is_by_example:
-            shared = None if is_alone else compensation  # these learners do not pipeline
+            # Per-example learners do not pipeline, so their gradients are stale only if there are other workers.
+            shared = None if is_alone else compensation
             return create_example_learner(
                 model,
                 self._layout,

@@ -126,7 +126,7 @@ class WorkerLoop:
             on_change=self._batch_loop.wake,
         )
         self._stream: AssignedStream | None = None
-        # The leaders at which the stream was acquired, and whether training reached its end there.
+        # The shard leaders when the partitions were last claimed, and whether training has since reached their end.
         self._leaders: tuple[Leader | None, ...] = ()
         self._has_ended = False
         # Why work under this assignment has stopped.
@@ -136,7 +136,7 @@ class WorkerLoop:
         self._state_at_s = 0.0
         self._reported_batches = self._counted_batches = -1
         self._responded_request = 0
-        # The latest desired state that does not affect the batches in flight.
+        # The latest instructions from the coordinator that were found not to require an interruption.
         self._unchanged: DesiredWorkerState | None = None
 
     def run(self, stop: threading.Event) -> None:
@@ -242,7 +242,7 @@ class WorkerLoop:
             self._stream = self._build_stream(assignment, before)
         except Exception as error:
             logger.exception("cannot start assignment %d", assignment.generation)
-            # The worker owns no partitions under this generation, and reports the error.
+            # Continue without partitions, and report the error to the coordinator.
             self._stream = self._build_stream(_empty_assignment(assignment), None)
             self._stop_reason = ("failed", error)
         state = None if assignment.is_idle else self._stream.state
@@ -316,7 +316,7 @@ class WorkerLoop:
         self._wait_for_instructions(seen, pause_s)
 
     def _report_failure(self, error: Exception) -> None:
-        # The heartbeat's receiver reports expected errors. Any other error is a bug.
+        # The coordinator reports expected errors to the user. Any other error is a bug, so log it as an error here.
         is_known = isinstance(error, TrilithError)
         logger.log(
             logging.INFO if is_known else logging.ERROR,

@@ -1,4 +1,4 @@
-"""The steps that precede training in the jobs that recommend."""
+"""The steps that run on each batch before training, in jobs that recommend items."""
 
 from __future__ import annotations
 

@@ -12,8 +12,8 @@ from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.replay import ReplaySpec
 from trilith.worker.stream.waiting_folder import WaitingFolder
 
-# The default of train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions of a silent
-# worker within this wait, so they seldom fall behind.
+# The default of train.max_wait. It is long enough for the coordinator to reassign the partitions of an unresponsive
+# worker, in all but the largest jobs. Those partitions therefore seldom fall behind the others.
 _MAX_WAIT_S = 15.0
 
 
@@ -190,7 +190,7 @@ class TrainSection:
 class TrainingSettings(TrainSection):
     """The keys of `train` with their defaults resolved, and the settings that follow from the rest of the job.
 
-    Workers, the coordinator and the engine all read this object, so a new key needs no further passing on.
+    Workers, the coordinator and the engine all read this object, so a new key is available to all of them.
     """
 
     metrics: MetricsSpec = MetricsSpec()  # noqa: RUF009  # it is frozen

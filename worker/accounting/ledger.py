@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 # The quarantine reason for a record that was excluded from its batch's gradient.
 SPOILER = "its numbers are too large for this model, and would spoil the gradient of its batch"
 
-# How many predictions are scored in one call. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
+# Predictions are buffered and scored this many at a time, for speed (benchmarks.train, lr_default_batch_vs_vw).
 _SCORED_TOGETHER = 8_192
 
 
@@ -167,7 +167,7 @@ class Ledger:
         self.quarantine.restore(replace(was, counted_upto=counted, dropped_upto=dropped))
 
     def reset_unusable_counts(self) -> None:
-        """Judge the records that follow without those that came before."""
+        """Restart the count of unusable records, so that earlier ones cannot cause an UnusableDataError."""
         self._usability = UsabilityMonitor(self._max_unusable)
 
     def drop_partitions(self, names: Iterable[str]) -> None:
@@ -177,7 +177,7 @@ class Ledger:
             self.quarantine.drop_partition(name)
 
     def validate_batches(self, batches: Iterable[PreparedBatch]) -> Iterator[PreparedBatch]:
-        """Yield batches without counting them. Raises UnusableDataError if training on them would."""
+        """Yield the batches without adding them to the totals. Raises UnusableDataError if too much is unusable."""
         for batch in batches:
             self._track_unusable_records(batch, BatchResult(None))
             self.check_unusable_share()
@@ -267,7 +267,8 @@ class Ledger:
                     (batch.served, at_training, labels, batch.event_ts_us, weights)
                 )
             self._record_predictions(scored, batch, labels, groups, records.slate_starts)
-            # The frozen model predicts at training time, so the live model must too.
+            # Compare the frozen model with the live model's predictions from training time, when the frozen model
+            # predicts too.
             self._score_frozen_model(batch, labels, at_training)
             per_label = metrics_by_label(self._metrics).values() or [self._metrics]
             changed = unshrunk != at_training
@@ -288,7 +289,7 @@ class Ledger:
         return size - listings
 
     def _buffer_loop_traffic(self, raw: MicroBatch) -> None:
-        """Buffer the records of a closed loop that lie beyond the counted offsets."""
+        """Buffer a closed loop's records for the earnings metrics, except those that were already counted."""
         from trilith.worker.metrics.earnings import loop_traffic_columns
 
         if any(span.begin < self.positions.get(span.partition, 0) for span in raw.spans):
@@ -307,7 +308,7 @@ class Ledger:
             self._metrics.earnings.update(batches)
 
     def _record_impressions(self, batch: Batch, clicks: F32, predictions: F32) -> None:
-        """Show the guard all of a feed's impressions, and count those that the click model could not predict."""
+        """Pass all of a feed's impressions to the guard, and count those that the click model could not predict."""
         rows = np.flatnonzero(~np.isnan(clicks))
         self.counters.unscored_impressions += int(np.isnan(predictions[rows]).sum())
         if self._observer is not None and self.validating:
@@ -315,7 +316,7 @@ class Ledger:
             self._observer.observe(shown, predictions[rows], gradients=None)
 
     def _send_events_to_guard(self, batch: Batch, weights: F32) -> None:
-        """Show the guard the features of a recommender's events, without catalog updates and with no labels."""
+        """Pass the features of a recommender's events to the guard, without catalog updates or labels."""
         if self._observer is not None:
             events = batch if weights.all() else select_rows(batch, np.flatnonzero(weights))
             zeros = np.zeros(events.size, np.float32)
@@ -388,7 +389,10 @@ class Ledger:
             )
 
     def _record_frozen_check(self, prepared: PreparedBatch, labels: F32, live: F32) -> None:
-        """Score the examples that have frozen predictions. Later ones weigh more, as the verdict is about the latest model."""
+        """Compare live predictions with those that the frozen check made in advance (worker.lookahead).
+
+        Later examples get more weight, because the check is meant to assess the latest model.
+        """
         batch, keys = prepared.batch, prepared.example_keys()
         age = max(self.examples, prepared.records.begin) + batch.size
         counts = batch.example_counts(labels)
@@ -412,7 +416,7 @@ class Ledger:
         lost = len(records.invalid_records) - len(rejected)
         count = records.end - records.begin - records.skipped - lost
         if prepared.arrivals is not None:
-            # A record is judged when it is shown, unless only its label is unusable.
+            # A label delay reads each record twice. Count the second copy only if it was rejected.
             count += sum(pass_number(record.partition) == LABELS for record in rejected)
             count -= prepared.arrivals.label_count
         self._usability.record(count, rejected, learned.dropped)

@@ -44,11 +44,12 @@ class GuardWindows:
         self._sources: dict[Hashable, _WorkerObservations] = {}
         self._next_window: int | None = None
         self._until_us = until_us or 0
-        # The newest event time of the history that a worker has reported.
+        # The latest event time that any worker has reported from the historical data of a backfill.
         self._history_us = 0
-        # Set while workers take turns. None can lag then, but their reports can be several windows apart.
+        # Set while workers take turns. A window then closes only when all workers have reported it, because a late
+        # report does not mean that its worker lags.
         self.waits_for_all = False
-        # The indices from the first to the last window that was skipped, until the caller resets them.
+        # The indices of the windows that were skipped without a check. The caller resets this range.
         self.skipped = range(0)
 
     def window_index_at(self, event_ts_us: int) -> int:
@@ -61,7 +62,8 @@ class GuardWindows:
 
     def record(self, source: Hashable, observed: ObservedWindows) -> None:
         if not observed.clock_us:
-            return  # a worker without examples must not make the windows that others skipped look empty
+            # Ignore a worker without examples. Otherwise, windows that the others skipped would be reported as empty.
+            return
         known = self._sources.setdefault(source, _WorkerObservations())
         if (was_open := self.window_index_at(known.clock_us)) < observed.first:
             # The worker passed this window too quickly to report the rest of its examples.
@@ -98,7 +100,7 @@ class GuardWindows:
             number, self._next_window = self._next_window, self._next_window + 1
             sources = self._sources.values()
             skipping = [s for s in sources if number < s.first and number not in s.windows]
-            # With turns, a window that one worker skipped may have been all its own.
+            # If workers take turns, the worker that skipped a window may have had all of its examples.
             is_unknown = len(skipping) == len(sources) or any(s.took_turns for s in skipping)
             if not (is_unknown or self._is_between_stages(number)):
                 yield number, self._merge_window(number)
@@ -123,7 +125,9 @@ class GuardWindows:
         return self._next_window, self._merge_window(self._next_window), min(max(passed, 0.0), 1.0)
 
     def _is_between_stages(self, number: int) -> bool:
-        """Return whether the history ends in or before a window that begins before the live stream does."""
+        """Return whether a window lies between the last historical event and the start of the live stream, even in
+        part.
+        """
         return self.window_index_at(self._history_us) <= number < self._until_us / self._window_us
 
     def _watermark_us(self, live: Collection[Hashable]) -> int | None:

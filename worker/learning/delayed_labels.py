@@ -1,4 +1,4 @@
-"""Serve each example of a replay when it is shown, and train on it as served when its label arrives."""
+"""Simulate delayed labels in a replay: predict each example when it is shown, and train when its label arrives."""
 
 from __future__ import annotations
 
@@ -55,7 +55,10 @@ class DelayedLabels:
         self._oldest: dict[str, tuple[int, int]] = {}
 
     def find_unmatched_labels(self, prepared: PreparedBatch, arrivals: Arrivals) -> tuple[I64, I64]:
-        """Return the stream positions of labels whose record was dropped, and of those whose values are lost."""
+        """Return the stream positions of two groups of labels that cannot be trained on.
+
+        The first group's records were dropped when they were shown. The second group's saved features are lost.
+        """
         usable = np.empty(0, np.int64) if prepared.seen is None else prepared.seen.places
         is_dropped, is_lost = np.zeros((2, len(arrivals.places)), np.bool_)
         is_usable = np.isin(arrivals.places, usable)
@@ -63,7 +66,7 @@ class DelayedLabels:
             offsets = arrivals.offsets[rows]
             with _translate_disk_errors():
                 is_saved, dropped = self._values.find(span.partition, offsets)
-            # Records that are shown in this batch have no values yet.
+            # Records that are shown in this same batch have not been saved yet, so look for them in the batch.
             for shown, own in _group_by_partition(arrivals, labels=False):
                 if span.partition.startswith(f"{shown.partition}#"):
                     is_here = (shown.begin <= offsets) & (offsets < shown.end)
@@ -117,14 +120,15 @@ class DelayedLabels:
         segment, position = self._oldest.get(span.partition, (0, 0))
         if oldest // SEGMENT_RECORDS > segment:
             if self._folder.is_temporary:
-                # There are no checkpoints, and a standby is less than a segment behind.
+                # A temporary folder has no checkpoints to keep segments for. A standby lags by less than one segment,
+                # so the older segments can be deleted now.
                 self._folder.retain_from({span.partition: position})
             self._folder.mark_segments_done(span.partition, oldest, span.end)
             self._oldest[span.partition] = oldest // SEGMENT_RECORDS, span.end
 
 
 def _group_by_partition(arrivals: Arrivals, *, labels: bool) -> Iterator[tuple[Span, I64]]:
-    """Yield the spans of either labels or shown records, each with the indices of its rows."""
+    """Yield the span and row indices of each partition of labels, or with labels=False, of shown records."""
     for span in arrivals.spans:
         if (pass_number(span.partition) == LABELS) == labels:
             number = arrivals.partitions.index(span.partition)

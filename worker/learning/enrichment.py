@@ -67,7 +67,7 @@ class EnrichmentStep:
     def __call__(self, ready: Ready) -> Ready:
         """Return a batch without its duplicates, and with its stateful features and state updates."""
         prepared, keys, are_stale = ready.prepared, ready.prepared.keys, self._changes_ids
-        # Duplicates decide which rows the enrichers need, so they are read first.
+        # Drop duplicates first, so that the enrichers read state only for the remaining examples.
         if (
             keys is not None
             and len(keys.fids)
@@ -145,7 +145,8 @@ class EnrichmentStep:
             update = updates[enricher.table] = StateUpdate(
                 found.fids[some], found.updates.take(some, axis=0)
             )
-            # A shard may already have an update in flight. Only an idempotent rule can merge it again.
+            # Later batches must see this update, but a shard may have applied it by the time they read. So they merge
+            # it only if the rule is idempotent, and otherwise overwrite the rows with the result.
             rule = enricher.rule if enricher.rule.is_idempotent else None
             later = update if rule else StateUpdate(found.fids, found.rows)
             in_flight.append(PendingUpdate(enricher.table, later, rule))
@@ -171,7 +172,7 @@ def _new_item_updates(
 ) -> dict[str, StateUpdate]:
     """Return the state updates that give the items of catalog updates their embeddings and names.
 
-    They replace the names that the training step would push, so they include those in `trained`.
+    They replace the training step's update of the names, so they also include the examples' names (`trained`).
     `seen` has the times of both the examples and the updates.
     """
     if updates.names is None:
@@ -194,7 +195,7 @@ def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) 
     source = examples.batch
     filled = Batch(source.size, examples.columns, examples.dense, source.event_ts_us)
     if (rows < 0).any():
-        # An example that was counted earlier gets no current state, which includes its own label.
+        # Examples with row -1 keep their own values, because the current state already includes their labels.
         rows = np.where(rows < 0, source.size + np.arange(batch.size), rows)
         own = Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
         filled = concat_batches([filled, own])

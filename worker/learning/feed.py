@@ -55,7 +55,8 @@ class ViewCountStep:
     def __init__(self, client: RoutingClient, exposure: Exposure, item: str, share: float) -> None:
         self._pull, self._exposure, self._item = client.pull, exposure, item
         self._share = share
-        # With pipelining, the shards' count lacks the arrivals of the batches in flight.
+        # The next free number for a new item. It is tracked here because the shards' counter lacks the batches in
+        # flight.
         self._arrivals = 0
 
     def __call__(self, ready: Ready) -> Ready:
@@ -79,7 +80,7 @@ def feed_updates(
     *,
     share: float,
 ) -> dict[str, StateUpdate]:
-    """Return the updates of a feed's own state for the counted records, which belong to `users`."""
+    """Return the updates to the state that only a feed has. `users` holds the user of each record in `seen`."""
     assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
     shown, moves = extract_exposures(seen, users, items), {}
     if guests is not None and len(
@@ -146,7 +147,7 @@ def _recompute_inputs(
     dense: Mapping[str, F32],
     reads: BatchReads,
 ) -> F32:
-    """Retrieve for the slates of some impressions, and return their inputs, or NaN where there are none."""
+    """Recompute the click model's inputs for some impressions by repeating retrieval. Unknown inputs are NaN."""
     users, wanted, times_us = (
         users[rows],
         fids_to_values(items[rows]),
@@ -166,7 +167,7 @@ def _recompute_inputs(
     found = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
     inputs = retrieval.click_inputs(found, retrieval.ranker.scores(dense[RANKER], found.x))
     at, candidates = found.listed.find(owners, wanted)
-    # A history that is later than the impression may hold its click.
+    # Skip an impression if the user's history has later events, because they may include its click.
     in_time = (requests.times_s[:, 0] <= requests.now_s)[owners[at]]
     current = np.full((len(rows), inputs.shape[1]), np.nan, np.float32)
     current[at[in_time]] = inputs[candidates[in_time]]

@@ -1,4 +1,4 @@
-"""Train the labels that follow a feed's click (docs/design/retrieval.md#value)."""
+"""Train a feed's models of the labels that come after a click, such as a purchase (docs/design/retrieval.md#value)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def label_step(
     dense: Mapping[str, F32],
     pull: Pull,
 ) -> tuple[dict[str, F32], dict[str, StateUpdate], CountedExamples]:
-    """Return the pushes for the further labels of the counted records, and the records that are still to count.
+    """Train on the labels other than the click. Return dense updates, state updates and the records left to count.
 
     predicted: The click model's predictions for the training examples, or NaN.
     """

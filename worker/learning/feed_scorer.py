@@ -73,7 +73,8 @@ class ScorerTraining:
             self._write_logits(prepared, rows, late_rows, logits)
         labels = shown.clicks.copy()
         if self._model.loss.heads:
-            labels[len(rows) :] = np.nan  # each click trains once, with its own example
+            # Hide the click in records of late labels, because the impression's own example has trained on it.
+            labels[len(rows) :] = np.nan
             labels = np.column_stack([labels, shown.labels])
         if (slates := prepared.slates) is not None:  # a late label is alone in its slate
             slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
@@ -84,7 +85,7 @@ class ScorerTraining:
         return self._compensation.apply_to(step, prepared, pulled)
 
     def _late_labels(self, prepared: PreparedBatch) -> tuple[I64, list[Batch]]:
-        """Return the rows of `seen` in which a joiner sends a further label, and their batch if there are any."""
+        """Return the indices of the FINAL_LABEL records in `prepared.seen`, and a list with their batch, if any."""
         seen, raw = prepared.seen, prepared.raw
         if seen is None or not len(rows := np.flatnonzero(seen.batch.is_kind(Kind.FINAL_LABEL))):
             return np.empty(0, np.int64), []
@@ -100,7 +101,7 @@ class ScorerTraining:
     def _write_logits(
         self, prepared: PreparedBatch, rows: I64, late_rows: I64, logits: F32
     ) -> None:
-        """Write the logits of the examples `rows`, and then of the counted records `late_rows`."""
+        """Store the scorer's logits as inputs of the click model, for the examples `rows` and the records `late_rows`."""
         _impressions(prepared.batch).inputs[rows, self._logits] = logits[: len(rows)]
         if (seen := prepared.seen) is not None:
             counted = np.append(seen.training_rows[rows], late_rows)
@@ -109,7 +110,7 @@ class ScorerTraining:
             ]
 
     def _gradients(self, inputs: Inputs) -> TrainingStep:
-        """Return only finite gradients. A shard would reject any others, and with them the counts in the same push."""
+        """Compute gradients and keep only finite ones, so that a shard does not reject the push with its counts."""
         step = compute_checked_step(self._model, inputs)
         if step.dropped is not None or step.spoilers is not None:
             self._failures += 1

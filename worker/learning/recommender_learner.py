@@ -50,15 +50,16 @@ if TYPE_CHECKING:
     from trilith.worker.stream.counted import CountedExamples
     from trilith.worker.stream.preparation import PreparedBatch
 
-# The ranker trains on events that are replayed as requests, and one request costs as much as counting ten events.
-# All of a model's first _ALL_EVENTS events become requests. After N events, only the share _ALL_EVENTS / N does,
-# but at least _LEAST_REQUESTS in each batch.
+# The ranker trains on events that are replayed as requests. A request costs as much as counting ten events, so only a
+# sample is replayed: all of a model's first _ALL_EVENTS events, and after N events the fraction _ALL_EVENTS / N. Each
+# batch replays at least _LEAST_REQUESTS events.
 _ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
-# At least this share of a batch's events become requests. Half of it cost 1% of the hit rate on a news log.
+# The smallest fraction of a batch's events that is replayed. On a news log, 1/64 lowered the hit rate by 1%.
 _LEAST_SHARE = 1 / 32
-# Shards sum the workers' concurrent changes of the ranker up to this many gradient steps, and average larger ones.
+# Workers change the ranker concurrently. Shards add up changes of fewer gradient steps than this, and average larger
+# ones.
 _ADDED_STEPS = 16
-# A worker warns about this many items that are not in the catalog.
+# The maximum number of items that a worker warns about because they are not in the catalog.
 _MOST_UNLISTED = 20
 
 
@@ -102,7 +103,7 @@ class PushPlanner:
             lambda table, fids: self._client.pull({table: fids})[table],
         )
         is_listed = find()
-        # An earlier batch that another worker has not pushed yet may list the items.
+        # Before warning, wait for the other workers, whose earlier batches may add these items to the catalog.
         may_warn = not is_listed.all() and len(self._unlisted) < _MOST_UNLISTED
         if may_warn and self._client.wait_for_others():
             is_listed = find()
@@ -134,7 +135,8 @@ class PushPlanner:
         with self._stages.measure("compute"):
             planned = self._plan_step(prepared)
         if (names := prepared.batch.names) is not None:
-            # A name is stored only with an embedding, which no event creates for an attribute's value.
+            # Shards store a name only for an ID with an embedding. Events create embeddings only for users and items,
+            # so create those of attribute values here.
             users, _, items = self._user_guest_item_ids(prepared.batch)
             bits = np.uint64(IDENTITY_BITS)
             values = names.fids[
@@ -160,7 +162,7 @@ class PushPlanner:
                 yield table, mask
 
     def _known_keys(self, prepared: PreparedBatch) -> Iterator[tuple[str, U64]]:
-        """Yield the tables and keys that follow from a batch's records alone."""
+        """Yield the state tables and keys that a batch needs, as far as they are known without reading any state."""
         batch = prepared.batch
         counted = batch if prepared.seen is None else prepared.seen.batch
         users, items = self._owner_and_item_ids(counted)
@@ -229,7 +231,7 @@ class PushPlanner:
         pulled: PulledWeights,
         reads: BatchReads,
     ) -> PlannedPush:
-        """Add the counts of a batch to a step, and train the ranker on its events. A feed counts `seen`."""
+        """Add a batch's count updates to `step`, and train the ranker on its events. `seen` is set only in a feed."""
         users, guests, items = self._user_guest_item_ids(batch)
         trained = self._retrieval.total_event_weight(reads.pull)
         least = max(_LEAST_REQUESTS, int(batch.size * _LEAST_SHARE))
@@ -296,7 +298,8 @@ class PushPlanner:
         scores = retrieval.ranker.train(dense[RANKER], found.x, listed.offsets, targets, weights)
         if retrieval.clicks is not None and batch.impressions is not None:
             scores = retrieval.clicks.logits(dense[CLICKS], retrieval.click_inputs(found, scores))
-            # A feed would always find the items that it has shown itself.
+            # Leave impressions out of the top-k metrics. The feed chose their items, so they would inflate its hit
+            # rate.
             own = own & ~batch.has_effect(Effect.IS_IMPRESSION)[changes.rows]
         top, popular = self._model_top_k(found, scores), self._popular_top_k(found, targets)
         rows = changes.rows[own]

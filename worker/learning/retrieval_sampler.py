@@ -24,19 +24,19 @@ if TYPE_CHECKING:
     from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.preparation import PreparedBatch
 
-# The budget, in units of the cost of training on one example: a share of all examples, and an allowance that
-# grows with the square root of the first examples, so that a short run has a sample too.
+# The budget for sampling, where training on one example costs 1. After n examples, it is _SHARE * n plus _ALLOWANCE *
+# sqrt(min(n, _FIRST_EXAMPLES)). The second term gives short runs a sample too.
 _SHARE, _ALLOWANCE, _FIRST_EXAMPLES = 0.04, 400, 10_000
-# The costs, in that unit, of computing or scoring an item, and the fixed costs of a request and a round.
+# The costs, in the same unit, of scoring one item, of one request, and of one round of requests.
 _PER_ITEM, _PER_REQUEST, _PER_ROUND = 0.2, 150, 600
 _LEAST_REQUESTS, _MOST_REQUESTS = 8, 64
-# Beyond this many items, only those with the most positive examples of late are ranked.
+# The maximum number of items to rank. Those with the most recent positive examples are kept.
 _MOST_ITEMS = 200_000
-# The half-lives of the baseline's counts, in positive examples.
+# The half-lives of the popularity baseline's counts, measured in positive examples.
 _HALF_LIVES = np.array([300.0, 3e3, 3e4, 3e5])
-# Waiting examples are counted when there are this many, or this many batches.
+# Examples are buffered, and added to the item counts once this many examples or this many batches are waiting.
 _MOST_WAITING, _MOST_BATCHES = 1 << 18, 1 << 12
-# The half-lives are compared on this many events after each count.
+# The number of events on which the half-lives are compared after each update of the counts.
 _COMPARED = 256
 
 
@@ -87,7 +87,7 @@ class SeenItems:
         self._n_waiting = 0
 
     def __len__(self) -> int:
-        """Return the number of items, without those that wait to be counted."""
+        """Return the number of items, without those that occur only in buffered examples."""
         return len(self._fids)
 
     def add(self, items: U64, positive: Bool) -> None:
@@ -150,7 +150,8 @@ class RetrievalSampler:
         self._recommender, self._k = recommender, k
         self._items = SeenItems(k)
         self._examples, self._spent = 0, 0.0
-        # The positive examples since the last round of requests, which the next round stands for.
+        # The number of positive examples since the last round of requests. It sets the next round's weight in the
+        # metrics.
         self._events = 0
 
     def attach_sample(self, client: RoutingClient, ready: Ready) -> Ready:
@@ -204,7 +205,7 @@ class RetrievalSampler:
         weight, self._events = self._events / len(rows), 0
         wanted = batch.columns[self._recommender.item].fids[rows]
         popular = self._items.most_popular(found.items, found.excluded)
-        # An event whose item Recommend excludes for its user tests nothing.
+        # Leave out an event if its item is excluded for its user, because no model could recommend that item.
         own = np.array([item not in had for item, had in zip(wanted, found.excluded, strict=True)])
         return RetrievalSample(
             rows[own], wanted[own], found.top[own], popular[own], weight, found.items

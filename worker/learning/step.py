@@ -160,7 +160,7 @@ class Compensation:
     batch_size: int = 1
 
     def gradient_origin(self, prepared: PreparedBatch, pulled: PulledWeights) -> Origin:
-        # Negatives that were sampled out still count.
+        # Count records rather than examples, so that negative downsampling does not lower the batch's weight.
         size = max(prepared.batch.size, prepared.records.end - prepared.records.begin)
         return Origin(pulled.versions, min(size / self.batch_size, 1.0), self.fields)
 
@@ -211,7 +211,7 @@ def compute_step(
 
 
 def compute_checked_step(model: Model, inputs: Inputs) -> TrainingStep:
-    """Compute a step whose gradients every shard accepts, by leaving out the examples that spoil them."""
+    """Compute a step whose gradients every shard accepts, leaving out examples that cause invalid gradients."""
     step = compute_step(
         model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense, inputs.slates
     )

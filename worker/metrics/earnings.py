@@ -1,4 +1,4 @@
-"""Measure what a closed loop earns over time, from the records that its joiner writes."""
+"""Measure the clicks and value that a closed loop's served traffic earns, from the records that its joiner writes."""
 
 from __future__ import annotations
 
@@ -33,11 +33,12 @@ if TYPE_CHECKING:
 
 # Columns that serving.server.impressions logs. Only requests that got a slate have `greedy`.
 _LOGGED = ("position", "propensity", "greedy", "served_randomly")
-# Recent traffic has at least this many requests and seconds.
+# The "recent" metrics cover at least this many requests and this many seconds.
 _RECENT_REQUESTS, _RECENT_S = 1_000, 10
-# The whole time range has at least this many periods, and each period counts this many items.
+# The whole time range is divided into at least _LEAST_PERIODS periods. Each keeps counts for up to _MOST_ITEMS items.
 _LEAST_PERIODS, _MOST_ITEMS = 24, 128
-# The impressions of a request may span two updates or a restart, so the latest request IDs are remembered.
+# A request's impressions may be split across two update() calls or a restart. To count each request once, the latest
+# _REMEMBERED request IDs stay in memory, and the latest _SAVED go into checkpoints.
 _REMEMBERED, _SAVED = 4_096, 32
 _LABEL_SHAPE = (2, traffic.EXPLORED, GROUPS)
 
@@ -76,7 +77,8 @@ class Earnings:
             return
         if not is_usable.all():
             records = filter_rows(records, is_usable)
-        keys = (hashes[:, 0] ^ hashes[:, 1])[is_usable]  # each half also chooses a partition
+        # Combine both halves of the hash. Each half also selects a partition, so one alone is less random here.
+        keys = (hashes[:, 0] ^ hashes[:, 1])[is_usable]
         shown_s = shown_us[is_usable] // 1_000_000
         seconds, period = dictionary_encode(arrow_array(shown_s))
         starts, merged = np.unique(
@@ -140,7 +142,7 @@ class Earnings:
     def _first_impression_mask(self, keys: U64, position: F64, is_impression: Bool) -> Bool:
         """Mark the top impression of each new request. Clients may number positions in any way, or not at all."""
         rows = np.flatnonzero(is_impression)
-        # Most impressions directly follow a higher one of their request, and need no sorting.
+        # Before sorting, drop the impressions that directly follow a higher-ranked one of the same request.
         is_lower = (np.diff(keys[rows]) == 0) & (position[rows[1:]] > position[rows[:-1]])
         rows = np.append(rows[:1], rows[1:][~is_lower])
         rows = rows[np.argsort(position[rows], kind="stable")]
@@ -151,7 +153,10 @@ class Earnings:
         return np.bincount(rows, minlength=len(keys)) > 0
 
     def _period_starts(self, seconds: list[int]) -> list[int]:
-        """Return the start of each second's period, an aligned power of two of at most half its age."""
+        """Return the start of the period that contains each of these seconds.
+
+        A period's length is a power of two and at most half its age. Its start is a multiple of that length.
+        """
         known = [*seconds, *self._periods]
         latest = max(known, default=0)
         longest = (latest - min(known, default=0)) // _LEAST_PERIODS
@@ -199,11 +204,14 @@ class Earnings:
         return combine_traffic(found)
 
     def lift(self, *, is_recent: bool) -> Lift | None:
-        """Return the lift in value if the job ranks by it, because that may cost clicks, and else in clicks."""
+        """Return the lift in value if the job ranks by value, which may lower clicks. Otherwise return the lift in
+        clicks.
+        """
         counted, pending_s = self.recent if is_recent else self.total, self.spec.value_pending_s
         if any(label.weight for label in self.spec.labels):
             return counted(pending_s).value_lift(self.spec.value_weights)
-        # Pending clicks lower both sides of the ratio. Without them, a young loop would be judged by its cold start.
+        # If most requests still await their clicks, include them, or the lift would reflect only the cold start. The
+        # missing clicks lower both sides of the ratio.
         is_young = 2 * self.total(self.spec.pending_s).requests <= self.total().requests
         return counted(0.0 if is_young else self.spec.pending_s).lift
 
@@ -231,7 +239,9 @@ class Earnings:
         return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
 
     def _value_metrics(self) -> dict[str, float | None]:
-        """Return the value per request, if the job has one. Each label leaves out the requests that still await it."""
+        """Return the value per request, if the job defines a value. Each label counts only requests for which it is
+        final.
+        """
         values: dict[str, float] = defaultdict(float)
         for label in self.spec.labels:
             if label.weight:

@@ -63,7 +63,9 @@ class LoopSpec(NamedTuple):
 
     @property
     def value_weights(self) -> dict[str, float]:
-        """The weights by which A/B tests are judged. Without a value, only the first label counts."""
+        """The weight of each label when A/B tests compare models. If the job sets no value, only the first label
+        counts.
+        """
         weights = {label.name: label.weight for label in self.labels if label.weight}
         return weights or {self.summed_labels[0].name: 1.0}
 
@@ -164,11 +166,11 @@ class MetricsSpec(MetricsSection):
     loop: LoopSpec | None = None
     # Whether equal rows are expected: a bandit without event times repeats its choices for returning visitors.
     expects_repeats: bool = False
-    # Whether recommendations are ranked by value, so that their hit rate on clicks does not judge them.
+    # Whether recommendations are ranked by value, in which case the hit rate on clicks does not measure their quality.
     ranks_by_value: bool = False
-    # Whether the job may set train.initial_bias, so that advice may name it.
+    # Whether the job supports train.initial_bias, so that a warning may suggest setting it.
     takes_initial_bias: bool = True
-    # Whether frozen predictions check the verdict (worker.lookahead). They need no event times.
+    # Whether to run the frozen check (worker.lookahead), which predicts examples in advance. It needs no event times.
     checks_frozen: bool = False
 
     def __post_init__(self) -> None:
@@ -183,7 +185,7 @@ class MetricsSpec(MetricsSection):
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as numbers, strings and lists, for from_dict()."""
         found = asdict(self)
-        # Only the verdict reads these, from the job's own spec.
+        # These are not saved, because they affect only the assessment of the results, which reads the job's own spec.
         del found["expects_repeats"], found["ranks_by_value"], found["takes_initial_bias"]
         del found["checks_frozen"]
         # Leave out defaults that older releases do not know.
@@ -194,7 +196,8 @@ class MetricsSpec(MetricsSection):
             if found[name] == default:
                 del found[name]
         if self.loop is not None:
-            # Older releases reject item_ttl_s. Merging needs no setting, because Reach saves the TTL.
+            # Save only the first five fields, because older releases reject the others. Merging saved metrics does not
+            # need them: the state of Reach includes the item TTL.
             found["loop"] = self.loop[:5]
         return {**found, "group_by": [*self.group_by]}
 
