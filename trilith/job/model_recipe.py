@@ -60,7 +60,7 @@ class SlateRoles(Struct, frozen=True):
 
 
 class StatisticsSet(Struct, frozen=True):
-    """The number of a model's statistics, their features, and whether each feature gets only a few."""
+    """A model's statistics: how many, of which features, and whether each feature gets only a reduced set."""
 
     count: int
     roles: SlateRoles
@@ -143,7 +143,9 @@ class RecipeInputs:
 
     @property
     def sample(self) -> DataSample | None:
-        """The job's data, unless the job is a closed loop that must also start without any."""
+        """The data from which rules may infer decisions. It is None for a closed loop, which must be able to start
+        without data.
+        """
         starts_empty = self.job.settings.join and not self.job.settings.stages
         return None if starts_empty and self.version > LEGACY_VERSION else self.data
 

@@ -128,7 +128,7 @@ class ModelSpec:
         from trilith.worker.learner_factory import ModelParts
 
         features, task = self.examples.features, self.task
-        # A model that plans its pushes makes its own top-k requests.
+        # A recommender or feed computes its top-k metrics while it plans the push, so it needs no sampler.
         recommend = None if task.plans_pushes else self.recommend
         return ModelParts(
             features.layout,

@@ -94,7 +94,8 @@ def resolve_plan(
     sample = DataSample(open_sample)
     config = _build_job_config(job, options, sample=sample, reads_own_source=source is None)
     train = config.train
-    # Drawn negatives replace some IDs of a record's line. A later job may read the strings of waiting records.
+    # The reader may hash IDs and drop their strings, except if drawn negatives replace IDs within a record, or if
+    # records wait for labels and a later job may need their strings.
     parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
     parses_ids &= not (settings.stages or train.delay or getattr(settings.negatives, "draw", None))
     reopen = partial(

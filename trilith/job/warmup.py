@@ -120,7 +120,8 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
         ensure_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     groups = [shards]
     if train.grain == "example" and len(shards) > 1:
-        # If a shard already has the batches, the learner trains a copy, as it does for remote shards.
+        # Also warm up the path for remote shards. The learner takes that path if a local shard has already applied the
+        # batches.
         ahead = [Shard(spec) for spec in specs]
         ahead[0].push(Push((Span("warm-up", 0, 2 * _ROWS),), 0))
         groups = [shards, ahead] if is_alone else [ahead]

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
 
 _DAY_US = 86_400_000_000
-# The number of requests whose changes can wait for the coordinator.
+# The maximum number of requests whose withdrawal changes are queued while the coordinator cannot save them.
 _MAX_UNSAVED = 10_000
-# The number of recent update calls whose retries change nothing in the list of withdrawals.
+# How many recent update calls are remembered, so that a retry does not change the list of withdrawals again.
 _MAX_APPLIED = 10_000
 
 
@@ -64,7 +64,7 @@ class JobCatalog:
     def update(
         self, request: pb.UpdateItemsRequest, streams: LogStreams, now_us: int
     ) -> pb.ItemsResponse:
-        """Append catalog updates, and restore those of their items that were withdrawn until an update."""
+        """Append catalog updates. Items that were withdrawn with `until_updated` become available again."""
         time_us = _call_time_us(request.event_ts_us, now_us)
         if not (records := read_json_lines(request.json_lines)):
             return pb.ItemsResponse(event_ts_us=time_us)
@@ -86,7 +86,8 @@ class JobCatalog:
         producer = SINGLE_USE + xxh3_64_hexdigest(request.json_lines, time_us)
         is_new = streams.stream(self._stream).append(stamped, producer, 1)
         if not is_new and producer in self._applied:
-            # A coarse event_time.format can give a later call the same time, and this retry would then win.
+            # This call is a retry. Do not repeat its changes: with a coarse event_time.format, a later call may have
+            # the same time, and the retry would undo that call.
             changes = []
         if not (delay := self._apply_ahead_of_training(changes)):
             self._applied.append(producer)
@@ -123,7 +124,9 @@ class JobCatalog:
             self._unsaved.popleft()
 
     def _apply_ahead_of_training(self, changes: Sequence[WithdrawalChange], *warnings: str) -> str:
-        """Save the changes of stored updates, and return all warnings. The call can no longer fail."""
+        """Save the withdrawal changes of updates that are already in the stream. Return any warnings instead of
+        raising.
+        """
         try:
             if changes:
                 self._change(changes, wait=False)

@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
 # The number of chunks to prefetch per partition.
 _DEPTH = 2
-# How long to wait for an idle source: at first, and after so many empty polls.
+# The wait for an idle source is _WAIT_S at first, and _IDLE_WAIT_S after _IDLE_POLLS empty polls.
 _WAIT_S, _IDLE_WAIT_S, _IDLE_POLLS = 0.05, 0.25, 100
 # How often to check a source for new partitions.
 _POLL_EVERY_S = 5.0
 # How long to wait for a lagging partition that has more records.
 _TIMEOUT_S = 0.05
-# An idle partition responds several times a second. A longer gap is a pause of this process, of the log's
-# process, or of the network.
+# An idle partition responds several times a second. A gap longer than this means that this process, the log's process
+# or the network was paused.
 _MOMENT_S = 1.0
 # Producers that could not deliver during a pause retry within this time.
 _AGAIN_S = 10.0
@@ -162,7 +162,8 @@ class JoinInputs:
         self._away_us = away_us
         self._rest_s = rest_s
         self._closed = threading.Event()
-        # Set by the reading threads: after each poll, and for the partitions whose last poll was empty.
+        # The reading threads set the event after each poll. `_caught_up` holds the partitions whose last poll was
+        # empty.
         self._has_responded = threading.Event()
         self._caught_up: set[tuple[str, str]] = set()
         self._partitions: dict[tuple[str, str], _Partition] = {}

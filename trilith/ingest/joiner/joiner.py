@@ -115,7 +115,8 @@ class Joiner:
         self._part, self._parts = part, parts
         self._entries, self._candidates = new_table(), new_table()
         self._written_keys = WrittenKeys(spec.remember_us, spill)
-        # The first half of the key of an unused item; the second half for an unused request.
+        # The items and requests that clients reported as not shown. An item is stored as the first half of its join
+        # key, and a whole request as the second half.
         self._unused_keys = WrittenKeys(spec.keep_delay_us + spec.remember_us)
         self._accepts_unused = all(label.action != UNUSED for label in spec.labels)
         self._accepts_reports = all(label.action != REPORT for label in spec.labels)
@@ -123,7 +124,7 @@ class Joiner:
         self._labeler = Labeler(spec, self._entries, self.segments, self._unused_keys)
         # The impressions that the current step has stored.
         self._stored_impressions: list[tuple[NewImpressions, pa.RecordBatch]] = []
-        # An action for these labels can count as a later one, which changes no example.
+        # For each label, whether an action can be treated as if it had occurred later without changing any example.
         self._is_timeless = np.array(
             [
                 label.keep == "occurred"
@@ -239,7 +240,10 @@ class Joiner:
         self._expire_held_candidates()  # the unmatched reports were counted before the restart
 
     def _reload_impressions(self, keys: list[U64], watermark_us: int) -> int:
-        """Load the saved impressions of these keys, and some more. Return the watermark that they allow."""
+        """Load the saved impressions with these keys, plus the next segments that are due.
+
+        Return the watermark, lowered so that it stays before the due time of any impression that is not loaded yet.
+        """
         if (saved := self._saved_impressions) is None:
             return watermark_us
         if keys:
@@ -273,7 +277,7 @@ class Joiner:
         return max(self._ended_before_us, self.watermark_us - self.spec.close_delay_us)
 
     def _is_too_late(self, shown_us: I64) -> Bool:
-        """Return a mask of the impressions that can no longer be told from duplicates."""
+        """Return a mask of the impressions that are too old to be checked for duplicates."""
         return shown_us <= max(
             self._closed_windows_until_us - self.spec.remember_us, self._forgotten_us
         )
@@ -290,7 +294,7 @@ class Joiner:
         self.counts.impressions += unusable
         self.counts.unusable_impressions += unusable
         if PLANNED in records.schema.names:
-            # Candidates that are too late pass on, to be counted like other impressions.
+            # Do not hold candidates that are too late. They are counted like other late impressions.
             rows = np.flatnonzero(
                 usable & ~null_mask(records[PLANNED]) & ~self._is_too_late(shown_us)
             )
@@ -381,7 +385,8 @@ class Joiner:
             is_open = (phases == WRITTEN) & (table.reported[entries] >> found.labels & 1 == 0)
             late &= ~(is_open & self._is_deferred[found.labels])
         if spec.emits_corrections and spec.first_us is not None:
-            # An action that the first example missed can only be written as one of the second window.
+            # If the first example was written without this action, move the action into the second window, so that the
+            # correcting example includes it.
             missed = is_shown & (phases == WRITTEN) & (found.times_us <= shown_us + spec.first_us)
             missed &= found.times_us >= shown_us - spec.remember_us
             late |= missed & ~self._is_timeless[found.labels]
@@ -389,7 +394,8 @@ class Joiner:
             found = found._replace(times_us=times_us)
         self.counts.actions_late += int(np.count_nonzero(late))
         if spec.late_us:
-            late &= phases == ENDED  # the others miss their label, but get a count-only record
+            # Other late actions no longer set a label, but still yield a count-only record.
+            late &= phases == ENDED
         if late.any():
             found = found.filter(~late)
             entries = entries[~late]
@@ -402,13 +408,14 @@ class Joiner:
         table.add_actions(entries, found.labels, found.values, found.times_us)
         alone = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
         if len(alone):
-            alone = alone[np.argsort(-found.times_us[alone], kind="stable")]  # the last time is set
+            # Sort by descending time, so that each entry's earliest action is assigned last and sets its due time.
+            alone = alone[np.argsort(-found.times_us[alone], kind="stable")]
             entries, due_us = entries[alone], found.times_us[alone] + self.spec.remember_us
             due_us += (table.phase[entries] == WRITTEN) * self.spec.close_delay_us
             table.set_due(entries, np.minimum(table.due_us[entries], due_us))
 
     def _expire_orphan_actions(self, entries: I32) -> None:
-        """Count due actions that have no impression, and keep them for as long as it would be accepted."""
+        """Count the due actions that have no impression, and keep them while a late impression could still be accepted."""
         table, spec = self._entries, self.spec
         is_new = table.phase[entries] == WAITING
         counts, latest_us = table.count_actions(entries)
@@ -489,7 +496,7 @@ class Joiner:
         return examples, written
 
     def _write_deferred_labels(self, entries: I32) -> list[DueExamples]:
-        """Return the records of the labels that are final, and schedule or finish their written impressions."""
+        """Return records for the deferred labels that are now final, and reschedule or finish their impressions."""
         table = self._entries
         records = self._labeler.deferred_labels(entries, self.watermark_us)
         due_us = table.shown_us[entries] + self.spec.next_delays_us(table.reported[entries])

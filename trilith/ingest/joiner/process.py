@@ -75,7 +75,8 @@ _IDLE_TAKES = 10
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
 # next commit, but no longer than this (docs/design/joiner.md#throughput).
 _LONGEST_GATHER_S = 0.1
-# A step yields about half as many bytes of examples at most, unless they are all due at the same instant.
+# Warn if a step yields more bytes of examples than this. Steps normally yield at most half as much, so it means that
+# very many examples were due at the same instant.
 _LARGE_STEP_BYTES = 64 << 20
 _SIMULTANEOUS = (
     "over 64 MiB of examples were due at the same instant, so the joiner built them together, regardless of "
@@ -263,7 +264,8 @@ class JoinerProcess(CloseOnExit):
         """Return the time of the next join step, after a step with records of `streams` up to `watermark_us`."""
         now_s = self._clock.monotonic_s()
         if not streams or self._joiner.watermark_us < watermark_us - 1:
-            return now_s  # a lone record must not wait, nor must examples that did not fit into the step
+            # Join at once if the last step had no records, or if it left due examples unwritten.
+            return now_s
         if self._await_s and IMPRESSIONS in streams and not (self._unsaved or self.is_reloading):
             return now_s + self._await_s
         commit_s = self._committed_s + self._plan.commit_every_s
@@ -310,7 +312,7 @@ class JoinerProcess(CloseOnExit):
         plan = self._plan
         if plan.updates is None or not (is_update := plan.updates.matches(actions)).any():
             return actions
-        # Joiners that all read the whole stream leave these records to the first.
+        # If every joiner reads the whole stream, only joiner 0 forwards these records.
         if plan.part == 0 or plan.partitioner is not None:
             updates = filter_rows(actions, is_update)
             if plan.event_time is not None:
@@ -448,7 +450,7 @@ def restore_joiner(
         joiner.restore_impressions(shown, phases)
         saved.add(shown, phases, reported)
     saved.seal()
-    # Earlier settings must not cover new segments, even if all of their own have been deleted.
+    # Number new segments beyond the ranges to which earlier label settings apply, even if those segments are deleted.
     segments.newest = max([segments.newest, *(era.end or 0 for era in state.eras)])
     for number, actions in store.actions():
         created = next(era for era in state.eras if era.covers_segment(number))

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     ReadSegment = Callable[[int], tuple[NewImpressions, U8, U32]]
 
 _SEGMENT_MASK = np.uint64((1 << 24) - 1)
-# A step loads about this many impressions unprompted, which takes less than 0.1 s.
+# Each step loads about this many impressions in addition to those that it needs. That takes less than 0.1 s.
 ROWS_PER_STEP = 1 << 15
 
 
@@ -36,7 +36,8 @@ class SavedImpressions:
     def __init__(self, spec: JoinSpec, read: ReadSegment) -> None:
         self._spec = spec
         self._read = read
-        # By phase, the time after which an impression is due. A finished one is then forgotten.
+        # For each phase, the delay from an impression's time until it is due. A finished impression is due to be
+        # forgotten.
         write_us = 2 * BEFORE_ALL if spec.write_delay_us is None else spec.write_delay_us
         self._waits_us = np.array(
             [write_us, spec.keep_delay_us, spec.keep_delay_us + spec.remember_us]

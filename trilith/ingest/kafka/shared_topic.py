@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A broker may have to create its offsets topic first.
+# The timeout is long, because the first call may make the broker create its offsets topic.
 _CALL_TIMEOUT_S = 30.0
 _POLL_S = 1.0
 
@@ -108,10 +108,11 @@ class SharedTopic(KafkaTopicSource):
         """Return the joiner that owns each record. If one is misrouted, start reading all partitions."""
         share, number = self._share, self._parse_partition_name(chunk.span.partition)[0]
         hashes = key_hashes(chunk.columns, share.column, share.partitioner)
-        # The joiner of the partition counts a record without a key as unusable.
+        # A record without a key goes to the joiner that owns its partition, which counts it as unusable.
         owners = np.where(hashes == NO_KEY, number, hashes) % share.parts
         is_misplaced = owners != number % share.parts
-        # With any other number of partitions, all joiners read everything anyway.
+        # Report only if the number of joiners divides the number of partitions. Otherwise all joiners already read
+        # everything.
         if (
             is_misplaced.any()
             and not self._has_reported

@@ -287,8 +287,8 @@ class KafkaTopicSource(Source):
                         begin = max(begin, end)
                         opened = self._consumer.open(number, oldest)
                 elif (end := (opened.end - first) * stride) > begin and not opened.messages:
-                    # Pass transaction markers and aborted messages now. Once retention has deleted them, they
-                    # look like lost messages.
+                    # Advance past transaction markers and aborted messages now. After retention deletes them, the gap
+                    # in the offsets would look like lost messages.
                     yield from chunks_for_lost_range(partition, begin, end, self._payload.columns)
                     begin = end
                 elif not self._view.follow and opened.is_at_end and not opened.messages:

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 _ARROW_FILE = b"ARROW1"
 _BATCH_ROWS = 65_536
 _BATCH_BYTES = 64 << 20
-# Workers divide a row group's columns into at most this many parts. Sharing smaller groups would cost more than it saves.
+# Workers on one machine decode a row group together, in at most _MOST_PARTS sets of columns. For groups with fewer than
+# _LEAST_SHARED_ROWS rows, sharing would cost more than it saves.
 _MOST_PARTS, _LEAST_SHARED_ROWS = 16, 16_384
 
 

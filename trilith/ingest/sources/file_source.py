@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A file with only a schema is shorter than this. A text file needs a header line and a record line.
+# A file that has a schema or header but no records is assumed to be shorter than this.
 _MOST_EMPTY_BYTES = 4_096
-# How often to rescan files that are being renamed or deleted concurrently.
+# The maximum number of scans while files are being renamed or deleted concurrently.
 _MOST_LOOKS = 50
 _DIGITS = re.compile(r"(\d+)")
 _Response = TypeVar("_Response")
@@ -68,7 +68,8 @@ class FileSource(Source):
         # The files found by the last scan, which may be none.
         self.files = files
         self._find_again = find_again
-        # Partition names that are in use, and names assigned here, which a caller may still use.
+        # The partition names that earlier reads used, and those that this source has assigned and a caller may still
+        # hold.
         self._known_names: frozenset[str] = frozenset()
         self._assigned_names: frozenset[str] = frozenset()
         self._trained_offsets: Mapping[str, int] = {}
@@ -272,7 +273,8 @@ class FileSource(Source):
                             if not _is_complete_parquet(head):
                                 notes.append(f"{file} holds no records and is skipped")
                             continue
-                        # The earlier head may have held only half a record, which many files could share.
+                        # Reread the first bytes. They may have ended within the first record, too early to identify the
+                        # file.
                         head = _reread_head(file, head)
                     heads.append(partitions.match_head(file, head))
                 named, more = assign_partition_names(heads, partitions)

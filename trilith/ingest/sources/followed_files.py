@@ -32,9 +32,10 @@ logger = logging.getLogger(__name__)
 
 # The interval of polling files for growth, which costs 1 to 2 ms of CPU time per second.
 _POLL_S = 0.01
-# The minimum interval between listings of an object store: in seconds, and in listing durations.
+# Listings of an object store are at least _LISTED_EVERY_S apart, and at least _LISTED_SHARE times as long as the last
+# listing took.
 _LISTED_EVERY_S, _LISTED_SHARE = 1.0, 5
-# How often to search for a moved file before its records count as lost.
+# How many times to search for a moved file before its records count as lost.
 _MOST_LOOKS = 3
 
 

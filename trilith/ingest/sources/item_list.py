@@ -1,4 +1,4 @@
-"""A list of items, read as catalog updates, alone or around a history of events."""
+"""A source that reads a list of items as catalog updates, either alone or before and after a history of events."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class ItemListSource(WrappedSource):
                     self.rows.warn(self.if_changed)
 
     def _without_updates(self, chunk: EventChunk) -> EventChunk:
-        """Skip the events without a user, which would list their items as catalog updates do."""
+        """Skip the events without a user, which would otherwise add their items to the catalog."""
         if self.weights is None or not len(chunk.offsets):
             return chunk
         rows = InputRows(chunk.columns, np.zeros_like(chunk.offsets), self.rows.missing)
@@ -132,6 +132,7 @@ class ItemListSource(WrappedSource):
                     times_us += parsable_event_times(chunk, self.event_time, chunk.span.end)
         time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=min(times_us))
         if "%" in (pattern := self.event_time.format) and not pattern.startswith("%s"):
-            # Without a zone in the pattern, no zone may move the time past the history's end.
+            # The formatted time will be parsed in the job's time zone. Subtract 12 hours, so that it cannot end up
+            # after the end of the history.
             return (time - timedelta(hours=12 * bool(self.event_time.zone))).strftime(pattern)
         return time if self.events is None else time.isoformat()

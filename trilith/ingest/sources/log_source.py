@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk
 
-# The interval of polling a log that another process writes. With many logs, each reader polls less often, so
-# that the total cost stays about the same. After so many empty polls, the slowest interval applies.
+# A log that another process writes is polled every _POLL_S times the number of logs, which keeps the total cost
+# constant. _SLOWEST_POLL_S caps this interval, and always applies after _IDLE_POLLS empty polls.
 _POLL_S, _SLOWEST_POLL_S, _IDLE_POLLS = 0.002, 0.02, 1_000
 # How long clients retry sending their records (ingest.events_service.sender).
 _HELD_US = 180_000_000

@@ -41,7 +41,7 @@ _NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
 
 @dataclass(frozen=True)
 class _SortedFile:
-    """The sorted rows, the rejected records, the earlier offsets of both, and the number of all records."""
+    """A file's sorted rows and rejected records. `order` has their offsets before sorting, and `records` their number."""
 
     columns: pa.RecordBatch
     rejected: list[RejectedRecord]

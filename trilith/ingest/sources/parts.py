@@ -34,7 +34,8 @@ _NAME = re.compile(
 class RecordOrder:
     """A random order of a file's records (ingest.sources.shuffled).
 
-    run: The number of consecutive records that stay together. slate: The column whose equal values do.
+    run: The number of consecutive records that stay together. slate: Records with equal values in this column stay
+    together.
     mixes_files: Whether the source's files differ so much that they must be interleaved.
     """
 
@@ -85,7 +86,9 @@ class FilePart:
 
 
 def in_file_order(partition: str) -> str:
-    """Return the name of a shuffled partition's records in file order, which are cheaper to sample."""
+    """Return the name of a partition with the same records in file order, which is cheaper to sample than a shuffled
+    one.
+    """
     part = FilePart.from_name(partition)
     return partition if part.order is None else replace(part, order=None).name
 

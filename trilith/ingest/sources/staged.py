@@ -135,7 +135,8 @@ class StageSource(WrappedSource):
     ) -> None:
         super().__init__(source)
         self.is_live &= stage == "live"
-        # Both stages count as one growing stream, so that example weights have one meaning (worker.stream.counts).
+        # Treat the history as growing, like the live stream, so that both interpret example weights alike
+        # (worker.stream.counts).
         self.may_grow = True
         self.stage = stage
         self._event_time = event_time

@@ -177,7 +177,7 @@ class _SampleTotals:
         self._usability = UsabilityMonitor(plan.train.max_unusable)
         self._records = self._examples = self._retimed = 0
         self._labels: list[float] = []
-        # Whether a feed has records that are no impressions, whose labels are weights.
+        # Whether a feed's data includes events besides impressions. An event's label holds its weight, not a click.
         self._has_events = False
         self._times: list[int] = []
         self._rejected: dict[str, Counter[str | None]] = {}

@@ -45,7 +45,8 @@ class DataPreview:
 
     def _extend(self, head: EventChunk) -> EventChunk:
         section = self.job.settings.source
-        # The head of a sorted file is a full chunk already, and a live source may block.
+        # Read more only from unsorted files. A sorted file's preview is already a full chunk, and a live source may
+        # block.
         is_plain = isinstance(section, FilesSource) and not (section.order_by or section.follow)
         if not is_plain or self.source is None:
             return head

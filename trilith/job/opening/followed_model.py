@@ -64,7 +64,8 @@ def describe_followed_model(
                 job.name,
             )
     if host is not None and store is not None and store.url == host_store:
-        # After it was added, it supplies only weights, so that they outlast edits of the host's file.
+        # The challenger is the host's own model with another value formula. Compare the two models only when it is
+        # added. Later it supplies only the labels' weights, so that edits of the host's job file cannot invalidate it.
         if not source.added:
             _check_same_model(job, host, store.url)
         settings = job.settings.model_copy(update={"labels": host.settings.labels})

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A hidden name, which no stream can have.
+# The name of the joiner's state folder. It starts with a dot, so it cannot collide with a stream's name.
 JOINER_STATE = ".joined"
 # Each commit syncs to disk, so a very short sync interval must not make commits more frequent than this.
 _LEAST_COMMIT_S = 0.05
@@ -182,7 +182,8 @@ def open_join(
     url = store_url or (settings.store and url_or_path(settings.store.url, job.document.folder))
     commit_every_s, await_s = section.commit_every, 0.0
     if commit_every_s is None:
-        # Busy servers write twice per interval, and any server's batch may be a little early or late.
+        # Busy servers write twice per gather_s. Commit a little more often than that, and wait a little longer than
+        # gather_s for impressions, because a server's batch may be early or late.
         commit_every_s = max(0.4 * settings.serve.gather_s, _LEAST_COMMIT_S)
         await_s = max(1.2 * settings.serve.gather_s, commit_every_s)
     with opened(job, section, errors, own) as streams:
@@ -281,7 +282,8 @@ def _open_kafka_streams(
         counted_us=TIME,
         section="join",
     )
-    # Joiners that were started by an earlier release keep their requests, which are in all partitions.
+    # Joiners that an earlier release started did not divide requests by partition. They must keep reading all
+    # partitions.
     is_shared = part.parts > 1 and (part.saved is None or part.saved.partitioner is not None)
     share = JoinerShare(
         part.number, part.parts, REQUEST, kafka.partitioner, joiners_group(section.examples)
@@ -309,7 +311,8 @@ def _open_kafka_streams(
         logger.warning("%s", shortage)
     with ThreadPoolExecutor() as threads:
         sinks = [first, *threads.map(sink, part.output_partitions(first.topic_partitions)[1:])]
-        # A topic that an earlier release wrote twice goes to the joiner that claims it first.
+        # If this joiner has written nothing yet, reject a topic that another joiner writes. If both have written to it,
+        # which earlier releases allowed, the claim below decides between them.
         if not any(own.last_sequence for own in sinks):
             names = {joiner_consumer_name(n, part.parts) for n in range(part.parts)}
             for other in threads.map(first.newest_producer, range(first.topic_partitions)):
@@ -319,7 +322,8 @@ def _open_kafka_streams(
     has_written = part.saved is not None and part.saved.sequence > 0
     own = Claim(has_written, part.parts, _folder_identity(part.folder))
     with JoinerClaim(examples, first.topic_partitions, part.number, own) as claim:
-        # Only now is the previous writer fenced. Each sink waits for the broker to end its last transaction.
+        # Fence the previous writer only after the claim has succeeded. Use threads, because each sink waits for the
+        # broker to end the previous writer's last transaction.
         with ThreadPoolExecutor() as threads:
             list(threads.map(KafkaSink.take_over, sinks))
         _check_state_is_current(sinks, part, section.examples)

@@ -110,7 +110,7 @@ def open_source(
             case KafkaSourceSection():
                 from trilith.job.opening.kafka import open_kafka
 
-                # A topic has one member for each value of a packed column.
+                # Kafka messages store each value of a packed column in a separate field.
                 also = [part for name in also for part in packed_statistic_names(name) or [name]]
                 both = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
@@ -173,7 +173,8 @@ def _make_job_reader(
     section: Any = job.settings.source
     # With a store, a later run may resume the file, so an unterminated last line is not final.
     are_final = job.settings.store is None and not section.follow
-    # Sorting would hold each line beside its IDs, and a dotted name may need the strings of another column.
+    # Keep IDs as strings if the file is sorted, which would otherwise hold both the lines and the hashes in memory, or
+    # if a name such as "user.id" may refer to JSON inside another column.
     if section.order_by or any("." in name for name in columns):
         ids = None
     return make_reader(section, ReadOptions(columns, number_columns(job), known, are_final, ids))

@@ -19,10 +19,11 @@ if TYPE_CHECKING:
     from trilith.job.model_recipe import ModelRecipe
     from trilith.job.schema.job_file import LoadedJob
 
-# The source of a definition. Parquet implies no label or time, and has lists.
+# The placeholder source of a definition: a folder of Parquet files. That format supports lists, and implies no label or
+# time column.
 DATA_FOLDER = "data"
-# A definition lists its keys in the order of their declarations, with these exceptions. Each stands before the
-# given key, as in earlier releases, so that the same job always stores the same bytes.
+# A definition lists its keys in declaration order, except that each key here comes before the key that it maps to. This
+# is the order of earlier releases, so the same job always stores the same bytes.
 _STORED_BEFORE = {
     "labels": "negatives",
     "pairs": "train",

@@ -45,7 +45,8 @@ def with_delay(train: TrainingSettings, *, is_live: bool) -> TrainingSettings:
     """Prepare to replay delayed labels. The labels of a live stream have already waited in the joiner."""
     if train.delay is None or is_live:
         return replace(train, delay=None)
-    # Weights that are an hour old at the label's arrival may be newer than those that served.
+    # Turn off comparisons with a frozen model. When a label arrives, the frozen weights may be newer than those that
+    # served its example.
     metrics = replace(train.metrics, frozen_s=None, checks_frozen=False)
     return replace(train, metrics=metrics, waiting=WaitingFolder())
 

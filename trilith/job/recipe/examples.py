@@ -129,7 +129,7 @@ def build_feature_spec(
         )
     if draw := job.settings.negatives and job.settings.negatives.draw:
         for feature in spec.fid_features:
-            # Computed columns are not drawn, but follow their inputs.
+            # Ignore computed columns. For a drawn negative, they are computed again from their inputs.
             read = [name for name in feature.columns if name not in (job.settings.computed or {})]
             if len({name in draw.columns for name in read}) > 1:
                 problem = f"{' and '.join(read)} are parallel lists; draw all of them or none"
@@ -156,7 +156,7 @@ def _recommended_feature_name(
     path = ("serve", "recommend") if settings.serve.recommend else ("candidates",)
     _check_availability_key(job, features, errors)
     item = task_of(job).item
-    # The task checks an item that the model's own section names.
+    # If model.item names the feature, the task has its own checks for it.
     if item is None or item == job.document.value_at(("model", "item")):
         return item
     held = {
@@ -273,7 +273,7 @@ def features_with_stored_names(job: LoadedJob, features: FeatureSpec) -> tuple[V
     wanted = {
         section.name for section in job.settings.features if getattr(section, "keep_names", False)
     }
-    # A name puts an item into the catalog, so a sequence must not name the recommended items.
+    # Storing an item's name adds it to the catalog. So a sequence of recommended items must not store their names.
     shared = wanted - {features.recommended}
     wanted |= {feature.name for feature in features.fid_features if feature.target in shared}
     return tuple(

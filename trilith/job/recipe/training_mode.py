@@ -33,11 +33,11 @@ if TYPE_CHECKING:
 # Examples per push with per-example updates, and examples per mini-batch step otherwise.
 _PUSH_EXAMPLES = 1_024
 _STEP_EXAMPLES = 64
-# The step size of multi-label models. Small steps partly make up for the lack of per-example updates.
+# The batch size of multi-label models. They cannot update per example, and small batches partly make up for that.
 _HEADS_EXAMPLES = 32
-# The step size of a model with layers and statistics. Statistics already describe new IDs, so larger steps lose
-# little quality. If the model also updates per example, on the logistic loss and without slates, its stacked
-# regression makes up for even larger steps, so it uses _PUSH_EXAMPLES as a model without layers does.
+# The batch size of a model with layers and statistics. Statistics already describe new IDs, so larger batches lose
+# little quality. The size is _PUSH_EXAMPLES instead if the model also updates per example, on the logistic loss and
+# without slates, because its stacked regression then compensates for even larger batches.
 _COUNTED_EXAMPLES = 512
 # Each example changes an older model less, so an older model tolerates larger batches. The batches of a model
 # with layers therefore start to double after 2**10 batches, and grow to at most 2**12 examples.
@@ -50,8 +50,9 @@ _WIDE = Decision["Grain"]("batch", "the default for a DeepFM with this many IDs"
 # The growth of batches with per-example updates. Two doublings give most of the gain in speed, and larger
 # batches would take more memory while they are prefetched (docs/design/tables.md#row-cache).
 _OF_EXAMPLES = BatchSizeGrowth(16, 2)
-# The growth of batches with pair counts. The counts are current for every example, whatever the batch size. Their
-# regression steps once per batch, as layers do, so its batches also grow after 2**10 batches (2**20 examples).
+# The growth of batches with pair counts. The counts are up to date for every example, whatever the batch size. But the
+# regression on them is updated once per batch, as layers are, so batches start to grow only after 2**10 batches (2**20
+# examples).
 _OF_PAIRS = BatchSizeGrowth(20, 2)
 _LOCAL_ONLY = "per-example updates need one local shard"
 
@@ -83,7 +84,8 @@ def decide_training_mode(
             first, growth = _WIDE_EXAMPLES, _OF_WIDE
         elif settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
-            # Embeddings that train per example stay fresh in a large batch, unless predictions precede it.
+            # Embeddings that train per example stay up to date within a large batch. That does not help with a label
+            # delay, which predicts the whole batch before training on it.
             is_fresh = grain.value == "example" and resolve_delay(job, given.errors) is None
             if is_fresh or (settings.statistics and is_grouped):
                 values = features.layout.values_per_example
@@ -136,8 +138,8 @@ def _decide_grain(
             return Decision("batch", "per-example updates need the kalman optimizer", "tables")
         return Decision("auto", f"{_LOCAL_ONLY} without kalman", "tables")
     if sampling is not None and sampling.correction == "weight":
-        # The Kalman filter treats one example of weight 100 as less than 100 examples, and would
-        # overpredict severalfold.
+        # The Kalman filter does not treat an example of weight 100 like 100 examples, so it would predict several times
+        # too high.
         return Decision("batch", "the negatives are weighted", "negatives.correction")
     # Larger batches lose quality, and small ones save no time if each must read and update statistics.
     has_small_batches = (

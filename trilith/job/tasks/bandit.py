@@ -37,7 +37,7 @@ class Bandit(Task):
         return Presets(
             stacking=Decision(False, "a bandit model does not support it", "model.kind"),
             floor=NO_FLOOR,
-            # A moving offset would invalidate the evidence of earlier examples.
+            # Fix the bias. If it followed the mean label, the sums from earlier examples would become invalid.
             initial_bias=Decision(0.0),
             row_optimizer=Sgd(learning_rate=1.0),
             decay=0.0,

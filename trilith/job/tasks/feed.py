@@ -64,7 +64,7 @@ class Feed(NextItem):
         return ()  # the loss and the metrics are those of the click
 
     def joined_label(self, label: JoinedLabel) -> JoinedLabel:
-        """Defer all labels but the click, if the feed has several."""
+        """Return how the joiner writes a label. With several labels, all but the click are written later, once final."""
         sections = self.job.settings.labels
         if sections is None or label.name == self._click.column:
             return label
@@ -183,7 +183,7 @@ class Feed(NextItem):
 
     @property
     def presets(self) -> Presets:
-        # A feed compares no items, although its batches keep each request whole.
+        # A feed's batches keep each request whole, but its metrics do not rank items within a request.
         return replace(super().presets, slate_column=REQUEST)
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:

@@ -34,7 +34,7 @@ class NextItem(Task):
     blas_threads = 1  # its matrix products are always small
     compensates = False
     plans_pushes = True
-    # The section of the job that has the keys of the sources.
+    # The job-file section that configures the candidate sources.
     _section = "model"
 
     @classmethod
@@ -126,7 +126,9 @@ class NextItem(Task):
                 )
 
     def _check_context(self, place: int, plain: Sequence[str]) -> None:
-        """Check a feature that is no ID and no attribute of the item. `plain` lists the possible owners."""
+        """Reject a feature that is neither an ID nor an item attribute. A feed overrides this to allow context
+        features.
+        """
         model, name = self._options, self.job.settings.features[place].name
         ids = ", ".join(filter(None, [model.user, model.item, model.guest]))
         self.errors.reject(
@@ -170,8 +172,9 @@ class NextItem(Task):
 
     @property
     def presets(self) -> Presets:
-        # Larger batches are faster, but train the ranker on fewer requests, so the first 1,024 stay small.
-        # They also lack their own events' state. Half a minute is little against the shortest half-life.
+        # Larger batches are faster, but train the ranker on fewer requests, so the first 1,024 batches stay small. A
+        # batch also cannot see the state updates of its own events. So a batch grows only if that adds at most 30
+        # seconds of events, which is short compared with the shortest half-life.
         growth = BatchSizeGrowth(18, 2, density=DensityLimit(256, 30_000_000))
         return replace(
             Presets.for_counts("recommender"), slates=NO_SLATES, batch_size=256, growth=growth
@@ -186,7 +189,7 @@ class NextItem(Task):
             model = replace(model, has_catalog=True)
         if self.selection is not None:
             model = replace(model, repeats=self.selection.repeats)
-        # Only real times tell a reload from a later visit.
+        # Only real timestamps can distinguish a page reload from a later visit.
         if model.repeats and not has_traits(self.job.document, "timestamps"):
             model = replace(model, count_reloads=True)
         return model

@@ -122,7 +122,9 @@ class Task:
 
     @property
     def job(self) -> LoadedJob:
-        """The job. A spec that was built in code has none, and needs only the methods of training."""
+        """The job file. A spec that was built in code has none, and calls only the training methods, which do not need
+        it.
+        """
         assert self._job is not None  # noqa: S101
         return self._job
 
@@ -131,7 +133,7 @@ class Task:
         return ErrorLocations(self.job.document)
 
     def check(self) -> None:
-        """Raise JobFileError if the job's keys do not suit the task in a way that the compatibility table lacks."""
+        """Raise JobFileError for keys that do not suit the task, beyond what the compatibility table checks."""
 
     def warnings(self) -> list[str]:
         """Return warnings about ignored keys that the compatibility table cannot describe."""
@@ -157,7 +159,8 @@ class Task:
 
     def joined_label(self, label: JoinedLabel) -> JoinedLabel:
         """Return how the joiner writes a label, given its section of the job."""
-        # Otherwise, revenue given a click would be trained only on purchases.
+        # A conditional amount, such as revenue given a click, is 0 if no action arrives. If it were missing instead,
+        # the model would train on purchases alone.
         is_amount = any(
             section.column == label.name and section.given and LOSSES[section.loss].of_numbers
             for section in self.job.settings.labels or ()
@@ -215,7 +218,7 @@ class Task:
         return ()
 
     def omissible_columns(self) -> set[str]:
-        """Return the columns of the target that a stream need not have."""
+        """Return the label and weight columns that a stream may omit."""
         return set()
 
     # The model.
@@ -233,13 +236,13 @@ class Task:
         return self.job.settings.model
 
     def pipeline(self, spec: PipelineSpec) -> PipelineSpec | None:
-        """Return the stages around the model's core, given the general ones, or None for the bare core."""
+        """Return the task's version of the default stages around the model's core, or None to use the core alone."""
         return spec
 
     def model_factory(
         self, general: Callable[[], Model], spec: PipelineSpec
     ) -> Callable[[], Model]:
-        """Return what creates the job's model, given the general factory and stages."""
+        """Return the function that creates the job's model, given the default function and stages."""
         return general
 
     def state_tables(
@@ -275,9 +278,9 @@ class Task:
         return partial(retrieval_steps, features)
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
-        """Return the metrics, given the general ones. `is_timed` means that events have timestamps."""
+        """Return the task's version of the default metrics settings. `is_timed` means that events have timestamps."""
         return spec
 
     def base_rate_warning(self, general: Underperformance) -> Underperformance | None:
-        """Return the warning for a model that loses to the base rate, with advice that this task can follow."""
+        """Return the warning for a model that is worse than the base-rate baseline, with advice that suits this task."""
         return general
