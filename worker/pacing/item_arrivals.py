@@ -21,14 +21,15 @@ if TYPE_CHECKING:
 
 
 def number_arrivals_in_turn(client: RoutingClient, exposure: Exposure | None) -> None:
-    """Make a client that takes turns number a batch's new items again, once all earlier batches are applied."""
+    """Make a turn-taking client renumber a batch's new items after all earlier batches have been applied."""
     if exposure is None or not isinstance(client, TurnTakingClient):
         return
     first_page = exposure.sampled_page_keys(np.zeros(1, np.uint64), 0)[0]
 
     def renumber(updates: StateUpdates) -> StateUpdates:
         arrivals = updates.get(ARRIVALS)
-        # Each row has twice the usual capacity, so a few items from each other worker still fit.
+        # A row has space for twice PAGE_ITEMS. Keep the numbers if a similar batch from each other worker would still
+        # fit.
         if arrivals is None or len(arrivals.fids) * (client.workers - 1) <= PAGE_ITEMS:
             return updates
         client.wait_for_others()

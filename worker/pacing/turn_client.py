@@ -53,9 +53,10 @@ class TurnTakingClient(RoutingClient):
         self.workers, self._rank = rotation.workers, rotation.rank
         self._seed, self._on_wait = (generation, rotation.number), on_wait
         self._wait_ms = _LOCAL_WAIT_MS if isinstance(shards[0], LendingShard) else _REMOTE_WAIT_MS
-        # The batches that all workers have read, and the token of the last one.
+        # The number of batches read so far, including those of other workers, and the hash (token_of) of the last one.
         self._batches = self._token = 0
-        # This worker's unfinished turns with their numbers of records, and the pushed records of the first.
+        # This worker's unfinished turns, each with its number of records, and how many records of the oldest turn are
+        # pushed.
         self._turns: deque[tuple[Turn, int]] = deque()
         self._pushed = 0
         # Corrects state updates that depend on the batches in flight. It may call wait_for_others().

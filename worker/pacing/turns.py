@@ -107,7 +107,8 @@ class Turns(Pacing):
         return True
 
     def for_catching_up(self) -> Pacing:
-        # Every worker may send these records to a lagging shard. Only the one that first pushed them counts them.
+        # Every worker may resend these records to a lagging shard, but only the worker that first pushed them counts
+        # them.
         self._stream.skip_counted_records(max_positions(self._stream.states))
         return super().for_catching_up()
 
@@ -120,7 +121,10 @@ class Turns(Pacing):
         return self._client.select(batches)
 
     def _is_overdue(self) -> bool:
-        """Return whether the wait is so long that the workers may have cut different batches, as in a growing file."""
+        """Return whether this worker has waited too long for its turn.
+
+        This happens if the workers split the stream into different batches, as they may if a file is growing.
+        """
         now_s = self._member.stages.clock.monotonic_s()
         if self._waiting[0] != self._stream.batches:
             self._waiting = self._stream.batches, now_s

@@ -83,7 +83,7 @@ class WindowBuffer:
         if window.batch_size is not None:
             count = min(count, self._records_that_fit(window.batch_size))
         count = int(self._slate_begins[min(count, full)] - self._slate_begins[0])
-        # No limit splits a slate.
+        # If even the first slate exceeds a limit, take that whole slate, because slates are never split.
         count = count or int(np.searchsorted(self._slate_begins, self._slate_begins[0], "right"))
         piece, self._held = self._held.split_at(self._held.begin + count)
         self._latest_tick = int(self._ticks[count - 1])

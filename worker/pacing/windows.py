@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from trilith.worker.stream.pacing import BatchingRules, RecordStage, SizeAt
 
 _DEFAULT_MAX_DRIFT_S = 60.0
-# How long one call waits for a response. The training thread must also answer checkpoints, so it waits less.
+# How long the reader thread and the training thread wait in one call. The training thread waits less, because it must
+# also respond to checkpoint requests.
 _READER_WAIT_S, _TRAINER_WAIT_S = 0.25, 0.05
 # A worker reports at least this often while it trains, as a sign of life. This must not exceed the shortest train.max_wait.
 _REPORT_EVERY_S = 1.0
@@ -50,7 +51,7 @@ def start_windows(
     shard, partitions = client.shards[0], assignment.partitions
     if not isinstance(shard, AligningShard):
         return Pacing(len(partitions) / assignment.partitions_in_job)
-    # State must be read in exact order, so only the workers of a job without state may drift apart.
+    # State must be read in event-time order, so workers may drift apart only if the job has no state.
     is_strict = parts.enrichers or parts.plans_pushes or settings.waiting is not None
     drift_s = _DEFAULT_MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
     stage = parse_stage_partition(partitions[0])
@@ -93,7 +94,8 @@ class Windows(Pacing):
         self._reported_s = 0.0
         self._is_idle = self._is_live = self._is_at_barrier = False
         self._trained = threading.Condition()
-        # Records that were handed to the training thread, and those of them that have reached each stage.
+        # The number of records passed to the training thread, in total and before the current window. `_counts` has the
+        # number that has reached each stage.
         self._handed_over = self._before_window = 0
         self._counts: dict[RecordStage, int] = {"started": 0, "acknowledged": 0}
 
@@ -104,7 +106,7 @@ class Windows(Pacing):
             return False
 
     def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt:
-        """Return sizes that grow with the records of all workers, which this worker estimates from its share."""
+        """Return the batch size schedule. It follows the records of all workers, estimated from this worker's share."""
         del divides  # shard 0 divides the batches, through the size that it grants with each window
         return lambda place: size_at(min(place, first) + int(max(place - first, 0) / self.share))
 
@@ -159,7 +161,7 @@ class Windows(Pacing):
             has_ended = self._drain(self._before_window)
         elif window is None or window.has_barrier or window.batch_size is not None:
             has_ended = self._drain()
-        else:  # once its state is read, nothing can leak into a batch
+        else:  # once a batch has read its state, later events cannot leak into it
             has_ended = self._wait_for("started", self._handed_over)
         if not has_ended:
             return None
