@@ -24,10 +24,10 @@ _COMPARED_LINES = 1 << 14  # lines compared at a time: 1 MiB of each filter
 _HEADER_BYTES = 8  # a line starts with its period
 _MAX_POLICIES = 255  # numbered by a uint8; 0 is ADMIT_ALL
 _MAX_REMEMBERED_FIDS = 1 << 33  # limited by 32-bit line numbers
-# Without a configured size, the sketch grows from the first of these numbers of IDs to the second.
+# Without a configured size, the sketch starts with space for this many IDs, and may grow to the limit below.
 _FIRST_REMEMBERED_FIDS = 1 << 17
 DEFAULT_REMEMBERED_FIDS = 1 << 20
-# A sketch grows only if it has rejected this many occurrences for each ID that it would then remember.
+# The sketch doubles only after it has rejected this many occurrences for each ID of its new capacity.
 _REJECTED_PER_FID = 4
 
 
@@ -138,7 +138,7 @@ class AdmissionFilter:
         return self._line_count * sketch.LINE_BYTES
 
     def grow(self, rejected: int) -> None:
-        """Double a sketch without a configured size, if it is half full and has saved enough rows.
+        """Double a sketch without a configured size, if it is half full and has rejected enough occurrences.
 
         Called once per push. No count changes. rejected: The occurrences that the table has rejected so far.
         """

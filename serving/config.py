@@ -52,7 +52,7 @@ class ImpressionSettings:
         le=1_000_000,
         default=None,
     )
-    # Another column that gets the time of the impression, because the job's history has its time there.
+    # A second column for the impression's time, if the job's historical data has its event time under that name.
     time_column: str | None = None
     # Whether the job sets serve.random_share, and whether the model ignores the `position` of requests.
     has_random_share: bool = False
@@ -283,7 +283,7 @@ class ServeSection:
 
     @property
     def gather_s(self) -> float:
-        """How long the closed loop gathers records under load, since smaller steps reach no replica sooner.
+        """How long servers and joiners buffer records under load. Flushing more often would not update replicas sooner.
 
         A longer sync interval than the default does not raise it, because a crash loses gathered impressions.
         """
@@ -311,7 +311,8 @@ class ServingConfig(ServeSection):
     beside_http: Callable[[Any], Any] | None = None
     # Whether other processes may listen on the same ports.
     shares_port: bool = False
-    # Whether each replica serves from one child process, and if `processes` is None, why it does not.
+    # Whether each replica serves from one child process. If it does not and `processes` is None, `why_in_threads` says
+    # why.
     in_child: bool = False
     why_in_threads: str = ""
     # How long a child process may be silent before it is replaced. On a cluster, this is cluster.hang_timeout.

@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from types import ModuleType
 
-# (old package, new package): the modules that moved, as "name" or "old>new". A package takes its modules along.
+# Maps (old package, new package) to the modules that moved, each as "name" or "old>new". Submodules move with their
+# package.
 _TABLE = {
     ("cluster", ""): "cli face>api job",
     ("cluster", "base"): "figures>formatting",

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 # A worker that sends no heartbeat for this long loses its partitions.
 SILENT_S = 10.0
-# With slowed heartbeats, the limit is this many intervals, so that two in a row may be lost.
+# If heartbeats are less frequent, the timeout is this many heartbeat intervals, so that two in a row may be lost.
 _SILENT_BEATS = 5
 # Workers start one after another, so wait this long for enough of them before the first assignment.
 _SETTLE_S = 3.0
@@ -341,10 +341,11 @@ class PartitionOwnership:
         self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
     ) -> Assignment:
         total = len(self._known_partitions) - len(self.returned)
-        # A worker that already owned partitions may not have reported all its counts for them yet.
+        # A worker continues the saved metrics only if it is new and gets all partitions. Earlier owners may not have
+        # reported all their counts yet.
         continues = is_fresh and len(own) == total
         if state is not None and not continues:
-            # The worker then starts its metrics from zero, so they are not sent.
+            # The worker starts its metrics from zero, so send only the part that survives a reset.
             state = replace(state, metrics=state_kept_after_reset(state.metrics))
         retired = self._retired_offsets if own else {}
         return Assignment(generation, own, self.skips, state, continues, total, retired)

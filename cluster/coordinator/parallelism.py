@@ -13,21 +13,24 @@ if TYPE_CHECKING:
     from trilith.worker.accounting.state import WorkerState
     from trilith.worker.settings import TrainingSettings
 
-# A young model changes too quickly for delayed gradients. It needs this many examples per worker, but within
-# these numbers of batches.
+# A new model changes too quickly to train on stale gradients. So a job uses N workers only after N * _EXAMPLES
+# examples. That number per worker is clamped to between _FEWEST_BATCHES and _MOST_BATCHES batches.
 _EXAMPLES, _FEWEST_BATCHES, _MOST_BATCHES = 1 << 18, 64, 1_024
-# The lag is the event time that the other workers' batches cover. On news, this much costs about 1% in log loss.
+# The limit on the lag, which is the event time that the other workers' concurrent batches cover. On a news log, this
+# lag raises log loss by about 1%.
 _LAG_S = 240.0
-# Transitions between items need each user's previous event, which another worker holds if they take turns.
+# A lower limit for counts of item transitions. They need each user's previous event, which may be in another worker's
+# batch if workers take turns.
 _TRANSITIONS_LAG_S = 20.0
-# A recommender consists mostly of transitions, and its partitions may not be split by user.
+# The limit for a recommender with separate partitions. It relies on transitions, and partitions may not be split by
+# user.
 _RECOMMENDER_LAG_S = 60.0
-# Workers that keep up with a live stream would only divide its short batches.
+# The limit while the workers keep up with a live stream. More workers would only split its already small batches.
 _LIVE_LAG_S = 40.0
-# Each change interrupts the workers. So the event rate is a mean over day and night, and workers leave
-# only if the lag exceeds its limit by this factor.
+# Changing the number of workers interrupts them. To make that rare, the event rate is averaged over a day, and workers
+# are removed only if the lag exceeds its limit by the factor _TOLERANCE.
 _MEAN_OVER_S, _TOLERANCE = 86_400.0, 1.5
-# Workers report at different moments, so a sample must span several batches of each.
+# Workers report at different moments, so each measurement of the event rate must span this many batches.
 _SAMPLE_BATCHES = 64
 _OVERRIDE = "or with train.active_workers: all, which can lower quality and slows a young model"
 
@@ -51,7 +54,8 @@ class Parallelism:
         self._examples, self._next_estimate = 0, self._examples_per_worker / 4
         self._sample_start = 0, 0, 0.0
         self._keeps_up = False
-        # Rates are in examples per second of event time. The limits use `_rate`, which follows the mean loosely.
+        # Rates are in examples per second of event time. The limits use `_rate`, which ignores small changes of the
+        # mean.
         self._sampled_rates: deque[float] = deque(maxlen=3)
         self._recent_examples = self._recent_s = 0.0
         self._rate = inf

@@ -41,7 +41,7 @@ def merge_headers(before: Block | None, block: Block) -> Block:
         return block_header(block)
     if block.previous_cursor != before.cursor:
         raise BlockGapError(block.shard, before.epoch + 1, block.epoch)
-    # The freshness of a base is that of its newest block.
+    # A base snapshot takes the ingestion time of its newest block, whereas merged blocks keep the oldest.
     read_us = (None if before.base else before.ingest_us, block.ingest_us)
     filters = {**before.filters}
     for name, change in block.filters.items():

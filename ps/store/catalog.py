@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 
 # The number of concurrent reads of small files from a remote store.
 _READERS = 16
-# A poll lists this many known manifests again. A replaced writer may add one last manifest, whose name sorts
-# after those of its successor.
+# Each poll lists the last _OVERLAP known manifests again. A replaced writer may add one last manifest whose name sorts
+# after its successor's, and listing only later names would then miss new checkpoints.
 _OVERLAP = 8
 
 

@@ -1,4 +1,4 @@
-"""Estimate from a feed's views and clicks how much exploration pays (docs/design/retrieval.md#feed)."""
+"""Estimate from a feed's views and clicks how much it gains from exploration (docs/design/retrieval.md#feed)."""
 
 from __future__ import annotations
 
@@ -17,21 +17,24 @@ if TYPE_CHECKING:
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.retrieval import Retrieval
 
-# A feed never stops exploring, or it could not notice a change.
+# The lower bound of the payoff. A feed that stopped exploring could not notice when exploration becomes useful again.
 LEAST_PAYOFF = 0.2
-# The ages of the sampled pages of arrivals, as shares of all pages. Like exploration, they favor new items.
+# Where to sample the list of items by arrival, from 0 (newest) to 1 (oldest). Like exploration, the sample favors new
+# items.
 _SAMPLED_AGES = np.linspace(0, 1, 32) ** 2
-# The prior dispersion is this share of the largest possible one, up to 1. It counts like this many well-known items.
+# The prior of rate_dispersion() is _PRIOR_SHARE of the largest possible dispersion, but at most 1. It has the weight of
+# _PRIOR_ITEMS items with many views.
 _PRIOR_SHARE, _PRIOR_ITEMS = 0.1, 10
-# Exploration pays in full from this dispersion, if a promising item goes on to earn this many clicks.
+# The payoff reaches 1 if the items' click rates have this dispersion, and a promising item earns this many clicks after
+# its first.
 _FULL_DISPERSION, _FULL_CLICKS = 0.3, 10
-# With this many clicks for each item, exploration costs so little that even small differences repay it.
+# At this many clicks per item, exploration is so cheap that it is worthwhile even if click rates barely differ.
 _ABUNDANT_CLICKS = 1_000
-# A promising item is credited with this many more views, because a young feed has not yet exploited it.
+# Add the expected clicks of this many future views to a promising item, because a new feed has not yet shown it much.
 _COMING_VIEWS = 100
-# An item can still become popular at this age, whatever its outside events so far.
+# Up to this age, an item may still become popular, however few events it has had outside the feed.
 _YOUNG_S = 7 * 86_400
-# The bonus that old items lose raises that of young items by up to this factor.
+# The exploration bonus is moved from old items to young ones, whose bonus grows by at most this factor.
 _MOST_RAISE = 1.5
 
 
@@ -45,14 +48,17 @@ class Payoff(NamedTuple):
     by_arrival: tuple[F64, F64] | None = None
 
     def scale_deviations(self, deviations: F64, outcomes: Outcomes) -> F64:
-        """Return the deviations by which the default policy chooses among some candidates."""
+        """Scale the candidates' standard deviations, which set their exploration bonus under the default policy."""
         if self.by_arrival is not None:
             deviations = deviations * np.interp(outcomes.first_seen_s, *self.by_arrival)
         return deviations if self.overall == 1 else deviations * self.overall**2
 
     @property
     def trial_factor(self) -> float:
-        """The factor of the default trials. They cost only the last position, so they fall less than the bonus."""
+        """The factor that scales the default trials of new items.
+
+        Trials use only a slate's last position and cost little, so they are reduced less than the exploration bonus.
+        """
         return math.sqrt(self.overall)
 
 
@@ -85,7 +91,8 @@ class ExplorationPayoff:
         outcomes = Outcomes.from_rows(rows[OUTCOMES])
         if not outcomes.views[-1]:
             return Payoff()
-        # An item's first click is the discovery, and its later clicks are the return. An expired item has none.
+        # The gain from finding an item is its clicks after the first. Items without clicks have expired, and are left
+        # out.
         clicks = outcomes.clicks[: len(promising)]
         later = clicks[clicks > 0] - 1
         items = exposure.arrived_item_count(self._pull)
@@ -122,7 +129,7 @@ def rate_dispersion(outcomes: Outcomes) -> float:
     """
     clicks = outcomes.clicks[:-1]
     expected = outcomes.views[:-1] * outcomes.overall_ctr
-    # No item counts more than once, however often it was shown.
+    # These weights limit each item's influence, however often it was shown.
     weights = 1 / (1 + expected) ** 2
     prior = min(_PRIOR_SHARE * (1 / outcomes.overall_ctr - 1), 1)
     excess = weights @ ((clicks - expected) ** 2 - clicks) + _PRIOR_ITEMS * prior

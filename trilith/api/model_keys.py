@@ -132,8 +132,11 @@ def check_keys(keys: Keys, folder: Path) -> None:
 
 
 def with_default_pair_counts(keys: Keys) -> Keys:
-    """Return the valid keys of a model without a given kind, with pair counts if its settings allow them."""
-    # Weighted rows are often aggregates, whose first label reveals the second. An earlier model brings its own pairs.
+    """Return the keys with `pairs: auto` added if the other settings allow it. This is for a model without an explicit
+    kind.
+    """
+    # Weighted rows are often aggregates, with one row for clicks and one for non-clicks, so pair counts would leak the
+    # label. A model that starts from another one uses that model's pairs.
     if "pairs" in keys or any(map(keys.get, ("weight", "base", "init_from"))):
         return keys
     try:

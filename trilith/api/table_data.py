@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 # The evenly spaced slices from which a column's kind is inferred, if its type does not tell.
 _SLICES, _SLICE_ROWS = 20, 1_000
-# Metrics windows with their seconds. The first that needs at most _MOST_WINDOWS for the data is used.
+# The candidate metrics windows, in seconds. The shortest one that covers the data in at most _MOST_WINDOWS is used.
 _WINDOWS = {"1s": 1, "10s": 10, "1m": 60, "1h": 3_600, "1d": 86_400, "7d": 604_800}
 _MOST_WINDOWS = 500
 # Tables with fewer rows may be equal by chance.
@@ -161,7 +161,8 @@ class TableData:
             if any(map(self._has_column, users)):
                 may |= users
             elif any(map(self._has_column, may)):
-                # Repeated items beside an unknown column are events whose user has another name.
+                # If items repeat and a column is unknown, the table is probably a log of events with a misnamed user
+                # column.
                 is_catalog = len(self._read_column(label.column)[0].unique()) == self.frame.rows
                 may |= {*label.columns} if is_catalog or not unknown else set()
         owned = (
@@ -275,7 +276,9 @@ def required_columns(reader: ExampleReader, examples: ExampleSpec) -> list[str]:
 
 
 def _order_free_partition_name(table: pa.Table) -> str | None:
-    """Return a partition name that a reshuffled table shares, or None for lists or very few distinct rows."""
+    """Return a partition name that does not depend on the row order, or None if the table has lists or few distinct
+    rows.
+    """
     hashes = np.zeros(table.num_rows, np.uint64)
     for column in map(to_simplest_type, table_to_batch(table).columns):
         if pa.types.is_nested(column.type):

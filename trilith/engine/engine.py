@@ -111,7 +111,9 @@ class Engine:
     def from_restored_shards(
         cls, spec: ModelSpec, clock: Clock, shards: Sequence[Shard], state: WorkerState | None
     ) -> Self:
-        """Return an engine for restored shards, without the workers' fencing tokens and the stages of their job."""
+        """Return an engine for restored shards. Drops the workers' fencing tokens, and the stages (history, live) of
+        partitions.
+        """
         positions = {
             name if parse_stage_partition(name) is None else name.replace("@", "-", 1): offset
             for name, offset in min_positions(shard.positions() for shard in shards).items()
@@ -199,7 +201,7 @@ class Engine:
                     shard.remove(names, keys)
 
     def export(self, shard: Shard, now_us: int) -> Block:
-        """Return the whole state of one of the shards. Only the ledger's state has the count of examples."""
+        """Return the whole state of one shard. Its example count is 0, because the ledger's state stores that count."""
         positions = self.tables.checkpoint_positions(shard)
         return replace(shard.export(now_us), positions=positions, examples=0)
 

@@ -41,7 +41,7 @@ class IdTexts(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Impressions:
-    """What each record says about its impression. The properties are writable views, with NaN for unknown values.
+    """The impression data of each record. The properties are writable views, with NaN for unknown values.
 
     values: One row for each record, with its position, its click, its inputs and its `label_count` labels.
     """
@@ -55,7 +55,7 @@ class Impressions:
 
     @property
     def clicks(self) -> F32:
-        """A feed's labels. They are not in Batch.labels, which has the weights of the feed's events."""
+        """A feed's click labels. They are stored here because a feed uses Batch.labels for the weights of its events."""
         return self.values[:, 1]
 
     @property

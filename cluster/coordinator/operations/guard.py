@@ -65,7 +65,7 @@ _SILENT_S = 2.0
 # The minimum time between two saves of the baseline.
 _SAVE_S = 60.0
 _CLOSE_S = 5.0
-# How many checkpoints may wait for their windows to be judged. Pruning keeps them.
+# The maximum number of checkpoints that wait for the guard to check their windows. Pruning does not delete them.
 _MOST_LATER = 4
 
 
@@ -100,7 +100,7 @@ class PublishingGuard:
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
         self._reported: set[str] = set()
-        # The windows that the job had read too quickly for a check, as of the previous step.
+        # The windows that the guard had skipped as of the previous step, because the job read them too quickly.
         self._unchecked = range(0)
         self._last_rollback = coordinator.rolled_back
         self._restore_baseline()
@@ -186,7 +186,9 @@ class PublishingGuard:
         self._unchecked = self._windows.skipped = skipped
 
     def _served_epoch(self) -> int:
-        """Return the held checkpoint's version if all serving replicas report that they obey, and else 0."""
+        """Return the version of the checkpoint that a hold serves, if all ready replicas report serving it. Otherwise
+        return 0.
+        """
         job, at = self._job, self._job.publishing.checkpoint
         wanted = {**job.publishing.others, job.plan.name: at}
         obeyed = [
@@ -194,7 +196,7 @@ class PublishingGuard:
             for replica in job.members.replica_heartbeats(HEARD_WITHIN_S)
             for model in replica.models.models
             if replica.status.ready and model.name in (job.plan.name, replica.models.live)
-            # A model that only has another value shares the embeddings of the job's own.
+            # Ignore a challenger that differs only in its value formula, because it shares the job's own embeddings.
             if model.name in wanted or not self._coordinator.models.is_trained_here(model.name)
         ]
         return at.epoch if at is not None and obeyed and all(obeyed) else 0
@@ -227,7 +229,7 @@ class PublishingGuard:
                 live[source] = heartbeat
                 self._windows.add_idle_time(source, passed_s)
                 awaited.discard(worker)
-        # The turns of a worker whose report is late would look like gaps in the traffic.
+        # If workers take turns, wait for all of their reports. A missing one would look like a drop in traffic.
         return {} if awaited else live
 
     def _record_checkpoint(self) -> None:
@@ -249,7 +251,8 @@ class PublishingGuard:
         if is_same_window:
             del self._later_checkpoints[-2]
         elif len(self._later_checkpoints) > _MOST_LATER:
-            # If windows close late, the oldest checkpoint is the next good one, unless the data is bad.
+            # Drop one checkpoint. Keep the oldest, which is the next to be marked good, unless a hold shows that the
+            # data is bad.
             del self._later_checkpoints[0 if is_held else 1]
 
     def _mark_last_good(self, number: int) -> None:
@@ -258,7 +261,9 @@ class PublishingGuard:
             self._good_checkpoint = self._later_checkpoints.popleft()[1]
 
     def _mark_history_good(self, number: int) -> None:
-        """Mark the end of the history as good once window `number` is live, so that no alarm undoes the backfill."""
+        """Once window `number` is in the live stream, mark the backfill's last checkpoint as good, so that no alarm
+        undoes it.
+        """
         switch = self._coordinator.history_switch
         if switch is None or number < self._windows.window_index_at(switch.until_us):
             return
@@ -301,7 +306,9 @@ class PublishingGuard:
         )
 
     def _pin_last_good(self) -> Cursor | None:
-        """Pin the last good checkpoint if a hold lacks it, and return the one to serve. Raises StoreError."""
+        """Save the last good checkpoint as a snapshot if the hold has none yet. Return the one to serve. Raises
+        StoreError.
+        """
         state, hold = self._job.publishing, self._job.publishing.hold
         if hold is None or hold.checkpoint is not None or self._good_checkpoint is None:
             return None

@@ -1,4 +1,4 @@
-"""Prove that this machine sees the job's stores and inputs (docs/design/control-plane.md#shared-paths).
+"""Check that this machine sees the job's stores and inputs (docs/design/control-plane.md#shared-paths).
 
 A process asks a witness on another machine to write a marker into a folder, and then looks for it. Input files
 need not be writable, and a complete copy of them is enough, so the witness reports their sizes instead.
@@ -53,7 +53,7 @@ class SharedPaths:
     _proven: set[str] = field(default_factory=set, init=False, repr=False)
 
     def __reduce__(self) -> tuple[type[SharedPaths], tuple[object, ...]]:
-        """Pickle without the proofs, which hold only on this machine."""
+        """Pickle without the results of earlier checks, which are valid only on this machine."""
         return SharedPaths, (self.job, self.store, self.machines, self.readers)
 
     def guard_stores(self) -> None:
@@ -69,7 +69,7 @@ class SharedPaths:
             faults: list[str] | None = []
         else:
             faults = self._ask_witness(kind, url)
-        # A machine may have lost its mount since the command's check, and so may the witness.
+        # On a mismatch, either this machine or the witness may have lost its mount since the command checked it.
         if is_own_store and not faults and (location := open_unchecked(url)).is_local:
             faults = [fault] if (fault := marker_fault(location, IDENTITY)) else faults
         if faults:

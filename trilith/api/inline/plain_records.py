@@ -63,7 +63,8 @@ class PlainRecords:
         ]
         deleted = engine.predictor.deleted if engine.deletions.ids else None
         self._deleted = frozenset(deleted.fids.tolist() if deleted else ())
-        # The values whose feature IDs are in the example. Training usually follows a prediction of the same record.
+        # The values of the last record, whose feature IDs are reused if training follows a prediction of the same
+        # record.
         self._values = [object()] * len(self._ids)
         self._numbers = [
             *enumerate(feature.columns[0] for feature in features.dense if feature.columns)

@@ -213,7 +213,7 @@ class ExampleSpec:
 
     @property
     def unskipped_rule(self) -> UpdateRule | None:
-        """The test for the records that a rollback never skips: the catalog updates of any kind of model."""
+        """The test for catalog updates in any kind of model. A rollback never skips these records."""
         return self._update_rule(self.label.label_columns, self.features.recommended)
 
     def _update_rule(self, labels: Sequence[str], item: str | None) -> UpdateRule | None:
@@ -307,7 +307,7 @@ def _drop_rejected(
     """Separate the rejected rows of a batch from the others."""
     if not rejections:
         return AssembledBatch(batch, (), numbers)
-    # An optional column can be the reason by its absence.
+    # A row may be rejected because an optional column is absent, so that column may not exist.
     for name in {rejection.column for rejection in rejections.values()} - {*columns.schema.names}:
         columns = columns.append_column(name, pa.nulls(columns.num_rows))
     bad_rows = [

@@ -1,4 +1,6 @@
-"""Recognize catalog updates: records that describe an ID's attributes and are no examples (docs/design/retrieval.md#catalog)."""
+"""Recognize catalog updates: records that set an ID's attributes and are not examples
+(docs/design/retrieval.md#catalog).
+"""
 
 from __future__ import annotations
 
@@ -86,7 +88,7 @@ class UpdateRule:
         missing: MissingStrings,
         recommended: str | None = None,
     ) -> UpdateRule | None:
-        """Return the rule of a job, or None if its records cannot be told to be updates.
+        """Return a job's rule, or None if its catalog updates cannot be distinguished from examples.
 
         labels: The label columns. computed: The raw columns of each computed column.
         recommended: The feature of the recommended items, if any.
@@ -108,7 +110,8 @@ class UpdateRule:
             if attributes:
                 owners.append(_OwnerColumns(ids, attributes, others.union(labels)))
             if owner.name == recommended:
-                # An anonymous user's impression that lacks its label is no update.
+                # An item ID alone is an update, unless the record has a column of an impression, as an anonymous user's
+                # does.
                 owners.append(_OwnerColumns(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
         return cls(tuple(owners), missing, labels=tuple(labels)) if owners else None
 
@@ -142,7 +145,7 @@ class UpdateRule:
     def _has_value(self, columns: pa.RecordBatch, name: str, *, is_attribute: bool) -> Bool:
         """Return which records have a value in a column. An empty list is a value only for an attribute."""
         names = columns.schema.names
-        # Records that a source has not read yet hold "user.id" in the column "user".
+        # In records that a source has not flattened yet, "user.id" is a field of the column "user".
         while name not in names and "." in name:
             name = name.rpartition(".")[0]
         if name not in names:

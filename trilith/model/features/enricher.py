@@ -200,7 +200,7 @@ class Enrichment:
     """A pipeline that runs enrichers in order, and combines their table reads into as few pulls as possible."""
 
     def __init__(self, enrichers: Sequence[Enricher]) -> None:
-        # Each enricher, with those whose rows are pulled just before it runs.
+        # Each enricher, paired with the enrichers whose rows are fetched in one pull just before it runs.
         self._steps: list[tuple[Enricher, list[Enricher]]] = [
             (enricher, []) for enricher in enrichers
         ]

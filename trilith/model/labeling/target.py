@@ -39,7 +39,7 @@ class Target:
 
     @property
     def example_columns(self) -> tuple[str, ...]:
-        """The columns whose values show that a record is no catalog update."""
+        """The columns in which a value shows that a record is an example and not a catalog update."""
         return self.columns
 
     def required_slate_columns(self, columns: Sequence[str]) -> Sequence[str]:
@@ -55,7 +55,7 @@ class Target:
         return item
 
     def clicks(self, rows: InputRows) -> F32 | np.float32:
-        """Return Impressions.clicks."""
+        """Return each record's click label for Impressions.clicks. Only a feed has these labels."""
         return np.float32(0)
 
     def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
@@ -63,5 +63,5 @@ class Target:
         return weight.extract(rows)
 
     def classify(self, kinds: U8 | None, labels: F32, clicks: F32 | np.float32) -> U8 | None:
-        """Return the records' kinds, after marking those that only their labels can tell apart."""
+        """Return the records' kinds. A subclass assigns the kinds that depend on labels, such as EVENT and LISTING."""
         return kinds

@@ -102,7 +102,9 @@ class EventWeights(LabelSpec):
         return found
 
     def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
-        """Multiply the events that have a weight by it, and return the weights of impressions, with 0 elsewhere."""
+        """Multiply the events' `labels` by the weight column, in place. Return the impressions' weights, with 0 for
+        events.
+        """
         is_event = np.isnan(self.clicks(rows))
         weights = weight.extract(aside := rows.isolated_view())
         for at, rejection in aside.rejections.items():
@@ -135,7 +137,7 @@ class EventWeights(LabelSpec):
         has_label = _has_value(rows, column)
         if has_label.any():
             labels = self.click.extract(aside := rows.isolated_view())
-            # More strings mean a missing number than a missing ID, such as NA.
+            # Strings such as "NA" are valid IDs but missing numbers, so let the label's parser decide what is missing.
             has_label[
                 [at for at, rejection in aside.rejections.items() if rejection.is_missing]
             ] = False

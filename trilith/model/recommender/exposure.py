@@ -50,15 +50,17 @@ _US = 1_000_000
 _VIEWED_ITEMS = 128
 # The TTL of a user's views, unless the user's feature has one.
 _VIEWS_TTL_S = 365 * 86_400
-# By default, a trial lasts until an average item would have had this many clicks.
+# By default, a new item is on trial for the views in which an average item gets _TRIAL_CLICKS clicks, but for at most
+# _MOST_TRIAL_VIEWS views.
 _TRIAL_CLICKS, _MOST_TRIAL_VIEWS = 0.3, 10
 _PART = COUNTS + len(HALF_LIVES_S)
 # A page covers this many arrival numbers. It has space for twice as many items, because workers that read the
 # counter at the same time give their items the same numbers.
 PAGE_ITEMS = 16
-# A request draws one page for each power. Its age, as a share of all pages, is a uniform number to that power.
+# A request samples one page of @arrivals per exponent. The page's age, from 0 (newest) to 1 (oldest), is a uniform
+# random number raised to that exponent, which favors new items.
 _POWERS = 4, 2, 1
-# It also reads the newest page.
+# The most items that a request reads from @arrivals: those of the sampled pages and of the newest page.
 ARRIVALS_READ = 2 * PAGE_ITEMS * (1 + len(_POWERS))
 _TOTALS_SALT = np.array([0x5A17_0002], np.uint64)
 
@@ -226,7 +228,8 @@ class Exposure:
         rows = pull({OUTCOMES: np.append(items, self.global_counter_keys)})[OUTCOMES]
         outcomes, entries = Outcomes.from_rows(rows), shown.to_update_entries()
         times_s = shown.event_ts_us[first] / _US
-        # If only the item's shard has applied this batch, the item's row already has this batch's time.
+        # A batch that is repeated after a failure may already be applied on the item's shard. The item is then still
+        # new, and its first time is this batch's time.
         is_new = (outcomes.first_seen_s[:-2] < 0) | (outcomes.rows[:-2, 0, FIRST] == times_s + 1)
         new = np.flatnonzero(is_new & ~is_anonymous(items))
         new = new[np.argsort(first[new])]
@@ -312,7 +315,7 @@ class Exposure:
 
 
 def _arrival_spacing(items: int, share: float) -> int:
-    """Return the distance between the numbers of a batch's new items, so that they take only `share` of a page's space.
+    """Return the spacing of the arrival numbers of a batch's new items, which leaves space for other workers' items.
 
     A few items need no gaps, because they fit into that share of a page's spare half.
     """

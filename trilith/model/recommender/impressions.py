@@ -1,4 +1,4 @@
-"""Read what a record says about its impression: the position, and in a feed the click and the served inputs."""
+"""Read a record's impression data: its position, and in a feed also its click and the inputs that were served."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ _LARGEST_POSITION = 1e6
 
 @dataclass(frozen=True, slots=True)
 class ImpressionReader:
-    """The reader of Batch.impressions. `inputs` names the inputs of a feed's click model, which its `labels` follow."""
+    """The reader of Batch.impressions. `inputs` names the inputs of a feed's click model, and `labels` its other
+    labels.
+    """
 
     inputs: tuple[str, ...] = ()
     labels: tuple[FurtherLabel, ...] = ()

@@ -1,4 +1,4 @@
-"""What a recommender knows about the users of some requests, in training and in serving."""
+"""The user state that a recommender needs for a batch of requests, in training and in serving."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _WEIGHTS = decode_weights(np.arange(merges.BYTE + 1))
 
 
 class FeedRequests(NamedTuple):
-    """What the sources of a feed need for r requests.
+    """The additional state that a feed's candidate sources need for r requests.
 
     views: The users' rows of the @views table. contexts: Feature IDs, uint64[r, any]. seeds: uint64[r].
     promising: The identities in the @promising table, best first. arrivals: The next free arrival number.
@@ -59,7 +59,7 @@ class Requests:
         """Decode the users' rows of the @users table."""
         words = as_uint32(histories)
         r, width = histories.shape
-        # Two columns remain even for short histories, for the pauses between the latest events.
+        # Keep at least two columns, because the time between a user's two latest events is an input.
         most = max([2, *words[merges.HISTORY_USED :: width].tolist()])
         most = min(most, (width - merges.HISTORY_HEAD) // merges.ENTRY)
         entries, events = np.empty((3, r, most), np.int64), np.empty((2, r), np.int64)

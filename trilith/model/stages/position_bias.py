@@ -1,4 +1,4 @@
-"""Keep a feed's scorer from taking the effect of a position for that of its item."""
+"""Correct a feed's scorer for position bias, so that it does not attribute a position's effect to the item shown there."""
 
 from __future__ import annotations
 

@@ -49,11 +49,12 @@ if TYPE_CHECKING:
     # Yields the chunks of one file from a record on.
     Read = Callable[[int], Iterator[EventChunk]]
 
-# Limits on the values that are kept, and on those that are parsed to reach further into a text file.
+# The most values that the sample keeps, and the most that are parsed in order to sample later parts of a text file.
 _KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
 _KEPT_RECORDS, _FILES = 130_000, 12
-# Many short runs of records represent a sorted file. A file that is too long to parse gives a few long runs,
-# because each may need a scan. Text files with more bytes than this are sampled only from their beginning.
+# A file is normally sampled in many short runs of records, which represent it even if it is sorted. A file that is too
+# long to parse gets only _LONG_RUNS runs, because reaching each one may need a scan. Text files larger than
+# _SCANNED_BYTES are sampled only from their beginning.
 _LONG_RUNS, _SCANNED_BYTES = 6, 1 << 30
 # The content of these text formats tells them apart, whatever the name of the file.
 _TEXT_FORMATS = ("csv", "tsv", "jsonl")

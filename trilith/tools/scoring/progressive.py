@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 PARTITION = "partition"
 _DROPPED = "its batch was dropped, because the gradient was not finite"
-# A temporary file's number holds the partition's number above this many bits.
+# A temporary file's number is the partition's number shifted left by this many bits, plus the index of a range of
+# records.
 _PARTITION_SHIFT = 44
 _NO_ITEM = -1
 
