@@ -44,7 +44,7 @@ class CountedExamples(NamedTuple):
         batch = self.batch
         if not self.has_drawn_negatives:
             return batch.has_effect(Effect.STORES_ATTRIBUTES)
-        # A drawn negative repeats the attributes of an old record, or those of another item.
+        # Skip drawn negatives. Their attributes are copies from an old record, or belong to another item.
         return (np.asarray(batch.labels) > 0) | batch.is_kind(Kind.CATALOG_UPDATE)
 
     def with_training_rows(self, rows: I64) -> CountedExamples:
@@ -89,7 +89,7 @@ class CountedExamples(NamedTuple):
         )
 
     def with_outcomes_hidden(self, blank: float) -> CountedExamples:
-        """Set the labels to `blank` in the records whose kinds count no outcome."""
+        """Set the labels to `blank` in the records whose kinds lack Effect.COUNTS_OUTCOME."""
         labels, numbers = np.array(self.batch.labels), self.numbers
         has_outcome = self.batch.has_effect(Effect.COUNTS_OUTCOME)
         labels[~has_outcome] = blank

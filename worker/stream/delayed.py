@@ -59,8 +59,8 @@ if TYPE_CHECKING:
 
 # The memory for the waiting records of all open partitions.
 MEMORY_BYTES = 64 << 20
-# A batch is predicted before its labels are trained on. So it ends before a record that is shown later than
-# 1/_SLACK of a label's delay after that label, once it has _LEAST_RECORDS records.
+# A whole batch is predicted before its labels are trained on, so each label takes effect a little late. To keep that
+# lag below 1/_SLACK of the label's delay, a batch ends early, but never with fewer than _LEAST_RECORDS records.
 _SLACK, _LEAST_RECORDS = 10, 64
 
 
@@ -113,7 +113,7 @@ def is_labeled(columns: pa.RecordBatch) -> Bool:
 class DelayedReader(StreamReader):
     """A StreamReader that also yields each record when its label arrives. The source must be finite."""
 
-    # Reopening a partition of labels would read its source again from the start.
+    # Keep many partitions open, because reopening a partition of labels reads its source again from the start.
     _most_open = 512
 
     def __init__(
@@ -130,7 +130,7 @@ class DelayedReader(StreamReader):
         keys = None if slate_keys is None else self._slate_keys_by_arrival
         super().__init__(source, event_time, slate_keys=keys, **options)
         self._delay, self._folder, self._keys_of = delay, folder, slate_keys
-        # A window of event time must stay one batch, and is already short.
+        # With windows, do not end batches early. A window must stay one batch, and is already short.
         self._cut_at = None if self._pacing.cuts_batches else _batch_end_limit
         self._ends: dict[str, list[int]] = {}
         self._open_count = 0
@@ -156,7 +156,8 @@ class DelayedReader(StreamReader):
                 else self._folder.safe_resume_offsets(name)
             )
             ends = [end for end in ends if end <= at.get(name, 0) or label in at]
-            # Without a record of this partition, its earlier records were trained on without waiting.
+            # If the folder knows nothing of this partition, decide from the offsets whether labels are still pending.
+            # If none are, the earlier records were trained on without a delay.
             has_labels = at.get(label, 0) not in (0, at.get(name, 0))
             # Without a folder, an interrupted call may have ended before its first label.
             has_labels |= self._folder is None and not at.get(label)
@@ -234,7 +235,7 @@ class DelayedReader(StreamReader):
             yield timed, known_us, shown_us
 
     def _read_label_partition(self, partition: str, begin: int) -> Iterator[TimedChunk]:
-        """Yield a partition of labels, from the last end of its source at or before `begin`.
+        """Yield a partition of labels, starting where an earlier run found the source to end, at or before `begin`.
 
         All labels arrive when the source ends. If it grows later, both partitions continue from that offset.
         """
@@ -284,7 +285,7 @@ class DelayedReader(StreamReader):
             yield TimedChunk(gap, gap.offsets, np.full(gap.skipped, clock_us))
 
     def _tie_break_keys(self, chunk: EventChunk) -> U64:
-        """Return keys that shuffle a burst of labels, and keep each slate together."""
+        """Return keys that shuffle labels which arrive at the same time, while keeping each slate together."""
         ties = chunk.offsets.view(np.uint64)
         if self._keys_of is not None and len(ties):
             keys = self._keys_of(chunk.columns)

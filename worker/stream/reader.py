@@ -64,12 +64,13 @@ if TYPE_CHECKING:
     from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.slates import SlateKeys
 
-# How long an idle live stream waits before it checks whether to stop: at first, and after so many waits.
+# An idle live stream checks whether to stop every _QUIET_S at first, and every _IDLE_S after _IDLE_WAITS waits.
 _QUIET_S, _IDLE_S, _IDLE_WAITS = 0.02, 0.1, 50
-# The attempts to reread records that a shard lacks, which take at least two and a half minutes.
+# How many times to try to reread records that a lagging shard lacks. These attempts take at least 2.5 minutes.
 _MOST_ATTEMPTS = 256
 _PREVIEWED_PARTITIONS = 4
-# A parser's call costs as much as hundreds of records, so small batches of text are completed together.
+# Each call of the text parser has a fixed cost of hundreds of records. So the deferred columns of small batches are
+# parsed together, this many records at a time.
 _PARSED_AT_ONCE = 4_096
 LOST = "could not be read again, after a restart or a shard's failure"
 
@@ -214,7 +215,8 @@ class StreamReader:
                     rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
                 )
         elif self._source.is_live and self._on_broken is not None:
-            # A broken partition does not end a live job, so it must not end a paused one either.
+            # An unreadable partition does not end a running live job, so only report it while the job catches up for a
+            # pause.
             while failures:
                 self._on_broken(failures.pop())
         if failures:
@@ -313,8 +315,9 @@ class StreamReader:
                 if chunk.chunk.is_silent and self._source.is_live and self._wait_for_records():
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
-            # New records end a wait early, so waits can be long. They are short again while a server does not
-            # respond, because retries count them, and after new records if other workers wait for this one.
+            # Return to short waits in two cases: while the server does not respond, because retries are counted in
+            # waits, and after new records if other workers wait for this one. Otherwise long waits are harmless, as new
+            # records end them early.
             if chunk.chunk.is_silent or (
                 self._pacing.cuts_batches and not chunk.chunk.is_idle_marker
             ):
@@ -329,7 +332,8 @@ class StreamReader:
         before = BEFORE_ALL
         for name in sorted(found, key=found.__getitem__):
             if self._max_jump_us is not None and found[name] - before > self._max_jump_us:
-                # This is a real gap, or the first times are wrong and would open the partition too late.
+                # The partition seems to start after a long gap. Check its first times, because wrong ones would open it
+                # too late.
                 found[name] = self._earliest[name] = min(found[name], self._first_plausible(name))
             before = max(before, found[name])
         return found

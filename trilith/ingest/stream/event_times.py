@@ -57,11 +57,11 @@ BEFORE_ALL = int(np.iinfo(np.int64).min)
 # times for the cost of one small sort. More distant records have no influence.
 _STEP, _WITNESSES = 16, 64
 _REACH = _STEP * (_WITNESSES + 1)
-# If fewer records follow, earlier records are used too. So a gap is trusted if at least five records follow
-# it.
+# If fewer than this many records follow, earlier ones are used too. A gap in time is therefore trusted once five
+# records follow it.
 _NEAREST = 8
-# In an unordered partition, times fall back at more than one in seven sampled records. A time may then be
-# ahead by this multiple of the typical fall, such as a year if times fall back by a day.
+# A partition counts as unordered if time goes backward at more than one in _RARE sampled records. A time may then be
+# ahead by _AHEAD_PER_FALL times the typical backward step, such as a year if times go back by a day.
 _RARE = 7
 _AHEAD_PER_FALL = 365
 # A placeholder for an unknown wall clock, later than any event time.
@@ -201,7 +201,8 @@ def _flag_implausible_times(
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
-    # A deferred label's record is as old as its window, which must not make its neighbors look far ahead.
+    # Leave out the records of deferred labels. Their times are a whole window old, so their neighbors would seem too
+    # far ahead.
     is_judged, absurd = has_waited <= 1, np.zeros(count, np.bool_)
     absurd[is_judged[own]] = implausible_time_mask(
         around[:2, is_judged], int(is_judged[:first].sum()), int(is_judged[own].sum()), max_jump_us
@@ -238,7 +239,7 @@ def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int)
     begins = np.searchsorted(offsets, ends)
     follow = np.searchsorted(offsets, ends + _STEP * _WITNESSES) - begins
     is_near_end = (follow < _WITNESSES)[steps]
-    # A time can be far ahead only if it is far ahead of a later one or, near the end, of any.
+    # As a quick test, compare each time with the lowest later time, or near the end with the lowest of all times.
     lowest = np.minimum.accumulate(times[::-1])[::-1][own]
     lowest[is_near_end] = times.min()
     absurd: Bool = times[own] - lowest > max_jump_us

@@ -53,8 +53,9 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import PreparedBatch
 
 _US = 1_000_000
-# The size in a batch of an offset that a Kafka message reserves but does not use (docs/design/sources.md#merging). With active_workers: all
-# it is larger, because batches must start small, and the shards count offsets to tell how young a model is.
+# The fraction of a record that an unused offset counts as in a batch. Kafka messages reserve such offsets
+# (docs/design/sources.md#merging). With `active_workers: all`, the fraction is larger, because the first batches must
+# be small, and the shards measure a model's age in offsets.
 _PADDING, _PADDING_IF_DIVIDED = 1 / 256, 1 / 4
 
 
@@ -107,7 +108,8 @@ def iter_passes(
     plan.source.resume(positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
         _check_no_pending_labels(plan, partitions, at)
-    # Held-out records (docs/design/sources.md#passes) come last, so their reader waits for the other workers' extra passes.
+    # Held-out records (docs/design/sources.md#passes) are trained on last. Their reader must therefore wait until the
+    # other workers have finished their extra passes.
     is_held_out = any(
         at.get(partition_name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions
     )
@@ -177,7 +179,7 @@ def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[i
         return paced
     if not _may_have_count_weights(plan):
         return size_at
-    # Weights that count repeats split batches, so a restart first completes the interrupted batch.
+    # If weights count repeats, a run may have stopped within a batch. Shorten the first batch to complete that one.
     return lambda place: size_at(place) - (place == first) * (place % size_at(place))
 
 
@@ -248,7 +250,8 @@ def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
     keys = plan.examples.features.slate_keys(columns)
     if plan.open_join is None and not is_tallied(columns):
         return keys
-    # A joiner writes a slate's examples together. Its other records of that request are later events.
+    # Only consecutive records form a slate, because a joiner writes a slate's examples together. Other records of the
+    # same request are later events.
     return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)
 
 
@@ -274,7 +277,7 @@ def _may_have_count_weights(plan: Plan) -> bool:
 
 
 def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> Counting:
-    """Return the repeats of a job with weights. A source that may grow has no second reader."""
+    """Return the settings for treating example weights as counts of repeats. A source that may grow is not read twice."""
     from trilith.worker.stream.counts import Counting
 
     examples, model = plan.examples, Pipeline.from_model(plan.make_model())
