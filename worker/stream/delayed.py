@@ -39,7 +39,7 @@ from trilith.ingest.stream.events import (
 )
 from trilith.ingest.stream.hashing import salted_hash
 from trilith.model.features.slates import is_in_slate
-from trilith.ps.stream import Span, min_positions
+from trilith.ps.stream import min_positions
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.slates import slate_boundaries
 
@@ -263,8 +263,8 @@ class DelayedReader(StreamReader):
         def release_labels(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
             nonlocal at
             for rows in waiting.take_due(until_us, MEMORY_BYTES // self._open_count):
-                span, known_us = Span(partition, at, at + rows.num_rows), delay_column(rows, KNOWN)
-                chunk, at = EventChunk(span, np.arange(at, span.end), rows), span.end
+                chunk = EventChunk.from_rows(partition, at, rows)
+                at, known_us = chunk.span.end, delay_column(rows, KNOWN)
                 yield TimedChunk(chunk, np.minimum(known_us, latest_us), known_us)
 
         for timed, known_us, shown_us in self._read_with_label_times(name, at, end):
@@ -317,9 +317,7 @@ def _limit_shown_records(stream: Iterator[MicroBatch], records: int) -> Iterator
     """Yield batches until `records` records were shown, without splitting a slate."""
     for batch in stream if records > 0 else ():
         kinds = np.array([pass_number(name) != LABELS for name in batch.partitions])
-        origins = (
-            np.zeros(batch.end - batch.begin, np.int32) if batch.origins is None else batch.origins
-        )
+        origins = batch.origins_at(np.arange(batch.end - batch.begin))
         before = np.append(0, np.cumsum(kinds[origins]))
         if before[-1] > records:
             cuts = slate_boundaries(batch)

@@ -130,9 +130,8 @@ class UniqueEvents:
         at = places - raw.begin
         names = map(self.name_in_source, raw.partitions)
         salts = np.array([xxh3_64_intdigest(name.encode()) for name in names], np.uint64)
-        numbers = 0 if raw.origins is None else raw.origins[at]
         events = (raw.offsets_at(at) // self.each).view(np.uint64)
-        hashes = salted_hash(np.broadcast_to(salts[numbers], len(at)), events)
+        hashes = salted_hash(salts[raw.origins_at(at)], events)
         marks: U32 = np.maximum(hashes >> np.uint64(64 - _MARK_BITS), 1).astype(np.uint32)
         return marks
 

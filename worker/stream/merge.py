@@ -244,7 +244,7 @@ def _merge_chunks(parts: Sequence[tuple[_Buffer, int]], place: int) -> MicroBatc
     )
     taken = [reading.take(count) for reading, count in parts]
     if keys is None:
-        return _single_partition_batch(taken[0], place)
+        return MicroBatch.from_chunk(taken[0].chunk, taken[0].event_ts_us, place)
     order = np.argsort(keys, kind="stable")
     places = np.empty(len(order), np.int64)
     places[order] = np.arange(place, place + len(order))
@@ -275,22 +275,4 @@ def _merge_chunks(parts: Sequence[tuple[_Buffer, int]], place: int) -> MicroBatc
         event_ts_us=np.concatenate([part.event_ts_us for part in taken])[by_place],
         invalid_records=sorted(invalid_records, key=attrgetter("place")),
         skipped=sum(part.chunk.skipped for part in taken),
-    )
-
-
-def _single_partition_batch(part: TimedChunk, place: int) -> MicroBatch:
-    """Build a training batch from a chunk of a single partition, without copying the records."""
-    chunk = part.chunk
-    shift = place - chunk.span.begin
-    return MicroBatch(
-        begin=place,
-        end=place + chunk.span.end - chunk.span.begin,
-        partitions=(chunk.span.partition,),
-        offsets=(chunk.span.begin,),
-        origins=None,
-        places=chunk.offsets + shift,
-        columns=chunk.columns,
-        event_ts_us=part.event_ts_us,
-        invalid_records=[InvalidRecord(r.offset + shift, r) for r in chunk.rejected],
-        skipped=chunk.skipped,
     )

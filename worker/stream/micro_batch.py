@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I32, I64, Bool
+    from trilith.ingest.stream.events import EventChunk
     from trilith.model.assembly.assemble import BadRow
     from trilith.ps.stream import Positions, Spans
 
@@ -58,21 +60,40 @@ class MicroBatch:
     items: I64 | None = None
     is_grown: bool = False
 
+    @classmethod
+    def from_chunk(cls, chunk: EventChunk, event_ts_us: I64, place: int) -> MicroBatch:
+        """Return the records of one partition's chunk as a batch that begins at `place`, without copying."""
+        shift = place - chunk.span.begin
+        return cls(
+            begin=place,
+            end=chunk.span.end + shift,
+            partitions=(chunk.span.partition,),
+            offsets=(chunk.span.begin,),
+            origins=None,
+            places=chunk.offsets + shift,
+            columns=chunk.columns,
+            event_ts_us=event_ts_us,
+            invalid_records=[InvalidRecord(r.offset + shift, r) for r in chunk.rejected],
+            skipped=chunk.skipped,
+        )
+
+    def origins_at(self, at: I64) -> I32:
+        """Return the index into `partitions` of the records at the indices `at`, which count from `begin`."""
+        return np.zeros(len(at), np.int32) if self.origins is None else self.origins[at]
+
     def partitions_at(self, places: I64) -> I64 | None:
         """Return the 1-based number of each record's partition, or None if one worker reads them all."""
         if self.ranks is None:
             return None
         ranks = np.array([self.ranks[name] for name in self.partitions], np.int64)
-        if self.origins is None:
-            return np.full(len(places), ranks[0])
-        return ranks[self.origins[places - self.begin]]
+        return ranks[self.origins_at(places - self.begin)]
 
     @property
     def slate_starts(self) -> I64:
         """For each row, the index in the worker's stream of its slate's first record, int64[n]."""
         return self.places if self.slates is None else self.slates
 
-    def slate_starts_at(self, rows: slice | I64 | Bool) -> I64 | None:
+    def slate_starts_at(self, rows: slice | I64) -> I64 | None:
         """Return the slate start positions of the given rows, or None if each record is its own slate."""
         return None if self.slates is None else self.slates[rows]
 
@@ -102,7 +123,7 @@ class MicroBatch:
     def sources(self) -> tuple[I32, I64]:
         """Return each row's source partition, as an index into `partitions`, and its offset in that partition."""
         at = self.places - self.begin
-        numbers = np.zeros(len(at), np.int32) if self.origins is None else self.origins[at]
+        numbers = self.origins_at(at)
         if OFFSET in self.columns.schema.names:
             return numbers, delay_column(self.columns, OFFSET)
         return numbers, self.offsets_at(at)
@@ -203,9 +224,7 @@ class MicroBatch:
         """Return the rows whose records lie at or after the given offset of their partition."""
         at = self.places - self.begin
         first = np.array([positions.get(name, 0) for name in self.partitions], np.int64)
-        return np.flatnonzero(
-            self.offsets_at(at) >= first[0 if self.origins is None else self.origins[at]]
-        )
+        return np.flatnonzero(self.offsets_at(at) >= first[self.origins_at(at)])
 
     def select_rows(self, rows: I64) -> MicroBatch:
         """Return the batch with only the given rows (ascending). It still covers the same stream offsets."""
@@ -250,18 +269,10 @@ class MicroBatch:
                 None if in_file[row] < 0 else int(in_file[row]),
             )
             found.append(InvalidRecord(place, record))
-        good = ~np.isin(self.places, rejected)
-        return replace(
-            self,
-            places=self.places[good],
-            columns=filter_rows(self.columns, good),
-            event_ts_us=self.event_ts_us[good],
-            slates=self.slate_starts_at(good),
-            items=None if self.items is None else self.items[good],
-            invalid_records=sorted(
-                [*self.invalid_records, *found], key=lambda invalid_record: invalid_record.place
-            ),
-        )
+        kept = self.select_rows(np.flatnonzero(~np.isin(self.places, rejected)))
+        invalid_records = sorted([*self.invalid_records, *found], key=attrgetter("place"))
+        items = None if self.items is None else kept.items  # the other records keep all their rows
+        return replace(kept, items=items, invalid_records=invalid_records)
 
     def reject_bad_rows(self, bad_rows: Sequence[BadRow]) -> MicroBatch:
         """Reject the records whose rows could not be assembled."""

@@ -27,13 +27,14 @@ from trilith.ingest.stream.event_times import (
 )
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
+    EventChunk,
     RejectedRecord,
     close_stream,
     replace_bad_times,
 )
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.stream import min_positions
+from trilith.ps.stream import Span, min_positions
 from trilith.worker.stream.batching import iter_batches, iter_slate_batches
 from trilith.worker.stream.merge import (
     MOST_MIXED,
@@ -42,7 +43,7 @@ from trilith.worker.stream.merge import (
     merge_by_event_time,
     mix_in_groups,
 )
-from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
+from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.pacing import ALONE, BatchingRules
 from trilith.worker.stream.slates import identify_slates
 from trilith.worker.stream.transient_errors import read_with_retries
@@ -53,7 +54,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.base.clock import Clock
     from trilith.ingest.stream.event_times import TimedChunk
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import Source
     from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.features.slates import InferredSlates
@@ -387,22 +388,10 @@ class StreamReader:
         empty = pa.RecordBatch.from_pydict(
             {name: pa.nulls(0) for name in self._columns} or {"nothing": pa.nulls(0)}
         )
-        invalid_records = [
-            InvalidRecord(place + i, RejectedRecord(partition, begin + i, LOST, ""))
-            for i in range(end - begin)
-        ]
+        lost = [RejectedRecord(partition, offset, LOST, "") for offset in range(begin, end)]
         nothing = np.empty(0, np.int64)
-        return MicroBatch(
-            begin=place,
-            end=place + end - begin,
-            partitions=(partition,),
-            offsets=(begin,),
-            origins=None,
-            places=nothing,
-            columns=empty,
-            event_ts_us=nothing,
-            invalid_records=invalid_records,
-        )
+        chunk = EventChunk(Span(partition, begin, end), nothing, empty, lost)
+        return MicroBatch.from_chunk(chunk, nothing, place)
 
 
 def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[MicroBatch]:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import filter_rows
 from trilith.ingest.joiner.delayed import SHOWN_AT, delay_column
 from trilith.ingest.stream.events import close_stream, replace_bad_times
 from trilith.ps.stream import EVENT_TIME
@@ -66,13 +65,8 @@ def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) 
         return records
     if updates is not None:
         dropped[records.places[updates.matches(records.columns)] - records.begin] = False
-    kept = ~dropped[records.places - records.begin]
     return replace(
-        records,
-        places=records.places[kept],
-        columns=filter_rows(records.columns, kept),
-        event_ts_us=records.event_ts_us[kept],
-        slates=records.slate_starts_at(kept),
+        records.select_rows(np.flatnonzero(~dropped[records.places - records.begin])),
         invalid_records=[
             invalid
             for invalid in records.invalid_records

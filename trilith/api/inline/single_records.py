@@ -79,7 +79,7 @@ class SingleRecords:
             has=lambda _: False,
         )
         columns = _records_to_columns([record], reader.columns)
-        chunk = EventChunk(Span(_PARTITION, 0, 1), np.zeros(1, np.int64), columns)
+        chunk = EventChunk.from_rows(_PARTITION, 0, columns)
         values, rejected = predict_chunks(engine, reader, [chunk])
         if rejected:
             raise RecordsError(f"the record cannot be predicted: {rejected[0]}")
@@ -158,17 +158,10 @@ class SingleRecords:
         self, records: Sequence[Record], times: Sequence[int], back: int = 0
     ) -> MicroBatch:
         """Return records as a part of the stream that begins `back` records before its current end."""
-        place, count = self._shard.trained.records - back, len(records)
-        return MicroBatch(
-            place,
-            place + count,
-            (_PARTITION,),
-            (self._offset - back,),
-            None,
-            np.arange(place, place + count),
-            _records_to_columns(records, self._columns),
-            np.array(times, np.int64),
-        )
+        columns = _records_to_columns(records, self._columns)
+        chunk = EventChunk.from_rows(_PARTITION, self._offset - back, columns)
+        place = self._shard.trained.records - back
+        return MicroBatch.from_chunk(chunk, np.array(times, np.int64), place)
 
     def _event_time(self, record: Record) -> int:
         """Return a record's time. Without one, or with one that is too far ahead, return the model's time."""

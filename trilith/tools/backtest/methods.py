@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
+from trilith.ingest.stream.events import EventChunk
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.features.lookup import LookupBuilder
 from trilith.ps.client import RoutingClient
@@ -129,18 +130,9 @@ class WarmStart:
         for chunk in iter_chunks(rows, size * max(1, ROWS_AT_ONCE // size)):
             batch = select_rows(self._log.examples, chunk)
             begin, self._offset = self._offset, self._offset + batch.size
-            places = np.arange(begin, self._offset)
             columns = pa.RecordBatch.from_arrays([arrow_array(chunk)], ["row"])
-            records = MicroBatch(
-                begin,
-                end=self._offset,
-                partitions=("log",),
-                offsets=(begin,),
-                origins=None,
-                places=places,
-                columns=columns,
-                event_ts_us=batch.event_ts_us,
-            )
+            rows_read = EventChunk.from_rows("log", begin, columns)
+            records = MicroBatch.from_chunk(rows_read, batch.event_ts_us, begin)
             yield from PreparedBatch(records, batch).split_every(size)
 
 
