@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import sys
+from contextlib import closing
 from dataclasses import replace
-from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream
 from trilith.worker.stream.micro_batch import concat_micro_batches
 from trilith.worker.stream.slates import slate_boundaries
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Generator, Iterator
 
     import pyarrow as pa
 
@@ -92,6 +91,19 @@ def batches_per_read(batch_size: int, values_per_example: int = 1) -> int:
     return max(1, min(_RECORDS_AT_ONCE, VALUES_AT_ONCE // values_per_example) // batch_size)
 
 
+def flush_at_end(pieces: Iterator[MicroBatch | None]) -> Generator[MicroBatch | None]:
+    """Yield the pieces and then None, which tells the caller to release the records that it holds.
+
+    If the stream fails with a SourceError, None comes before the error, so that no earlier record is lost.
+    """
+    try:
+        yield from pieces
+    except SourceError:
+        yield None
+        raise
+    yield None
+
+
 def iter_batches(
     pieces: Iterator[MicroBatch | None],
     begin: int,
@@ -119,8 +131,8 @@ def iter_batches(
         return
     parts: list[MicroBatch] = []
     space = 0.0
-    try:
-        for piece in pieces:
+    with closing(flush_at_end(pieces)) as stream:
+        for piece in stream:
             if piece is None:
                 if parts:
                     yield concat_micro_batches(parts)
@@ -152,14 +164,6 @@ def iter_batches(
                     parts = []
             if first + at == stop:
                 return
-    except SourceError:
-        if parts:
-            yield concat_micro_batches(parts)
-        raise
-    finally:
-        close_stream(pieces)
-    if parts:
-        yield concat_micro_batches(parts)
 
 
 def iter_slate_batches(
@@ -183,8 +187,8 @@ def iter_slate_batches(
         return
     limit = sys.maxsize if stop is None else stop
     held: MicroBatch | None = None
-    try:
-        for piece in chain(pieces, [None]):
+    with closing(flush_at_end(pieces)) as stream:
+        for piece in stream:
             if piece is not None:
                 held = piece if held is None else concat_micro_batches([held, piece])
             if held is None:
@@ -220,12 +224,6 @@ def iter_slate_batches(
                 if held.begin >= limit:
                     return
             held = held if held.begin < held.end else None
-    except SourceError:
-        if held is not None:
-            yield from iter_slate_batches(iter([held]), size_at, stop, sizes, cut_at, density)
-        raise
-    finally:
-        close_stream(pieces)
 
 
 def cumulative_examples(piece: MicroBatch, sizes: OffsetSizes | None) -> I64 | F64:

@@ -35,7 +35,7 @@ from trilith.ingest.stream.events import (
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.stream import Span, min_positions
-from trilith.worker.stream.batching import iter_batches, iter_slate_batches
+from trilith.worker.stream.batching import flush_at_end, iter_batches, iter_slate_batches
 from trilith.worker.stream.merge import (
     MOST_MIXED,
     MOST_OPEN,
@@ -397,28 +397,19 @@ class StreamReader:
 def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[MicroBatch]:
     """Yield batches of a finite, skimmed stream with all their columns."""
     held: list[MicroBatch] = []
-
-    def release() -> Iterator[MicroBatch]:
-        if held:
-            rows = skim.complete(concat_batches([batch.columns for batch in held]))
-        while held:
-            count = len(held[0].places)
-            yield replace(held.pop(0), columns=rows.slice(0, count))
-            rows = rows.slice(count)
-
-    try:
-        for batch in batches:
-            held.append(batch)
-            if not skim.parsers:
+    with closing(flush_at_end(batches)) as stream:
+        for batch in stream:
+            if batch is not None:
+                held.append(batch)
+            is_full = sum(own.end - own.begin for own in held) >= _PARSED_AT_ONCE
+            if batch is not None and not skim.parsers:
                 yield held.pop()
-            elif sum(own.end - own.begin for own in held) >= _PARSED_AT_ONCE:
-                yield from release()
-    except SourceError:
-        yield from release()
-        raise
-    finally:
-        close_stream(batches)
-    yield from release()
+            elif held and (is_full or batch is None):
+                rows = skim.complete(concat_batches([own.columns for own in held]))
+                while held:
+                    count = len(held[0].places)
+                    yield replace(held.pop(0), columns=rows.slice(0, count))
+                    rows = rows.slice(count)
 
 
 def catch_up_offsets(
