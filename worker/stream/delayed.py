@@ -7,9 +7,9 @@ and stream offsets then apply to both.
 from __future__ import annotations
 
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -49,12 +49,9 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I32, I64, U64, Bool
-    from trilith.ingest.stream.events import Source
-    from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
     from trilith.model.assembly.label_delay import LabelDelay
     from trilith.ps.stream import Spans
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.slates import SlateKeys
     from trilith.worker.stream.waiting_folder import WaitingFolder
 
 # The memory for the waiting records of all open partitions.
@@ -110,28 +107,26 @@ def is_labeled(columns: pa.RecordBatch) -> Bool:
     return delay_column(columns, KNOWN) > NOT_YET
 
 
+@dataclass(eq=False, kw_only=True)
 class DelayedReader(StreamReader):
-    """A StreamReader that also yields each record when its label arrives. The source must be finite."""
+    """A StreamReader that also yields each record when its label arrives. The source must be finite.
+
+    folder: Remembers where partitions ended. It is None if no run can resume.
+    """
+
+    delay: LabelDelay
+    folder: WaitingFolder | None
 
     # Keep many partitions open, because reopening a partition of labels reads its source again from the start.
     _most_open = 512
 
-    def __init__(
-        self,
-        source: Source,
-        event_time: EventTimeSpec | OffsetClock,
-        *,
-        delay: LabelDelay,
-        folder: WaitingFolder | None,
-        slate_keys: SlateKeys | None = None,
-        **options: Any,
-    ) -> None:
-        """Create the reader. `folder` remembers where partitions ended, and is None if no run can resume."""
-        keys = None if slate_keys is None else self._slate_keys_by_arrival
-        super().__init__(source, event_time, slate_keys=keys, **options)
-        self._delay, self._folder, self._keys_of = delay, folder, slate_keys
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._keys_of = self.slate_keys
+        if self.slate_keys is not None:
+            self.slate_keys = self._slate_keys_by_arrival
         # With windows, do not end batches early. A window must stay one batch, and is already short.
-        self._cut_at = None if self._pacing.cuts_batches else _batch_end_limit
+        self._cut_at = None if self.pacing.cuts_batches else _batch_end_limit
         self._ends: dict[str, list[int]] = {}
         self._open_count = 0
 
@@ -152,18 +147,18 @@ class DelayedReader(StreamReader):
         for label, name in labels.items():
             ends = (
                 []
-                if self._folder is None or not at.get(name)
-                else self._folder.safe_resume_offsets(name)
+                if self.folder is None or not at.get(name)
+                else self.folder.safe_resume_offsets(name)
             )
             ends = [end for end in ends if end <= at.get(name, 0) or label in at]
             # If the folder knows nothing of this partition, decide from the offsets whether labels are still pending.
             # If none are, the earlier records were trained on without a delay.
             has_labels = at.get(label, 0) not in (0, at.get(name, 0))
             # Without a folder, an interrupted call may have ended before its first label.
-            has_labels |= self._folder is None and not at.get(label)
+            has_labels |= self.folder is None and not at.get(label)
             self._ends[name] = ends or [0 if has_labels else at.get(name, 0)]
-            if self._folder is not None:
-                self._folder.set_safe_offsets(name, self._ends[name])
+            if self.folder is not None:
+                self.folder.set_safe_offsets(name, self._ends[name])
         first = {label: self._ends[name][0] for label, name in labels.items()}
         states = [{**state, **{n: state.get(n) or first[n] for n in first}} for state in states]
         start = place + sum(offset for name, offset in at.items() if pass_number(name) == LABELS)
@@ -221,15 +216,13 @@ class DelayedReader(StreamReader):
             clock = timed.keys[chunk.offsets - chunk.span.begin]
             shown_us = replace_bad_times(timed.event_ts_us)
             shown_us = np.where(shown_us < 0, np.maximum(clock, 0), shown_us)
-            known_us, reasons = self._delay.arrival_times(chunk.columns, shown_us)
+            known_us, reasons = self.delay.arrival_times(chunk.columns, shown_us)
             # A label follows its own record, even in an unordered log.
             known_us = np.maximum(known_us, np.maximum(clock, shown_us) + 1)
             if reasons:
                 good = np.ones(len(clock), np.bool_)
                 good[list(reasons)] = False
-                chunk = reject_rows(
-                    chunk, reasons, self._delay.format_times(chunk.columns, reasons)
-                )
+                chunk = reject_rows(chunk, reasons, self.delay.format_times(chunk.columns, reasons))
                 timed = TimedChunk(chunk, timed.event_ts_us[good], timed.keys)
                 known_us, shown_us = known_us[good], shown_us[good]
             yield timed, known_us, shown_us
@@ -276,12 +269,12 @@ class DelayedReader(StreamReader):
             yield from release_labels(clock_us, clock_us)
         if reached == at:
             return
-        if end is None and self._folder is not None:
-            self._folder.set_safe_offsets(name, [*self._ends[name], reached])
+        if end is None and self.folder is not None:
+            self.folder.set_safe_offsets(name, [*self._ends[name], reached])
         # Labels after the end of the log must not move the model's clock, which would expire its state.
         is_last = name == self._last_partition
         yield from release_labels(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
-        for gap in chunks_for_lost_range(partition, at, reached, self._columns):
+        for gap in chunks_for_lost_range(partition, at, reached, self.columns):
             yield TimedChunk(gap, gap.offsets, np.full(gap.skipped, clock_us))
 
     def _tie_break_keys(self, chunk: EventChunk) -> U64:
@@ -294,7 +287,7 @@ class DelayedReader(StreamReader):
 
     @cached_property
     def _last_partition(self) -> str:
-        return max(self._source.partitions(), key=self._earliest_time_bound)
+        return max(self.source.partitions(), key=self._earliest_time_bound)
 
     @cached_property
     def _last_time_us(self) -> int:

@@ -8,7 +8,7 @@ offsets to those of each next shard, and then to its end.
 from __future__ import annotations
 
 from contextlib import closing
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
@@ -99,70 +99,57 @@ class StreamRequest:
     deletions: Deletions = NO_DELETIONS
 
 
+@dataclass(eq=False)
 class StreamReader:
     """A reader of a source's partitions in event-time order, in batches. Not thread-safe.
 
     columns: The column names for batches without rows.
     max_jump_us, clock: The limit and the wall clock for checking event times (ingest.stream.event_times).
-    sizes, at_once, size_at, density: See worker.stream.batching. For `on_broken`, see worker.stream.merge.merged.
+    sizes, at_once, size_at, density: See worker.stream.batching. Without `size_at`, all batches have `batch_size`.
     is_over: Returns whether to end a live stream. It is polled while the stream is idle.
+    on_broken: Called as soon as a partition of a live stream fails.
     slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
     inferred_slates: Set if equal keys are one slate only in nearby records.
     pacing: Keeps this worker in step with the others. until: Offsets at which partitions end.
     skim: Lets the source defer columns, which complete_batches() then adds.
     """
 
-    _most_open = MOST_OPEN
-    # See worker.stream.batching.iter_slate_batches.
-    _cut_at: Callable[[MicroBatch, int], int] | None = None
+    source: Source
+    event_time: EventTimeSpec | OffsetClock
+    _: KW_ONLY
+    columns: Sequence[str]
+    batch_size: int
+    max_jump_us: int | None = None
+    sizes: OffsetSizes | None = None
+    at_once: int = 1
+    is_over: Callable[[], bool] = lambda: False
+    on_broken: Callable[[SourceError], object] | None = None
+    slate_keys: SlateKeys | None = None
+    inferred_slates: InferredSlates | None = None
+    size_at: Callable[[int], int] | None = None
+    density: DensityLimit | None = None
+    pacing: Pacing = ALONE
+    pass_number: int = 0
+    clock: Clock | None = None
+    until: Positions | None = None
+    skim: Skim | None = None
 
-    def __init__(
-        self,
-        source: Source,
-        event_time: EventTimeSpec | OffsetClock,
-        *,
-        columns: Sequence[str],
-        batch_size: int,
-        max_jump_us: int | None = None,
-        sizes: OffsetSizes | None = None,
-        at_once: int = 1,
-        is_over: Callable[[], bool] = lambda: False,
-        on_broken: Callable[[SourceError], object] | None = None,
-        slate_keys: SlateKeys | None = None,
-        inferred_slates: InferredSlates | None = None,
-        size_at: Callable[[int], int] | None = None,
-        density: DensityLimit | None = None,
-        pacing: Pacing = ALONE,
-        pass_number: int = 0,
-        clock: Clock | None = None,
-        until: Positions | None = None,
-        skim: Skim | None = None,
-    ) -> None:
-        self._skim = skim
-        self._source, self._until = source, until or {}
-        self._event_time = event_time
-        self._columns = tuple(columns)
-        self._batch_size = batch_size
-        self._max_jump_us = max_jump_us
-        self._sizes = sizes
-        self._at_once = at_once
-        self._is_over = is_over
-        self._on_broken = on_broken
-        self._slate_keys = slate_keys
-        self._inferred_slates = inferred_slates
-        self._size_at = size_at or (lambda _: batch_size)
-        self._density = density
-        self._pacing = pacing
-        is_single = slate_keys or sizes or at_once == 1
+    _most_open = MOST_OPEN
+
+    def __post_init__(self) -> None:
+        self._size_at = self.size_at or (lambda _: self.batch_size)
+        # See worker.stream.batching.iter_slate_batches.
+        self._cut_at: Callable[[MicroBatch, int], int] | None = None
+        is_single = self.slate_keys or self.sizes or self.at_once == 1
         self._batching_rules = BatchingRules(
             self._event_times,
-            self._size_at if is_single else lambda _: batch_size * at_once,
-            sizes,
-            density if is_single else None,
-            pass_number,
+            self._size_at if is_single else lambda _: self.batch_size * self.at_once,
+            self.sizes,
+            self.density if is_single else None,
+            self.pass_number,
         )
         self._earliest: dict[str, int] = {}
-        self._context = TimeContext((clock or SystemClock()).now_us, self._first_event_times)
+        self._context = TimeContext((self.clock or SystemClock()).now_us, self._first_event_times)
         self._first_times_us: list[int] = []
         self._wait_count = 0
 
@@ -186,10 +173,7 @@ class StreamReader:
         """
         failures: list[SourceError] = []
         ranks = self._partition_ranks(partitions, states)
-        at = min_positions(
-            [{name: state.get(name, 0) for name in partitions} for state in states] or [{}]
-        )
-        at = {name: at.get(name, 0) for name in partitions}
+        at = {name: min((state.get(name, 0) for state in states), default=0) for name in partitions}
         for limits in catch_up_offsets(partitions, states):
             reached = dict(at)
             for batch in self._read_between_offsets(
@@ -199,9 +183,9 @@ class StreamReader:
                 place = batch.end
                 yield replace(batch, ranks=ranks)
             for name in partitions:
-                for begin in range(reached[name], limits[name], self._batch_size):
+                for begin in range(reached[name], limits[name], self.batch_size):
                     lost = self._lost_records_batch(
-                        name, begin, min(begin + self._batch_size, limits[name]), place
+                        name, begin, min(begin + self.batch_size, limits[name]), place
                     )
                     place = lost.end
                     yield lost
@@ -215,11 +199,11 @@ class StreamReader:
                 yield from (
                     rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
                 )
-        elif self._source.is_live and self._on_broken is not None:
+        elif self.source.is_live and self.on_broken is not None:
             # An unreadable partition does not end a running live job, so only report it while the job catches up for a
             # pause.
             while failures:
-                self._on_broken(failures.pop())
+                self.on_broken(failures.pop())
         if failures:
             raise failures[0]
 
@@ -227,9 +211,9 @@ class StreamReader:
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
         """Number the stream partitions in source order. Deleted ones count too, so no number ever decreases."""
-        if not self._pacing.cuts_batches:
+        if not self.pacing.cuts_batches:
             return None
-        listed = self._source.partitions()
+        listed = self.source.partitions()
         gone = len({name for state in states for name in state}.difference(listed))
         ranks = {name: rank for rank, name in enumerate(listed, gone + 1)}
         return {name: ranks.get(name, 1) for name in partitions}
@@ -243,7 +227,7 @@ class StreamReader:
         failures: list[SourceError],
     ) -> Generator[MicroBatch]:
         """Yield batches from the partition offsets `begins` up to `limits`, or to the end if that is None."""
-        ends = self._until if limits is None else limits
+        ends = (self.until or {}) if limits is None else limits
         names = [name for name in begins if name not in ends or begins[name] < ends[name]]
         # Start times matter only for unread partitions, and only if there are several partitions.
         earliest = self._start_times(
@@ -260,67 +244,67 @@ class StreamReader:
         ]
         if len(begins) > MOST_MIXED:
             feeds = mix_in_groups(feeds, list(begins))
-        wait = self._wait_for_records if self._source.is_live and limits is None else None
+        wait = self._wait_for_records if self.source.is_live and limits is None else None
         pieces = merge_by_event_time(
-            feeds, place, most_open=self._most_open, wait=wait, on_broken=self._on_broken
+            feeds, place, most_open=self._most_open, wait=wait, on_broken=self.on_broken
         )
-        if self._slate_keys is not None:
-            pieces = identify_slates(pieces, self._slate_keys, self._inferred_slates)
-        density = self._density
+        if self.slate_keys is not None:
+            pieces = identify_slates(pieces, self.slate_keys, self.inferred_slates)
+        density = self.density
         if limits is None:
-            pieces = self._pacing.cut(pieces, self._batching_rules)
-            if self._pacing.cuts_batches and self._batching_rules.density is not None:
+            pieces = self.pacing.cut(pieces, self._batching_rules)
+            if self.pacing.cuts_batches and self._batching_rules.density is not None:
                 density = None  # a window's batch must not be split again
         try:
-            size_at, sizes = self._size_at, self._sizes
-            if self._slate_keys is not None or self._cut_at is not None or density is not None:
+            size_at, sizes = self._size_at, self.sizes
+            if self.slate_keys is not None or self._cut_at is not None or density is not None:
                 yield from iter_slate_batches(
-                    pieces, size_at, stop, sizes, self._cut_at, density, self._at_once
+                    pieces, size_at, stop, sizes, self._cut_at, density, self.at_once
                 )
                 return
-            yield from iter_batches(pieces, place, size_at, stop, sizes, self._at_once)
+            yield from iter_batches(pieces, place, size_at, stop, sizes, self.at_once)
         except SourceError as error:
             failures.append(error)
 
     def _event_times(self, records: MicroBatch) -> I64:
-        clock = self._event_time
+        clock = self.event_time
         if isinstance(clock, OffsetClock):
             return clock.event_times_us(records.places)
         return replace_bad_times(records.event_ts_us)
 
     def _wait_for_records(self) -> bool:
         """Wait for new records. Return False if reading should stop."""
-        if not self._is_over():
+        if not self.is_over():
             self._wait_count += 1
-            self._source.wait(_QUIET_S if self._wait_count < _IDLE_WAITS else _IDLE_S)
-        return not self._is_over()
+            self.source.wait(_QUIET_S if self._wait_count < _IDLE_WAITS else _IDLE_S)
+        return not self.is_over()
 
     def _timed_chunks(
         self, partition: str, begin: int, *, limit: int | None
     ) -> Iterator[TimedChunk]:
         def read_from(offset: int) -> Iterator[EventChunk]:
-            if self._skim is None:
-                chunks = self._source.read(partition, offset)
+            if self.skim is None:
+                chunks = self.source.read(partition, offset)
             else:
-                chunks = self._source.skim(partition, offset, self._skim)
+                chunks = self.source.skim(partition, offset, self.skim)
             return _check_no_gaps(chunks, partition, offset)
 
         patient: Callable[[int], Iterator[EventChunk]] = read_from
-        if self._source.is_live:
+        if self.source.is_live:
             most_attempts = None if limit is None else _MOST_ATTEMPTS
             patient = partial(read_with_retries, read_from, partition, most_attempts=most_attempts)
         for chunk in iter_timed_chunks(
-            patient, begin, self._event_time, self._max_jump_us, self._context, self._skim
+            patient, begin, self.event_time, self.max_jump_us, self._context, self.skim
         ):
             if limit is not None and chunk.chunk.is_idle_marker:
-                if chunk.chunk.is_silent and self._source.is_live and self._wait_for_records():
+                if chunk.chunk.is_silent and self.source.is_live and self._wait_for_records():
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
             # Return to short waits in two cases: while the server does not respond, because retries are counted in
             # waits, and after new records if other workers wait for this one. Otherwise long waits are harmless, as new
             # records end them early.
             if chunk.chunk.is_silent or (
-                self._pacing.cuts_batches and not chunk.chunk.is_idle_marker
+                self.pacing.cuts_batches and not chunk.chunk.is_idle_marker
             ):
                 self._wait_count = 0
             yield chunk.slice_offsets(begin, limit)
@@ -332,7 +316,7 @@ class StreamReader:
         found = {name: self._earliest_time_bound(name) for name in partitions}
         before = BEFORE_ALL
         for name in sorted(found, key=found.__getitem__):
-            if self._max_jump_us is not None and found[name] - before > self._max_jump_us:
+            if self.max_jump_us is not None and found[name] - before > self.max_jump_us:
                 # The partition seems to start after a long gap. Check its first times, because wrong ones would open it
                 # too late.
                 found[name] = self._earliest[name] = min(found[name], self._first_plausible(name))
@@ -353,18 +337,14 @@ class StreamReader:
     def _earliest_time_bound(self, partition: str) -> int:
         """Return a lower bound on a partition's plausible event times."""
         if partition not in self._earliest:
-            self._earliest[partition] = self._preview_min_time(partition)
+            default = 0 if isinstance(self.event_time, OffsetClock) else BEFORE_ALL
+            self._earliest[partition] = min(self._preview_event_times(partition), default=default)
         return self._earliest[partition]
-
-    def _preview_min_time(self, partition: str) -> int:
-        if isinstance(self._event_time, OffsetClock):
-            return 0
-        return min(self._preview_event_times(partition), default=BEFORE_ALL)
 
     def _first_event_times(self) -> I64:
         """Return the event times of the first records in the source's first few partitions."""
         if not self._first_times_us:
-            names = self._source.partitions()[:_PREVIEWED_PARTITIONS]
+            names = self.source.partitions()[:_PREVIEWED_PARTITIONS]
             self._first_times_us = [
                 time for name in names for time in self._preview_event_times(name)
             ]
@@ -373,11 +353,11 @@ class StreamReader:
     def _preview_event_times(self, partition: str) -> list[int]:
         """Return the event times of a fixed number of a partition's first records, whatever its chunk size."""
         times: list[int] = []
-        if isinstance(self._event_time, OffsetClock):
+        if isinstance(self.event_time, OffsetClock):
             return times
         try:
-            for chunk in self._source.preview(partition):
-                times += parsable_event_times(chunk, self._event_time, PREVIEWED_RECORDS)
+            for chunk in self.source.preview(partition):
+                times += parsable_event_times(chunk, self.event_time, PREVIEWED_RECORDS)
                 if chunk.span.end >= PREVIEWED_RECORDS or chunk.is_idle_marker:
                     break
         except SourceError:
@@ -386,7 +366,7 @@ class StreamReader:
 
     def _lost_records_batch(self, partition: str, begin: int, end: int, place: int) -> MicroBatch:
         empty = pa.RecordBatch.from_pydict(
-            {name: pa.nulls(0) for name in self._columns} or {"nothing": pa.nulls(0)}
+            {name: pa.nulls(0) for name in self.columns} or {"nothing": pa.nulls(0)}
         )
         lost = [RejectedRecord(partition, offset, LOST, "") for offset in range(begin, end)]
         nothing = np.empty(0, np.int64)
