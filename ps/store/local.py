@@ -157,6 +157,13 @@ class LocalLocation(Location):
                 except FileNotFoundError:
                     continue
 
+    def explain_why_empty(self) -> str:
+        # Model.save() puts the store in this subfolder, beside the job file.
+        inner = self.path / "store"
+        if os.path.isfile(inner / IDENTITY):  # noqa: PTH113  # Path.is_file() can raise PermissionError
+            return f"the store is in its subfolder, so use {inner} instead"
+        return super().explain_why_empty()
+
     def is_within(self, other: Location) -> bool:
         if isinstance(other, LocalLocation) and self.path.is_relative_to(other.path):
             return True

@@ -186,6 +186,15 @@ def test_copies_of_a_model_never_train_on_the_user(tmp_path, kind):
     assert restore_engine(saved, SystemClock()).ledger.counters.passed_over == 5
 
 
+def test_the_error_for_a_saved_models_folder_names_its_store(tmp_path):
+    train(write_job(tmp_path, "ranker", [ADA, "bob"]))
+    trilith.load(tmp_path / "store").save(saved := tmp_path / "saved")
+    result = ps_admin("forget", "user", ADA, "--yes", "-t", saved)
+    assert result.exit_code == 2
+    assert f"the store is in its subfolder, so use {saved / 'store'} instead" in result.stderr
+    assert ps_admin("forget", "user", ADA, "--yes", "-t", saved / "store").exit_code == 0
+
+
 def test_a_purge_tries_only_the_items_that_a_guests_history_lists(tmp_path, monkeypatch):
     kind = {"kind": "recommender", "user": "user", "item": "item", "guest": "guest"}
     model = trilith.Model(kind, features=dict.fromkeys(("user", "item", "guest"), "categorical"))
