@@ -26,7 +26,7 @@ from trilith.model.fids import make_fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor
 from trilith.worker.learning.enrichment import EnrichmentStep
-from trilith.worker.stream import preparation
+from trilith.worker.stream import state_records
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -153,14 +153,14 @@ def test_late_action_keeps_its_time_and_the_hour_feature_of_its_impression(
 ):
     hour_us, counted_batches = 3_600_000_000, []
     shown_us = SystemClock().now_us() - 3 * hour_us
-    with_counters = preparation._add_count_only_records
+    with_counters = state_records.assemble_count_only_records
 
     def watch(*given):
         found = with_counters(*given)
         counted_batches.append(found[0].batch)
         return found
 
-    monkeypatch.setattr(preparation, "_add_count_only_records", watch)
+    monkeypatch.setattr(state_records, "assemble_count_only_records", watch)
     keys = {
         "features": [{"name": "hour", "kind": "hour_of_day"}],
         "event_time": {"column": time, "unit": "us"},
