@@ -65,12 +65,7 @@ def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) 
         return records
     if updates is not None:
         dropped[records.places[updates.matches(records.columns)] - records.begin] = False
-    return replace(
-        records.select_rows(np.flatnonzero(~dropped[records.places - records.begin])),
-        invalid_records=[
-            invalid
-            for invalid in records.invalid_records
-            if not dropped[invalid.place - records.begin]
-        ],
-        skipped=records.skipped + int(np.count_nonzero(dropped)),
-    )
+    kept = records.skip_rows(dropped[records.places - records.begin])
+    invalid = [bad for bad in records.invalid_records if not dropped[bad.place - records.begin]]
+    skipped = kept.skipped + len(records.invalid_records) - len(invalid)
+    return replace(kept, invalid_records=invalid, skipped=skipped)

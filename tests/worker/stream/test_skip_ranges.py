@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.worker.learning import records
 from tests.worker.streams import (
     TIMED,
     ListSource,
@@ -111,3 +112,9 @@ def test_difference_skips_records_only_in_the_first_range(one: Skips, other: Ski
         assert skipped_offsets(found, partition) == expected
         assert (partition in found) == bool(expected)
     assert union_ranges(found) == found
+
+
+def test_an_offset_that_was_already_skipped_is_counted_once() -> None:
+    once = drop_skipped_records([records(0, 10)], {"p": ((2, 6),)})
+    [twice] = drop_skipped_records(once, {"p": ((4, 8),)})
+    assert (twice.places.tolist(), twice.skipped) == ([0, 1, 8, 9], 6)
