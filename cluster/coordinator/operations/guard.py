@@ -171,7 +171,7 @@ class PublishingGuard:
             skipped = range(0)
         elif not before:
             self._job.notify(
-                "guard: checks are suspended, because the job reads events too quickly"
+                "guard: checks are suspended, because event time advances faster than the guard can follow"
             )
         elif skipped == before and self._latest_window >= skipped.stop:
             begin, end = (
