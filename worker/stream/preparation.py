@@ -22,7 +22,7 @@ from trilith.worker.stream.counted import CountedExamples
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64, U8
+    from trilith.base.arrays import F32, I64, U8, Bool
     from trilith.base.clock import Clock
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.assembly.catalog_updates import UpdateRule
@@ -195,15 +195,16 @@ def classify_records(
     kinds = tally_kinds(columns)
     if not examples.features.counts_actions:  # this job counts each example when it trains on it
         kinds[is_kind(kinds, Kind.JOINED)] = Kind.EXAMPLE
-    if examples.label.has_events:
-        kinds[is_kind(kinds, Kind.OUTSIDE)] = Kind.EXAMPLE
     may_be_update = ~is_count_only(kinds)
     if arrivals is not None:
         is_labeled = arrivals.is_labeled[arrivals.rows_at_positions(records.places)]
         kinds[may_be_update] = np.where(is_labeled, Kind.LATE_LABEL, Kind.UNLABELED)[may_be_update]
         may_be_update &= ~is_labeled
-    if rule is not None:
-        kinds[may_be_update & examples.catalog_update_mask(columns, rule)] = Kind.CATALOG_UPDATE
+    if rule is not None and len(rows := np.flatnonzero(may_be_update & rule.matches(columns))):
+        # A valid example is no update. It can have an empty label if positive_if lists the empty value.
+        matched = records.select_rows(rows)
+        bad_rows = examples.assemble(matched.columns, matched.event_ts_us).bad_rows
+        kinds[rows[[bad.row for bad in bad_rows]]] = Kind.CATALOG_UPDATE
     return kinds if arrivals is not None or is_tallied(columns) or kinds.any() else None
 
 
@@ -294,16 +295,19 @@ class _Preparer:
 
         examples, counters, updates = self._examples, None, None
         is_counter, is_update = is_count_only(kinds), is_kind(kinds, Kind.CATALOG_UPDATE)
-        # A replay with a label delay makes its own views and actions, so it ignores those of a joiner.
-        if is_tallied(records.columns) and examples.features.counts_actions and self._delay is None:
-            counters, checked = state_records.assemble_count_only_records(
-                records.select_rows(np.flatnonzero(is_counter)), kinds[is_counter], examples
-            )
-            records = replace(records, invalid_records=checked.invalid_records)
         if is_update.any():
             listed = records.select_rows(np.flatnonzero(is_update))
             updates, checked = state_records.assemble_catalog_updates(
                 listed, self._event_times(listed), examples
+            )
+            records = replace(records, invalid_records=checked.invalid_records)
+        features = examples.features
+        has_state = features.is_stateful or features.selection or updates
+        is_counted = has_state and features.counts_actions
+        # A replay with a label delay makes its own views and actions, so it ignores those of a joiner.
+        if is_counted and is_tallied(records.columns) and self._delay is None:
+            counters, checked = state_records.assemble_count_only_records(
+                records.select_rows(np.flatnonzero(is_counter)), kinds[is_counter], examples
             )
             records = replace(records, invalid_records=checked.invalid_records)
         rows = np.flatnonzero(~(is_counter | is_update))
@@ -329,11 +333,10 @@ class _Preparer:
         )
         good, batch, numbers = records, assembled.batch, assembled.numbers
         if bad_rows := assembled.bad_rows:
-            skipped = {
-                bad.row for bad in bad_rows if kinds is not None and kinds[bad.row] == Kind.OUTSIDE
-            }
-            good = records.reject_bad_rows([bad for bad in bad_rows if bad.row not in skipped])
-            good = good.skip_rows(np.isin(good.places, records.places[[*skipped]]))
+            may_skip = self._skippable_mask(records, kinds)
+            good = records.reject_bad_rows([bad for bad in bad_rows if not may_skip[bad.row]])
+            if skipped := [bad.row for bad in bad_rows if may_skip[bad.row]]:
+                good = good.skip_rows(np.isin(good.places, records.places[skipped]))
         if len(good.places) < batch.size:
             # A record with several examples is rejected as a whole if one of them is invalid.
             kept = np.isin(np.delete(records.places, [bad.row for bad in bad_rows]), good.places)
@@ -345,6 +348,14 @@ class _Preparer:
             names = extract_id_strings(examples.named, columns, features.missing)
         batch = replace(batch, hashes=row_hashes(batch, is_timed=is_timed), names=names)
         return good, AssembledBatch(batch, (), numbers, assembled.notes)
+
+    def _skippable_mask(self, records: MicroBatch, kinds: U8 | None) -> Bool:
+        """Return a mask of a feed's outside events, which another model skips if it cannot use them."""
+        if kinds is None or self._examples.label.has_events:
+            return np.zeros(len(records.places), np.bool_)
+        # A label delay replaces the joiner's kinds and reads each record twice. Only the first copy counts.
+        is_outside = is_kind(tally_kinds(records.columns), Kind.OUTSIDE)
+        return is_outside & ~is_kind(kinds, Kind.LATE_LABEL)
 
     def _count_examples(
         self, records: MicroBatch, assembled: AssembledBatch, counters: CountedExamples | None

@@ -85,6 +85,20 @@ def test_a_record_is_no_catalog_update_if_an_empty_label_is_valid(positive_if, k
     assert kinds_of(prepared.seen.batch) == [kind]
 
 
+def test_a_record_with_a_valid_empty_label_is_a_catalog_update_if_it_lacks_its_weight():
+    label = {"column": "click", "positive_if": '!= ""'}
+    records = [SHOWN | {"click": "yes", "w": 2}, {"item": "i", "topic": "t"}]
+    prepared = prepare(records, label=label, weight={"column": "w"})
+    assert kinds_of(prepared.seen.batch) == [Kind.EXAMPLE, Kind.CATALOG_UPDATE]
+    assert not prepared.records.rejected
+
+
+def test_a_job_without_state_does_not_read_a_joiners_final_labels():
+    records = [SHOWN | {"tally": "not"}, SHOWN | {"click": 7, "tally": "labeled"}]
+    prepared = prepare(records, features=FEATURES[:2])
+    assert (prepared.batch.size, prepared.seen, prepared.records.rejected) == (1, None, [])
+
+
 def test_dropping_a_duplicate_keeps_a_row_for_each_replayed_example():
     prepared = prepare([SHOWN] * 3)
     batch = prepare([SHOWN] * 5).batch

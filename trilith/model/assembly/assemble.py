@@ -224,16 +224,6 @@ class ExampleSpec:
         computed = {column.name: column.of for column in spec.computed}
         return UpdateRule.from_features(spec.input_features, labels, computed, spec.missing, item)
 
-    def catalog_update_mask(self, columns: pa.RecordBatch, rule: UpdateRule) -> Bool:
-        """Return a mask of the catalog updates, given the job's `catalog_update_rule`."""
-        if not (is_update := rule.matches(columns)).any():
-            return is_update
-        # A record with an empty label is an example if positive_if lists the empty value.
-        columns, _ = self.features.with_computed_columns(columns)
-        rows = InputRows(columns, np.empty(0, np.int64), self.features.missing)
-        self.label.extract(rows)
-        return is_update & np.isin(np.arange(rows.size), [*rows.rejections])
-
     def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> AssembledBatch:
         """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""
         spec, size = self.features, columns.num_rows
