@@ -108,6 +108,7 @@ class BatchLoop:
             return learn(interruption, only_uneven=only_uneven)
         from trilith.worker.early_stopping import EarlyStopping
 
+        # The workers of such a job never take turns (cluster.coordinator.sharing).
         stopping = EarlyStopping(stream, client, self._settings.passes)
         stopping.catch_up()
         try:
