@@ -20,14 +20,16 @@ if TYPE_CHECKING:
 _SLOTS = 1 << 16
 _SLOT_BITS = 48
 _WORD_BITS = 64
-_COMPARED_LINES = 1 << 14  # lines compared at a time: 1 MiB of each filter
-_HEADER_BYTES = 8  # a line starts with its period
-_MAX_POLICIES = 255  # numbered by a uint8; 0 is ADMIT_ALL
+# Two count sketches are compared in chunks of this many 64-byte lines, which is 1 MiB of each.
+_COMPARED_LINES = 1 << 14
+# Each 64-byte line of the count sketch starts with the number of the time period in which it was last written.
+_HEADER_BYTES = 8
+_MAX_POLICIES = 255  # a policy's number is a uint8, and 0 is reserved for ADMIT_ALL
 _MAX_REMEMBERED_FIDS = 1 << 33  # limited by 32-bit line numbers
 # Without a configured size, the sketch starts with space for this many IDs, and may grow to the limit below.
 _FIRST_REMEMBERED_FIDS = 1 << 17
 DEFAULT_REMEMBERED_FIDS = 1 << 20
-# The sketch doubles only after it has rejected this many occurrences for each ID of its new capacity.
+# The sketch doubles its capacity only once the number of rejected occurrences is this many times the new capacity.
 _REJECTED_PER_FID = 4
 
 
@@ -76,9 +78,9 @@ class AdmissionFilter:
     The kernel ps.kernels.admit.observe_and_admit updates the arrays, which are part of the shard's state.
 
     slots: The policy for each slot number. Other slots admit every ID.
-    remembered_fids: The number of distinct IDs that the sketch counts before older counts age out. Each takes
-        32 bytes, committed on first use, and the total is rounded up to a power of two. With None, the sketch
-        starts small and grows with the rows that it saves; see grow().
+    remembered_fids: The number of distinct IDs that the sketch counts before older counts expire. It is rounded up
+        to a power of two, and each ID takes 32 bytes. With None, the sketch starts small and grows as the table
+        rejects more IDs; see grow().
     window_s: Occurrences expire after 0.5 to 1 times this much event time. None sets no time limit.
     """
 
@@ -138,9 +140,11 @@ class AdmissionFilter:
         return self._line_count * sketch.LINE_BYTES
 
     def grow(self, rejected: int) -> None:
-        """Double a sketch without a configured size, if it is half full and has rejected enough occurrences.
+        """Double the sketch's size if it is half full and the table has rejected enough occurrences of new IDs.
 
-        Called once per push. No count changes. rejected: The occurrences that the table has rejected so far.
+        Called once per push. Growth keeps all counts. A sketch with a configured size never grows.
+
+        rejected: The number of occurrences that the table has rejected so far.
         """
         if not self._can_grow:
             return
@@ -148,7 +152,7 @@ class AdmissionFilter:
         is_needed = 2 * self._clock.item(sketch.KEYS) >= limit
         if is_needed and lines < self._max_lines and rejected >= _REJECTED_PER_FID * 2 * limit:
             self._set_line_count(2 * lines)
-            # One more bit of an ID's hash now chooses between two copies of its line.
+            # Each ID now hashes either to its old line or to the same line of the new half, so copy the counts there.
             self._cells_by_line[lines:] = self._cells_by_line[:lines]
             self._clock[sketch.KEYS] *= 2
             self.mark_all_changed()
@@ -201,10 +205,13 @@ class AdmissionFilter:
     def apply(self, delta: FilterDelta, *, replace: bool) -> None:
         """Copy another filter's counts and clock into this filter, without marking them as changed.
 
-        With `replace`, the delta is a full export and all other counts are cleared. A filter without a
-        configured size takes the size of the delta. A filter that counts nothing ignores the delta.
-        Raises SpecError if the configurations differ, and ShapeError or
-        CorruptBlockError if the delta is malformed. The filter is unchanged after an error.
+        If this filter has no configured size, it takes the other filter's size. If none of its policies counts
+        occurrences, it ignores the delta.
+
+        replace: Whether `delta` is a full export, so that all counts outside it must be cleared.
+
+        Raises SpecError if the configurations differ, and ShapeError or CorruptBlockError if the delta is malformed.
+        The filter is unchanged after an error.
         """
         self.check(delta)
         if not self._needs_counts:
@@ -268,7 +275,7 @@ class AdmissionFilter:
         ):
             self.mark_all_changed()
             return
-        # A line of period 0 was never written.
+        # Find the oldest unexpired period of each filter. Period 0 marks a line that was never written.
         here, theirs = max(self._clock[sketch.PERIOD] - 1, 1), other._clock[sketch.PERIOD] - 1
         for begin in range(0, self._line_count, _COMPARED_LINES):
             part = slice(begin, min(begin + _COMPARED_LINES, self._line_count))
@@ -384,7 +391,10 @@ _SAVED = (sketch.PERIOD, sketch.KEYS, sketch.PERIOD_START_S, sketch.NOW_S)
 
 
 def enlarge_filter_export(export: FilterDelta, lines: int) -> FilterDelta:
-    """Return the export that a filter would have after growing to `lines`, a multiple of its size."""
+    """Return a filter's exported counts as they would be after its sketch has grown to `lines` cache lines.
+
+    `lines` must be a multiple of `export.total_lines`.
+    """
     begins = np.arange(0, lines, export.total_lines, dtype=np.uint32)
     return dataclasses.replace(
         export,

@@ -41,7 +41,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """Feature IDs grouped by shard. Shard s owns fids[starts[s]:starts[s + 1]], and fids == requested[order]."""
+    """The feature IDs of a request, grouped by shard.
+
+    order: The index in the original request of each ID in `fids`.
+    starts: The bounds of the groups. Shard s owns fids[starts[s]:starts[s + 1]].
+    """
 
     fids: U64
     order: I64
@@ -113,7 +117,7 @@ class RoutingClient(ShardHandle):
     thread may collect the result of a request that another thread began.
     """
 
-    # The number of workers that take turns at the stream that this client pushes.
+    # The number of workers that take turns at the same partitions, including this client's worker.
     workers = 1
 
     def __init__(self, shards: Sequence[ShardHandle]) -> None:
@@ -121,7 +125,7 @@ class RoutingClient(ShardHandle):
         self._bundling_shards = [shard for shard in shards if isinstance(shard, BundlingShard)]
         self._shard_map = even_shard_map(len(self.shards))
         self._dense_owners: dict[str, int] = {}
-        # The variables that the shards hold in slices; None until a pull has returned dense variables.
+        # The names of the dense variables that are split across all shards. None until the first pull of dense variables.
         self._sliced: frozenset[str] | None = None
 
     def push(self, push: Push) -> PushReceipt:
@@ -159,11 +163,17 @@ class RoutingClient(ShardHandle):
         )
 
     def in_stream_order(self, examples: ExamplePush) -> AbstractContextManager[ExamplePush]:
-        """Return a context in which the examples that it yields may train a local shard without a push."""
+        """Return a context manager for training a shard in this process directly, without a push.
+
+        It yields the examples to train on. A subclass for workers that take turns first waits for all earlier batches.
+        """
         return nullcontext(examples)
 
     def wait_for_others(self) -> bool:
-        """Wait for the earlier batches of the workers that take turns with this one. Return False if there are none."""
+        """If workers take turns, wait until the shards have applied all earlier batches, and return True.
+
+        This class serves workers that do not take turns, so it returns False at once.
+        """
         return False
 
     def _checked_parts(self, push: Push) -> Iterable[tuple[ShardHandle, Push]]:
@@ -188,7 +198,10 @@ class RoutingClient(ShardHandle):
 
     @contextmanager
     def coalesce_requests(self) -> Iterator[None]:
-        """Let a push share its round trips with the next pull. Collect its result outside this context."""
+        """Buffer requests, so that a push and the next pull reach each shard in one round trip.
+
+        Wait for the push's result only after leaving this context, because the push may not be sent until then.
+        """
         for shard in self._bundling_shards:
             shard.start_buffering()
         try:
@@ -207,7 +220,7 @@ class RoutingClient(ShardHandle):
             shard.close()
 
     def positions(self) -> Positions:
-        """Return the offset at which each partition resumes, which is its lowest offset on any shard."""
+        """Return the offset at which to resume each partition, which is the lowest that any shard has reached."""
         return min_positions(self.positions_by_shard())
 
     def positions_by_shard(self) -> tuple[Positions, ...]:
@@ -227,7 +240,7 @@ class RoutingClient(ShardHandle):
         return join_weights(held) if self._sliced else held
 
     def _split_dense(self, grads: Mapping[str, F32]) -> list[dict[str, F32]]:
-        """Return each shard's gradients by key. Slices are views of the whole gradient."""
+        """Return each shard's dense gradients. If a variable is split across shards, each gets a view of its slice."""
         if self._sliced is None and any(
             is_large_enough_to_slice(grad.size) for grad in grads.values()
         ):

@@ -52,12 +52,16 @@ class ImpressionSettings:
         le=1_000_000,
         default=None,
     )
-    # A second column for the impression's time, if the job's historical data has its event time under that name.
+    # The name of the event time column in the job's historical data. Impressions repeat their time under this name,
+    # so that historical and live records can be read alike.
     time_column: str | None = None
-    # Whether the job sets serve.random_share, and whether the model ignores the `position` of requests.
+    # Whether the job sets serve.random_share. Each impression then records whether its slate was chosen at random.
     has_random_share: bool = False
+    # Whether the model ignores a `position` column in requests. If the server chooses the slate, it then logs the
+    # positions that it chose instead of that column.
     ignores_position: bool = False
-    # Whether the job omits the key `slates`, so that requests may contradict its recipe.
+    # Whether the job file omits the key `slates`, so that Trilith had to infer whether items are shown in slates.
+    # The server then warns if the sizes of the first requests contradict that inference.
     infers_slates: bool = False
 
 
@@ -283,9 +287,10 @@ class ServeSection:
 
     @property
     def gather_s(self) -> float:
-        """How long servers and joiners buffer records under load. Flushing more often would not update replicas sooner.
+        """How long servers and joiners buffer records under load before they write them.
 
-        A longer sync interval than the default does not raise it, because a crash loses gathered impressions.
+        This is the sync interval, because writing more often would not update replicas sooner. It is capped at the
+        default sync interval, because a crash loses the buffered impressions.
         """
         return min(self.sync_interval_s, _SYNC_INTERVAL_S)
 
@@ -305,15 +310,17 @@ class ServingConfig(ServeSection):
     http_port: int | None = None
     metrics_host: str = "127.0.0.1"
     metrics_port: int | None = None
-    # Requests that compute concurrently. More than one helps only if large requests mostly release the GIL.
+    # How many requests may be scored at once. More than one helps only with large requests, which mostly run without
+    # the GIL.
     parallel_predictions: int = 1
-    # Builds, from this configuration, another base.rpc.http_calls.HttpService for the same HTTP port.
+    # Adds endpoints to the server's HTTP port, such as those that accept events. It is called with this configuration,
+    # and returns a base.rpc.http_calls.HttpService.
     beside_http: Callable[[Any], Any] | None = None
     # Whether other processes may listen on the same ports.
     shares_port: bool = False
-    # Whether each replica serves from one child process. If it does not and `processes` is None, `why_in_threads` says
-    # why.
+    # Whether each replica serves from one child process, instead of from threads of the process that trains.
     in_child: bool = False
+    # The reason that the job's status shows if `processes` is None but no child process can be used.
     why_in_threads: str = ""
     # How long a child process may be silent before it is replaced. On a cluster, this is cluster.hang_timeout.
     hang_timeout_s: float = 5.0

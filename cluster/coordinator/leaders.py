@@ -49,7 +49,7 @@ class ShardLeader:
 
 
 def make_deadline_extender(work: Work) -> Callable[[ShardLeader | InstanceProcess, float], float]:
-    """Return an `extend` for Fanout.call_all(), with which the deadline counts only time without progress."""
+    """Return an `extend` callback for Fanout.call_all(), which keeps waiting while a server's `work` progresses."""
     return lambda target, deadline_s: time_until_stall_s(target.instance.port, work, deadline_s)
 
 
@@ -72,7 +72,7 @@ class LeaderRegistry:
         return all(led is not None for led in self._leaders)
 
     def leader_of(self, shard: int) -> ShardLeader | None:
-        """Return a shard's leader, or None if it has none or no longer exists."""
+        """Return a shard's leader, or None if the shard has no leader or was removed by resharding."""
         led = self._leaders
         return led[shard] if shard < len(led) else None
 
@@ -94,7 +94,7 @@ class LeaderRegistry:
             self._set_leaders(tuple(led))
 
     def wait_for_leaders(self, timeout_s: float, unless: Callable[[], bool] | None = None) -> bool:
-        """Wait until every shard has a leader or `unless` is true. Return whether every shard has one."""
+        """Wait until every shard has a leader, or until `unless()` is true. Return whether all have a leader."""
         with self._changed:
             self._changed.wait_for(
                 lambda: self.has_all_leaders or (unless is not None and unless()), timeout_s

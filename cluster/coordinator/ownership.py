@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 # A worker that sends no heartbeat for this long loses its partitions.
 SILENT_S = 10.0
-# If heartbeats are less frequent, the timeout is this many heartbeat intervals, so that two in a row may be lost.
+# The timeout is also at least this many heartbeat intervals, so that a worker survives two lost heartbeats in a row.
 _SILENT_BEATS = 5
 # Workers start one after another, so wait this long for enough of them before the first assignment.
 _SETTLE_S = 3.0
@@ -65,7 +65,7 @@ class Partitions:
     is_live: Whether new partitions may appear.
     uneven: Partitions that the shards have applied up to different offsets. A worker is assigned these even
         if they were deleted from the source, so that it counts the lost records.
-    drifting: The columns whose drift is hidden because the source shuffles its records.
+    drifting: Columns whose values change from the first records to the last. Shuffling hides that change from training.
     """
 
     def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
@@ -109,12 +109,15 @@ class Partitions:
             )
 
     def restore_starts(self, location: Location) -> None:
-        """Have a topic's partitions start where earlier runs began. Raises StoreUnavailableError."""
+        """Make a Kafka source use the same first offset for each partition as the job's earlier runs did.
+
+        These offsets are part of the partition names that the store keeps. Raises StoreUnavailableError.
+        """
         try:
             if self.source.needs_saved_names:
                 self.source.keep_starts(read_partition_names(location))
         except FileMissingError:
-            pass  # the store of an earlier release, or of a job that never got to read
+            pass  # no names were saved: an earlier release wrote the store, or the job has not read yet
         except (CorruptFileError, ForeignFileError) as error:
             self._notify(f"{error}; partitions that were never trained on start as in a new job")
 
@@ -147,7 +150,8 @@ class Partitions:
     def retain_from(self, job: str, positions: Positions, passes: int) -> None:
         """Tell a source with a retention policy not to delete records at or after these offsets."""
         if self.source.has_retention:
-            # A later pass starts over at 0. A live stream has only one pass.
+            # With several passes, keep all records, because the next pass reads from offset 0. A job with a history
+            # and a live stage is exempt, because it reads its live stream only once.
             at = positions if passes == 1 or self.staged is not None else {}
             self.source.retain_from(
                 job, {partition: at.get(partition, 0) for partition in self.source.partitions()}
@@ -157,9 +161,11 @@ class Partitions:
 class PartitionOwnership:
     """The assignment of stream partitions to live workers. Any thread may read it.
 
-    `store` issues the fencing tokens, and `is_fit` returns whether a worker may get partitions.
-    `active` is the number of workers that own partitions, with the reason why the others do not.
-    `returned` holds the listed partitions whose offsets are retired. No worker may read them yet.
+    store: Issues the fencing tokens.
+    is_fit: Returns whether a worker may get partitions.
+    active: The number of workers that own partitions, with the reason why the others are idle.
+    returned: Input files that were deleted and have reappeared. Their offsets were moved from the shards to the
+        store (retired), so no worker may read these files until the shards have the offsets again.
     """
 
     def __init__(
@@ -246,7 +252,7 @@ class PartitionOwnership:
     def rebalance(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> list[int]:
         """Reassign partitions if necessary, and return the workers whose assignment changed.
 
-        must_wait: Called with the listed partitions before they are assigned (see OffsetRetirement.step).
+        must_wait: Called with the source's current partitions. If it returns True, nothing is reassigned this time.
         Nothing changes if this raises FencedError or StoreUnavailableError.
         """
         waited_s = self._clock.monotonic_s() - self._began_s
@@ -269,9 +275,9 @@ class PartitionOwnership:
             return []
         with self._lock:
             if retired_offset_files(self._saved_positions()) != self._retired_files:
-                return []  # a rollback has just replaced them
+                return []  # a rollback has just replaced the saved offsets of deleted files
             if self._known_partitions != names:
-                return []  # the stage has just changed
+                return []  # the job has just switched between its history and live stages
             live = self.live_workers()
             changed = self._rebalance_partitions(live, limit.workers, takes_turns=takes_turns)
         if not self.is_stopping:  # workers that exit are not down
@@ -289,7 +295,8 @@ class PartitionOwnership:
     ) -> None:
         """Take all partitions from the workers. The next rebalance() reassigns them with a new fencing token.
 
-        skips: The offset ranges to skip from now on. state: Replaces the workers' accumulated metrics.
+        skips: The offset ranges to skip from now on.
+        state: Replaces the workers' accumulated metrics.
         stage: The stage (history or live) to continue with, or None to keep the current stage.
         uneven: The partitions in which the shards are now at different offsets.
         Raises SourceError, without changing anything, if the stage's partitions cannot be listed.
@@ -341,11 +348,12 @@ class PartitionOwnership:
         self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
     ) -> Assignment:
         total = len(self._known_partitions) - len(self.returned)
-        # A worker continues the saved metrics only if it is new and gets all partitions. Earlier owners may not have
-        # reported all their counts yet.
+        # A worker resumes the saved metrics only if it had no assignment and now gets all partitions. In other cases,
+        # the saved metrics may lack counts that the partitions' earlier owners have not reported yet.
         continues = is_fresh and len(own) == total
         if state is not None and not continues:
-            # The worker starts its metrics from zero, so send only the part that survives a reset.
+            # The worker counts its metrics from zero. Send only the state that it still needs, such as the click
+            # counts of the popularity baseline.
             state = replace(state, metrics=state_kept_after_reset(state.metrics))
         retired = self._retired_offsets if own else {}
         return Assignment(generation, own, self.skips, state, continues, total, retired)
@@ -365,13 +373,14 @@ class PartitionOwnership:
             dict.fromkeys(rotation, tuple(sorted(ready)))
             or assign_partitions(ready, active, before)
         )
-        # The workers of a rotation have one fencing token, so they all change together.
+        # Workers that take turns share one fencing token. If one joins or leaves, all of them need a new assignment.
         earlier = self.taking_turns()
         regrouped = {*earlier, *rotation} if rotation != earlier or earlier - before.keys() else ()
         changed = sorted(
             worker
             for worker, own in wanted.items()
-            # A worker that has read all partitions alone must start to align with the others.
+            # The last condition finds a worker that owned all partitions until new ones appeared. It needs a new
+            # assignment, which tells it to keep in step with the other workers.
             if before.get(worker) != own
             or worker in regrouped
             or 0 < self._owners[worker].assignment.partitions_in_job == len(own) < len(ready)
@@ -398,7 +407,7 @@ class PartitionOwnership:
 def assign_partitions(
     partitions: Collection[str], workers: Collection[int], before: Mapping[int, Sequence[str]]
 ) -> dict[int, tuple[str, ...]]:
-    """Distribute partitions evenly and deterministically over workers, each in ascending order.
+    """Distribute partitions evenly and deterministically over workers. Return each worker's partitions, sorted.
 
     Moves as few partitions as possible from the assignment `before`.
     """

@@ -13,19 +13,20 @@ if TYPE_CHECKING:
     from trilith.worker.accounting.state import WorkerState
     from trilith.worker.settings import TrainingSettings
 
-# A new model changes too quickly to train on stale gradients. So a job uses N workers only after N * _EXAMPLES
-# examples. That number per worker is clamped to between _FEWEST_BATCHES and _MOST_BATCHES batches.
+# Parallel workers compute stale gradients, which harm a new model because it changes quickly. So a job must train on
+# _EXAMPLES examples for each worker that it uses. This count is clamped to between _FEWEST_BATCHES and _MOST_BATCHES
+# batches.
 _EXAMPLES, _FEWEST_BATCHES, _MOST_BATCHES = 1 << 18, 64, 1_024
-# The limit on the lag, which is the event time that the other workers' concurrent batches cover. On a news log, this
-# lag raises log loss by about 1%.
+# A worker cannot see the events in the batches that other workers train on at the same time. The lag is the event time
+# that those batches cover, and this is its default limit. On a news log, this much lag raises log loss by about 1%.
 _LAG_S = 240.0
-# A lower limit for counts of item transitions. They need each user's previous event, which may be in another worker's
-# batch if workers take turns.
+# The lag limit if workers take turns and the model counts which item follows which. It is stricter, because such a
+# count needs the user's previous event, which may still be in another worker's batch.
 _TRANSITIONS_LAG_S = 20.0
-# The limit for a recommender with separate partitions. It relies on transitions, and partitions may not be split by
-# user.
+# The lag limit for a recommender whose workers have their own partitions. A recommender needs each user's events in
+# order, and these may be spread over several partitions.
 _RECOMMENDER_LAG_S = 60.0
-# The limit while the workers keep up with a live stream. More workers would only split its already small batches.
+# The lag limit while the workers keep up with a live stream. More workers would only make the small batches smaller.
 _LIVE_LAG_S = 40.0
 # Changing the number of workers interrupts them. To make that rare, the event rate is averaged over a day, and workers
 # are removed only if the lag exceeds its limit by the factor _TOLERANCE.
@@ -43,7 +44,10 @@ class WorkerLimit(NamedTuple):
 
 
 class Parallelism:
-    """The limit on a job's active workers. `cpus` is given if the workers are threads of one process."""
+    """Computes how many of a job's workers may train at once.
+
+    cpus: The number of CPUs that the workers share if they are threads of one process, and otherwise None.
+    """
 
     def __init__(self, train: TrainingSettings, cpus: int | None) -> None:
         self._train, self._cpus = train, cpus
@@ -54,8 +58,8 @@ class Parallelism:
         self._examples, self._next_estimate = 0, self._examples_per_worker / 4
         self._sample_start = 0, 0, 0.0
         self._keeps_up = False
-        # Rates are in examples per second of event time. The limits use `_rate`, which ignores small changes of the
-        # mean.
+        # Rates are in examples per second of event time. `_rate` decides the number of workers. It follows the mean
+        # rate, but ignores small decreases.
         self._sampled_rates: deque[float] = deque(maxlen=3)
         self._recent_examples = self._recent_s = 0.0
         self._rate = inf
@@ -63,7 +67,7 @@ class Parallelism:
     def observe(self, examples: int, event_ts_us: int, live_s: float | None = None) -> None:
         """Record the number of examples trained on, and their latest event time, or 0 if it is unknown.
 
-        live_s: The monotonic time, if the stream is live.
+        live_s: The current time on a monotonic clock if the stream is live, and otherwise None.
         """
         self._examples = examples
         first, first_us, first_s = self._sample_start
@@ -72,26 +76,28 @@ class Parallelism:
             return
         self._sample_start = examples, event_ts_us, live_s or 0.0
         self._keeps_up = live_s is not None and (not first_us or elapsed_s < 2 * (live_s - first_s))
-        # The latest event time does not advance in later passes, however sparse the stream is.
+        # In a single pass, an unchanged event time means a very high rate. With several passes it means nothing,
+        # because the latest event time stops advancing after the first pass.
         is_timed = elapsed_s > 0 or (elapsed_s == 0 and self._train.passes == 1)
         if first_us and added > 0 and is_timed:
             self._add_sample(added, elapsed_s)
 
     @property
     def needs_rate(self) -> bool:
-        """Whether the event rate is unknown although the metrics may show it, as after a restart."""
+        """Whether estimate_rate() should be called, because no event rate has been measured yet, as after a restart."""
         return not self._sampled_rates and self._examples >= self._next_estimate
 
     def estimate_rate(self, state: WorkerState | None) -> None:
         """Estimate the event rate from the metrics of the last day that was trained on."""
-        self._next_estimate = 1.25 * self._examples  # a log without times never shows its rate
+        # Retry less and less often, because the estimate always fails for a log without event times.
+        self._next_estimate = 1.25 * self._examples
         metrics = restore_metrics(state, self._train.metrics)
         counts = [(window.end_us, window.metrics.examples) for window in metrics.windows()]
         if not counts and metrics.retrieval is not None:
             counts = [
                 (own.end_us, round(own.summary.events)) for own in metrics.retrieval.windows()
             ]
-        # The first and the last window are incomplete.
+        # Skip the first and the last interval of the metrics, because they are incomplete.
         examples, elapsed_s = 0, 0.0
         for at in range(len(counts) - 2, 0, -1):
             if elapsed_s < _MEAN_OVER_S:
@@ -137,7 +143,8 @@ class Parallelism:
         elif train.needs_user_order:
             lag_s = _RECOMMENDER_LAG_S
         if train.growth is not None:
-            # A stream that is dense enough for a second worker also lets a recommender's batches grow.
+            # Assume the largest batch size. A recommender's batches grow on a stream with a high event rate, and only
+            # such a stream gets a second worker.
             batch = train.batch_size << train.growth.most_doublings
         if (workers - 1) * batch <= lag_s * self._rate:
             return WorkerLimit(workers)
@@ -148,5 +155,5 @@ class Parallelism:
 
 
 def _floor_power_of_two(workers: float) -> int:
-    """Round down to a power of two, because each change interrupts the workers."""
+    """Round down to a power of two, so that the number of workers changes rarely. Each change interrupts training."""
     return 1 << max(int(workers), 1).bit_length() - 1

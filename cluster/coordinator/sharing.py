@@ -27,7 +27,7 @@ _SAMPLED_PARTITIONS = 5
 
 
 class Sharing:
-    """Chooses the way to share a stream that keeps the most workers busy."""
+    """Chooses between separate partitions for each worker and taking turns, whichever keeps more workers busy."""
 
     def __init__(
         self,
@@ -62,9 +62,11 @@ class Sharing:
     def _obstacle(self) -> str | None:
         """Return why the workers cannot take turns, and what to change, or None if they can."""
         train, advice = self._train, "needs one file per worker, so split the log by user"
-        if train.delay is not None:  # an example waits for its label in the worker that read it
+        # A delayed label must reach the worker that holds its example.
+        if train.delay is not None:
             return f"a label delay {advice}"
-        if train.unique is not None:  # a duplicate often follows in the next batch
+        # A duplicate is often in the very next batch, whose worker would not have seen the original yet.
+        if train.unique is not None:
             return f"dropping duplicate events {advice}"
         if train.early_stopping and train.passes > 1:
             return f"early stopping {advice}, or set train.early_stopping: false"
@@ -85,7 +87,8 @@ class Sharing:
                 self._periods[name] = _first_period(source, name, self._event_time)
         if not (periods := [period for name in sample if (period := self._periods[name])]):
             return True
-        if self._obstacle():  # without turns, several files per day are better than one worker
+        # If workers cannot take turns, the alternative is a single worker, so any overlap is enough.
+        if self._obstacle():
             return any(begin < end for (_, end), (begin, _) in pairwise(periods))
         begins, ends = zip(*periods, strict=True)
         together = sum(1 for b, e in periods if b < median_low(ends) and e > median_high(begins))
@@ -94,7 +97,7 @@ class Sharing:
 
 def _first_period(source: Source, name: str, spec: EventTimeSpec) -> tuple[int, int] | None:
     """Return the range [begin, end) of the event times in a partition's first chunk, if it has any."""
-    with suppress(SourceError):  # the worker that reads the partition reports it
+    with suppress(SourceError):  # the worker that reads the partition reports the error
         chunk = next(chunks := source.read(name, 0), None)
         close_stream(chunks)
         if chunk is not None and (times := parsable_event_times(chunk, spec, chunk.span.end)):

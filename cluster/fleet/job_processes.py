@@ -57,7 +57,8 @@ def make_worker(
 ) -> WorkerLoop:
     """Create worker `number` of `workers`.
 
-    `on_batch` and `on_scored` observe batches (worker.accounting.ledger), and `open_stream` overrides the plan's stream.
+    on_batch, on_scored: Callbacks that observe the worker's batches and predictions (see worker.accounting.ledger).
+    open_stream: Opens a stream to read instead of the plan's source.
     """
     unread, settings = ReadFailures(plan.source), plan.train
     is_finite = not plan.source.is_live or isinstance(plan.source, StagedSource)
@@ -104,12 +105,14 @@ def make_replica(
     events_at: str | None = None,
     config: ServingConfig | None = None,
 ) -> ReplicaProcess:
-    """Create serving replica `number` without starting it. See ReplicaProcess for `any_port`.
+    """Create serving replica `number` without starting it.
 
+    any_port: Whether to fall back to a free port if the configured one is taken.
     store: The checkpoint store to load full snapshots from. If None, they come from the shard leaders.
     checkpoints: The store to load full snapshots from while the publishing of model updates is paused.
-    access: The job's internal credentials, which are needed for sharded serving.
-    impressions: Appends to the impressions stream. config: Overrides the job's server settings.
+    access: The job's internal credentials. Replicas that each hold a part of the model need them to call each other.
+    impressions: A function that appends records to the impressions stream.
+    config: Server settings to use instead of the job's.
     """
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.serving.server.impressions import ImpressionSink
@@ -160,7 +163,8 @@ def with_events_endpoint(
 ) -> ServingConfig:
     """Return server settings whose HTTP port also accepts the job's events.
 
-    `events_at` is the events service's host:port. If None, it is looked up in the streams' folder.
+    events_at: The host:port of the events service, to which the events are forwarded. If None, the address is read
+        from the event log's folder.
     """
     if config.http_port is None:
         return config

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.block import FilterDelta
 
-# A filter's line begins with the period in which it was last used.
+# An admission filter stores its counts in 64-byte lines. Each begins with the number of the time period of its last use.
 _PERIOD_BYTES = 8
 
 
@@ -28,8 +28,10 @@ def merge_headers(before: Block | None, block: Block) -> Block:
     """Merge an incremental update's header into the accumulated header `before`, and return the result.
 
     The update's stream offsets, partition owners, clocks, counters, dense variables and admission counts
-    override the earlier ones. The oldest ingest_us is kept. If `before` is a base snapshot's header, so is
-    the result. For the first update, `before` is None.
+    override the earlier ones.
+
+    before: None for the first update. If it is a base snapshot's header, so is the result.
+
     Raises ForeignBlockError for a snapshot or another shard's update, and BlockGapError for a gap.
     """
     if block.base or (before is not None and before.shard != block.shard):
@@ -61,7 +63,11 @@ def merge_headers(before: Block | None, block: Block) -> Block:
 def merge_dense_deltas(
     before: Mapping[str, DenseDelta], changes: Mapping[str, DenseDelta]
 ) -> dict[str, DenseDelta]:
-    """Return changed dense variables, with partial states merged into the earlier ones. Raises ShapeError."""
+    """Return the dense variables in `changes`, each combined with its earlier value in `before`.
+
+    A change may hold only some elements of a variable's optimizer state. The other elements then come from `before`.
+    Raises ShapeError.
+    """
     merged = dict(changes)
     for name, new in changes.items():
         old = before.get(name)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
 
-# This is the same in every format version (see ps.block.codec).
+# The byte offset of the format version in a block file. All versions keep it at this offset (see ps.block.codec).
 _VERSION_AT = 4
 
 
@@ -58,7 +58,8 @@ def read_in_pieces(
 ) -> tuple[Block, Pieces]:
     """Return a verified block's header, and an iterator over its rows. Raises the errors of read_block().
 
-    on_read: Called with the number of bytes at each read. Large files are read twice, and count half.
+    on_read: Called with the progress in bytes after each read. A large file is read twice, so each of its reads
+        reports half its size.
     size_bytes: The file's size, if it is known. This saves a request.
     """
     file = FileRanges(location, block_name(shard, at), size_bytes)
@@ -83,7 +84,7 @@ def _translate_block_errors(name: str, read: Read, size: int) -> Iterator[None]:
     except CorruptBlockError as error:
         raise CorruptFileError(name, str(error)) from error
     except ForeignBlockError as error:
-        # The checksum distinguishes another version from a damaged version number.
+        # The format version is unknown. If the checksum is wrong too, the file is damaged, and not in another format.
         if len({*compute_and_read_checksum(read, size)}) > 1:
             raise CorruptFileError(
                 name, "the file is corrupt: it does not match its checksum"

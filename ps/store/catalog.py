@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 
 # The number of concurrent reads of small files from a remote store.
 _READERS = 16
-# Each poll lists the last _OVERLAP known manifests again. A replaced writer may add one last manifest whose name sorts
-# after its successor's, and listing only later names would then miss new checkpoints.
+# Each poll lists this many known manifests again, because manifests are not always written in the order of their names.
+# A replaced coordinator may write a last manifest whose name sorts after those that the new coordinator writes next.
 _OVERLAP = 8
 
 
@@ -52,8 +52,10 @@ _OVERLAP = 8
 class CheckpointInfo:
     """A summary of one checkpoint.
 
-    rows: The total over all tables. bytes_to_read: The total size of its files.
-    pinned_by: The named snapshots that keep it. missing_files: The number of its files that are missing.
+    rows: The number of rows in all tables.
+    bytes_to_read: The total size of the checkpoint's files.
+    pinned_by: The names of the snapshots that protect the checkpoint from pruning.
+    missing_files: The number of the checkpoint's files that are missing.
     """
 
     at: Cursor
@@ -138,15 +140,16 @@ class CheckpointCatalog:
         raise self._no_checkpoint_error(epoch)
 
     def read_by_name_or_epoch(self, which: str) -> Manifest:
-        """Read the checkpoint for a snapshot name or epoch, substituting for missing files where possible.
+        """Read the manifest of the checkpoint with this snapshot name or epoch.
 
+        If some of its files are missing, the result lists equivalent files instead, if the store has any.
         Raises NoCheckpointError, CorruptFileError or ForeignFileError.
         """
         manifest = self.read(self.find(which))
         return self.manifest_avoiding_damage(manifest, ()) or manifest
 
     def find(self, which: str) -> Cursor:
-        """Return the newest checkpoint with this snapshot name or number. Raises NoCheckpointError."""
+        """Return the newest checkpoint with this snapshot name or epoch. Raises NoCheckpointError."""
         inventory = self.take_inventory()
         if which in inventory.pins:
             return inventory.pins[which]
@@ -163,7 +166,7 @@ class CheckpointCatalog:
         )
 
     def newest_cursor(self) -> Cursor:
-        """Return the highest version number and fencing token of any file, even a corrupt one, or (0, 0)."""
+        """Return the highest epoch and the highest generation in the store's file names, or (0, 0) if it is empty."""
         seen = [at for folder in (BLOCKS, BASES, MANIFESTS) for at in self._list_cursors(folder)]
         generations = [at.generation for at in seen] + fencing_tokens(self.location)
         return Cursor(max((at.epoch for at in seen), default=0), max(generations, default=0))
@@ -222,7 +225,11 @@ class CheckpointCatalog:
     def _read_manifests(
         self, names: list[str], faults: dict[str, str], foreign: set[str]
     ) -> dict[str, Manifest]:
-        """Read the manifests in these manifest and snapshot files, dropping their `worker` state."""
+        """Read manifest and snapshot files, and return their manifests by file name, without the workers' saved state.
+
+        faults: Receives the error message of each unreadable file.
+        foreign: Receives the names of the files that have another format version.
+        """
 
         def try_read_manifest(name: str) -> Manifest | CorruptFileError | ForeignFileError | None:
             try:
@@ -255,7 +262,10 @@ class CheckpointCatalog:
         return self._manifests
 
     def _intern_manifest(self, manifest: Manifest) -> Manifest:
-        """Share a manifest's objects with earlier manifests to save memory, as there may be thousands."""
+        """Return a copy that uses less memory, because a store may have thousands of manifests.
+
+        The copy shares equal objects with earlier manifests, and lacks the workers' saved state.
+        """
         if manifest.description == self._description:
             manifest = replace(manifest, description=self._description)
         self._description = manifest.description
@@ -319,13 +329,14 @@ class NewestCheckpointPoller:
 
     def __init__(self, location: Location) -> None:
         self._catalog = CheckpointCatalog(location)
-        # `_listed` holds the manifests after `_after`, or None if the next poll must check all files.
+        # A poll lists only the manifest files whose names sort after `_after`. `_listed` is the previous such listing,
+        # or None if the next poll must check all files.
         self._newest, self._after, self._listed = self._LAST_POLLS.get(location, (None, "", None))
 
     def poll(self, damaged: Collection[str] = ()) -> Manifest | None:
         """Return the newest checkpoint that avoids the damaged files, or None. Raises StoreError.
 
-        A new checkpoint's files are assumed to exist. If one does not, call this again with its name.
+        A new checkpoint's files are assumed to exist. If a file is missing, call this again with its name in `damaged`.
         """
         if damaged:
             self._listed = None
@@ -343,7 +354,7 @@ class NewestCheckpointPoller:
                 found = self._catalog.read(newest)
         self._newest = found = found or self._catalog.newest_intact()
         self._listed = None if listed or after else []
-        # A full check may outlast the next commit, and so find a checkpoint that is newer than the listing.
+        # `found` may be newer than everything in `listed`, if a checkpoint was committed during newest_intact().
         is_newest = found and newest and age_sort_key(found.at) >= age_sort_key(newest)
         if found and is_newest and (name := manifest_name(found.at)) > after:
             # Keep the newest checkpoint's name in the listing, to notice if the store is replaced.
@@ -393,7 +404,11 @@ def summarize_checkpoints(inventory: Inventory) -> list[CheckpointInfo]:
 def _measure_shard_files(
     inventory: Inventory, previous: tuple[ShardChain, int, int] | None, chain: ShardChain
 ) -> tuple[ShardChain, int, int]:
-    """Return a shard's list of checkpoint files, the total size of those that exist, and the number missing."""
+    """Return `chain`, the total bytes of its files that exist, and the number of its files that are missing.
+
+    previous: The result for the same shard in the previous checkpoint. If `chain` extends that checkpoint's chain,
+        only the added blocks are looked up.
+    """
     added = None if previous is None else blocks_added(previous[0], chain)
     if previous is None or added is None:
         base = (0 if chain.base is None else inventory.bases.get((chain.shard, chain.base)),)

@@ -25,11 +25,13 @@ if TYPE_CHECKING:
 class Inventory:
     """A listing of a checkpoint store's files at one moment.
 
-    blocks, bases: The sizes in bytes of incremental updates and of full snapshots, by shard and version.
+    blocks, bases: The sizes in bytes of the block files and of the base snapshots, by shard and version.
     manifest_files: All manifest files, even corrupt ones.
-    manifests: The readable manifests, including those of named snapshots, without their `worker` state.
-    pins: The version of each named snapshot. snapshot_files: The named snapshots' files by file name.
-    faults: The error of each unreadable manifest or snapshot. foreign: The files in another format version.
+    manifests: The readable manifests, including those of named snapshots, without the workers' saved state.
+    pins: The checkpoint that each named snapshot keeps, by snapshot name.
+    snapshot_files: The named snapshots' files, by file name.
+    faults: The error message of each unreadable manifest or snapshot, by file name.
+    foreign: The names of the files in `faults` that have another format version.
     fencing_tokens: The tokens of all writers that have locked the store.
     """
 
@@ -131,7 +133,10 @@ class Inventory:
 
 
 def age_sort_key(at: Cursor) -> tuple[int, int]:
-    """Return a checkpoint's sort key, under which a replaced writer's checkpoints precede its successor's."""
+    """Return a key that sorts checkpoints from oldest to newest.
+
+    The generation comes first, because a replaced coordinator may have reached a higher epoch than the new one.
+    """
     return at.generation, at.epoch
 
 
@@ -151,7 +156,7 @@ def manifest_file_names(manifest: Manifest) -> list[str]:
 
 
 def blocks_added(previous: ShardChain | None, chain: ShardChain) -> tuple[Cursor, ...] | None:
-    """Return the update files that a shard's file list appends to `previous`, or None if they diverge."""
+    """Return the blocks that `chain` has after those of `previous`, or None if `chain` does not extend `previous`."""
     if previous is None or previous.base != chain.base:
         return None
     before = len(previous.blocks)
@@ -169,7 +174,7 @@ class ReachableFiles:
         self.bases: set[tuple[int, Cursor]] = set()
         self.bytes = 0
         self._inventory = inventory
-        # For each shard, the last chain added that is not a prefix of the one before it.
+        # For each shard, a chain whose files are all in this set. Any prefix of that chain can be skipped.
         self._last_chains: dict[int, ShardChain] = {}
 
     def added_bytes(self, manifest: Manifest) -> int:

@@ -140,7 +140,10 @@ def verify_store(
 
 @dataclass(slots=True)
 class _Verification:
-    """A running store verification. `follows` has the model version that each change file builds on."""
+    """The state of a running store verification.
+
+    follows: The model version that each block builds on, by the block's shard and version.
+    """
 
     location: Location
     inventory: Inventory
@@ -172,7 +175,7 @@ class _Verification:
                 self._run_check(files[-1].name, partial(read, self.location))
 
     def verify_files(self, files: dict[str, int]) -> None:
-        """Read and verify base snapshots and incremental change files. `files` maps names to sizes."""
+        """Read and verify base snapshots and block files. `files` maps names to sizes."""
         done, total = 0, sum(files.values())
         for name, size in sorted(files.items()):
             self._run_check(name, partial(self._read_data_file, name))
@@ -193,7 +196,7 @@ class _Verification:
             for name in manifest_file_names(manifest)
             if name in self.problems
         ]
-        # A block that does not follow its predecessor is intact, but useless in this chain.
+        # Even an intact block is a fault if it builds on another version than the one before it in the chain.
         faults += [
             problem for chain in manifest.shards for problem in self._block_order_problems(chain)
         ]

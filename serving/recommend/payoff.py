@@ -17,31 +17,34 @@ if TYPE_CHECKING:
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.retrieval import Retrieval
 
-# The lower bound of the payoff. A feed that stopped exploring could not notice when exploration becomes useful again.
+# The payoff is a factor of at most 1 that scales a feed's exploration. It has this lower bound, because a feed that
+# stopped exploring could not notice that exploration has become useful again.
 LEAST_PAYOFF = 0.2
-# Where to sample the list of items by arrival, from 0 (newest) to 1 (oldest). Like exploration, the sample favors new
-# items.
+# The points at which the catalog is sampled, from 0 (the newest item) to 1 (the oldest). The sample favors new items,
+# as exploration does.
 _SAMPLED_AGES = np.linspace(0, 1, 32) ** 2
-# The prior of rate_dispersion() is _PRIOR_SHARE of the largest possible dispersion, but at most 1. It has the weight of
-# _PRIOR_ITEMS items with many views.
+# Dispersion measures how much the items' click rates differ; see rate_dispersion(). Its prior is _PRIOR_SHARE of the
+# largest possible dispersion, capped at 1. The prior counts as much as _PRIOR_ITEMS items with many views.
 _PRIOR_SHARE, _PRIOR_ITEMS = 0.1, 10
-# The payoff reaches 1 if the items' click rates have this dispersion, and a promising item earns this many clicks after
-# its first.
+# A feed explores at full strength if two conditions hold: the dispersion of click rates reaches _FULL_DISPERSION, and
+# the items with the highest click rates average _FULL_CLICKS more clicks after their first click.
 _FULL_DISPERSION, _FULL_CLICKS = 0.3, 10
 # At this many clicks per item, exploration is so cheap that it is worthwhile even if click rates barely differ.
 _ABUNDANT_CLICKS = 1_000
-# Add the expected clicks of this many future views to a promising item, because a new feed has not yet shown it much.
+# The estimate of a good item's clicks includes this many future views, because a new feed has shown no item often yet.
 _COMING_VIEWS = 100
-# Up to this age, an item may still become popular, however few events it has had outside the feed.
+# An item counts as young up to this age. It may still become popular, even if it has had few events so far.
 _YOUNG_S = 7 * 86_400
 # The exploration bonus is moved from old items to young ones, whose bonus grows by at most this factor.
 _MOST_RAISE = 1.5
 
 
 class Payoff(NamedTuple):
-    """How much exploration pays.
+    """Factors that scale a feed's exploration by how much the feed gains from it.
 
-    overall: From LEAST_PAYOFF to 1. by_arrival: Ascending times of arrival, and a factor of the bonus for each.
+    overall: The factor for all items, from LEAST_PAYOFF (little gain) to 1 (explore at full strength).
+    by_arrival: A further factor that depends on when an item was first seen. It is a pair of arrays to interpolate
+        between: ascending times in seconds, and the factor at each time. None treats items of all ages alike.
     """
 
     overall: float = 1.0
@@ -55,9 +58,9 @@ class Payoff(NamedTuple):
 
     @property
     def trial_factor(self) -> float:
-        """The factor that scales the default trials of new items.
+        """The factor that scales the default share of impressions that go to trials of new items.
 
-        Trials use only a slate's last position and cost little, so they are reduced less than the exploration bonus.
+        Trials use only a slate's last position and cost little, so they are reduced less than other exploration.
         """
         return math.sqrt(self.overall)
 
@@ -68,11 +71,11 @@ class ExplorationPayoff:
     def __init__(self, retrieval: Retrieval, pull: Pull) -> None:
         self._retrieval = retrieval
         self._pull = pull
-        # Threads replace the version and its payoff together.
+        # A model version and its payoff. They share one tuple, so that no thread reads a mismatched pair.
         self._cached: tuple[object, Payoff] = None, Payoff()
 
     def read(self, requests: Requests) -> Payoff:
-        """Return the payoff at the model version of some requests, which must have the inputs of a feed."""
+        """Return the payoff for the model version that serves `requests`. `requests.feed` must not be None."""
         version, payoff = self._cached
         if version is not requests.version:
             payoff = self._estimate(requests)
@@ -91,14 +94,14 @@ class ExplorationPayoff:
         outcomes = Outcomes.from_rows(rows[OUTCOMES])
         if not outcomes.views[-1]:
             return Payoff()
-        # The gain from finding an item is its clicks after the first. Items without clicks have expired, and are left
-        # out.
+        # The gain from discovering a good item is the clicks that follow its first click. `promising` lists the items
+        # with the highest click rates, so one without clicks must have expired, and is left out.
         clicks = outcomes.clicks[: len(promising)]
         later = clicks[clicks > 0] - 1
         items = exposure.arrived_item_count(self._pull)
         earned = max(later.sum() / (len(later) + 1), outcomes.clicks[-1] / (items + 1))
         earned += _COMING_VIEWS * outcomes.overall_ctr
-        # Only exploration could have found the items that have no outside events.
+        # If all events of an item are clicks in this feed, only the feed's exploration can have discovered the item.
         is_own_find = as_float64(rows[ITEMS])[:, -1] <= clicks
         own_share = (clicks[is_own_find].sum() + 1) / (clicks.sum() + 1)
         traffic = min(earned / _FULL_CLICKS + own_share, 1)
@@ -112,7 +115,13 @@ class ExplorationPayoff:
 
 
 def _factors_by_arrival(outcomes: Outcomes, outside_per_item: float) -> tuple[F64, F64] | None:
-    """Move the bonus from old items, whose appeal the outside events have already shown, to young ones."""
+    """Return Payoff.by_arrival: factors that lower the exploration bonus of old items, and raise that of young ones.
+
+    Old items need less exploration, because events from outside the feed have already shown how popular they are.
+    Return None if no item is old or there are no such events.
+
+    outside_per_item: The mean number of events per item, not counting the feed's own clicks.
+    """
     young_since_s = outcomes.rows[-1, 0, LATEST] - _YOUNG_S
     span_s = young_since_s - outcomes.first_seen_s[-1]
     if span_s <= 0 or outside_per_item <= 0:
@@ -125,7 +134,7 @@ def _factors_by_arrival(outcomes: Outcomes, outside_per_item: float) -> tuple[F6
 def rate_dispersion(outcomes: Outcomes) -> float:
     """Estimate the mean of (an item's click rate / the overall rate - 1)², without the part that is due to chance.
 
-    This is the method of moments for Poisson counts. The last row must be that of all items.
+    This is the method of moments for Poisson counts. The last row of `outcomes` must hold the totals of all items.
     """
     clicks = outcomes.clicks[:-1]
     expected = outcomes.views[:-1] * outcomes.overall_ctr

@@ -1,19 +1,21 @@
 """The publishing guard, which keeps updates trained on anomalous data away from serving replicas.
 
-When a time window of the stream is anomalous:
+The guard checks the stream in intervals of event time (`guard.window`). These guard windows are unrelated to the
+windows that keep workers in step. An anomalous guard window starts a *hold*:
 1. Replicas stop applying updates.
 2. The last good checkpoint becomes the snapshot `last-good`, and replicas serve it. The models of other
    jobs revert to the same event time (cluster.coordinator.holds).
 3. The alarm is logged and sent to the webhook.
 
-Training and checkpoints continue. With `on_alarm: hold`, publishing resumes after a normal window. With
-`roll_back`, the shards return to the snapshot once the data is normal, and skip the records in between.
-Publishing then resumes after the next normal window. A stream that only stalled is not rolled back.
+Training and checkpoints continue during a hold. The key `on_alarm` decides how the hold ends:
+- `hold`: Replicas get updates again after a normal guard window.
+- `roll_back`: Once the data is normal, the shards return to the snapshot and skip the records in between. Replicas
+  get updates again after the next normal guard window. A stream that only stalled is not rolled back.
 
-The guard checks both the predictions that were served and those made at training time. During a hold, an older
-model serves, so only the latter show whether the current model may be published.
+The guard checks both the predictions that were served and those made at training time. During a hold, it ignores
+the served predictions, because they come from an older model.
 
-After a crash, the serving record or a `last-good` snapshot tells the next coordinator to keep the hold.
+A hold is recorded in the store, so the next coordinator keeps it after a crash.
 """
 
 from __future__ import annotations
@@ -58,14 +60,14 @@ if TYPE_CHECKING:
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
-# Workers report their observations twice a second.
+# Poll as often as workers report their data statistics, which is twice a second.
 _POLL_S = 0.5
 # A worker that is silent for longer may be dead, so it does not count as waiting for records.
 _SILENT_S = 2.0
-# The minimum time between two saves of the baseline.
+# The minimum time between two saves of the baseline, which is the guard's statistics of normal data.
 _SAVE_S = 60.0
 _CLOSE_S = 5.0
-# The maximum number of checkpoints that wait for the guard to check their windows. Pruning does not delete them.
+# The guard protects up to this many recent checkpoints from pruning, until it knows whether their data was normal.
 _MOST_LATER = 4
 
 
@@ -86,21 +88,22 @@ class PublishingGuard:
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
         self._latest_window = -1
-        # The first window whose impressions were all served after the last hold.
+        # The index of the first guard window that began after the guard itself last ended a hold.
         self._served_from = 0
-        # _good_checkpoint is the newest checkpoint from before the latest good window. _later_checkpoints lists the checkpoints
-        # since, each with the window of its newest example.
+        # Replicas revert to _good_checkpoint at an alarm. It is the newest checkpoint from before the latest normal
+        # guard window.
         newest = self._job.store.newest
         self._good_checkpoint = (
             newest.at if newest is not None and newest.includes_all_shards else None
         )
+        # The checkpoints after _good_checkpoint, each with the index of the guard window of its newest example.
         self._later_checkpoints: deque[tuple[int, Cursor]] = deque()
-        # Whether this hold has rolled back. It then ends with the next good window.
+        # Whether the shards were rolled back during the current hold. If so, the next normal guard window ends the hold.
         self._has_rolled_back = False
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
         self._reported: set[str] = set()
-        # The windows that the guard had skipped as of the previous step, because the job read them too quickly.
+        # The indices of the guard windows that the job read too quickly for a check, as of the previous step().
         self._unchecked = range(0)
         self._last_rollback = coordinator.rolled_back
         self._restore_baseline()
@@ -140,7 +143,7 @@ class PublishingGuard:
             self._mark_history_good(number)
             self._guard.close_window(number, self._drop_stale_predictions(number, seen))
             self._latest_window = number
-            # Decide after each window, because good windows may follow a bad one in the same step.
+            # Decide after each guard window. Otherwise a normal one later in this loop could hide an anomalous one.
             if self._job.publishing.hold is not None:
                 self._handle_ongoing_hold()
             elif self._guard.alarms:
@@ -157,16 +160,17 @@ class PublishingGuard:
         if self._guard.alarms and self._job.publishing.hold is None:
             self._hold_publishing()
         else:
-            self._pin_last_good()  # the store may have failed at the alarm
+            self._pin_last_good()  # retry, in case the store was down at the time of the alarm
 
     def release_hold(self) -> None:
         """Resume publishing within a second, and accept the data from now on as normal."""
         self._is_released.set()
 
     def _report_unchecked_windows(self) -> None:
-        """Log when the job begins to read too quickly for the guard, and later which events it has missed."""
+        """Log that the job reads too quickly for the guard's checks. Once they resume, log the unchecked time range."""
         before, skipped = self._unchecked, self._windows.skipped
-        # A guard that is still learning checks nothing anyway. A worker's restart may skip a single window.
+        # Do not report a single skipped guard window, which a worker's restart can cause. Also report nothing while
+        # the guard is warming up, because it checks nothing then.
         if not before and (len(skipped) <= 1 or not self._guard.is_ready(skipped.start)):
             skipped = range(0)
         elif not before:
@@ -186,9 +190,7 @@ class PublishingGuard:
         self._unchecked = self._windows.skipped = skipped
 
     def _served_epoch(self) -> int:
-        """Return the version of the checkpoint that a hold serves, if all ready replicas report serving it. Otherwise
-        return 0.
-        """
+        """Return the epoch of the last good checkpoint once all ready replicas have reverted to it, and 0 until then."""
         job, at = self._job, self._job.publishing.checkpoint
         wanted = {**job.publishing.others, job.plan.name: at}
         obeyed = [
@@ -196,13 +198,17 @@ class PublishingGuard:
             for replica in job.members.replica_heartbeats(HEARD_WITHIN_S)
             for model in replica.models.models
             if replica.status.ready and model.name in (job.plan.name, replica.models.live)
-            # Ignore a challenger that differs only in its value formula, because it shares the job's own embeddings.
+            # Ignore a challenger that only weights the labels differently, because it uses this job's own embeddings.
             if model.name in wanted or not self._coordinator.models.is_trained_here(model.name)
         ]
         return at.epoch if at is not None and obeyed and all(obeyed) else 0
 
     def _drop_stale_predictions(self, number: int, seen: Observation) -> Observation:
-        """Drop a window's served predictions unless they come from the model that is being published."""
+        """Return the statistics `seen`, without those of served predictions if an outdated model may have made them.
+
+        That is the case while the guard holds back model updates, and if the time interval with index `number` began
+        before the guard itself last ended such a hold.
+        """
         is_current = self._job.publishing.hold is None and number >= self._served_from
         return seen if is_current else seen.without_served_stats()
 
@@ -229,7 +235,8 @@ class PublishingGuard:
                 live[source] = heartbeat
                 self._windows.add_idle_time(source, passed_s)
                 awaited.discard(worker)
-        # If workers take turns, wait for all of their reports. A missing one would look like a drop in traffic.
+        # If workers take turns, report none as active until all have sent statistics. A missing worker's batches would
+        # look like a drop in traffic.
         return {} if awaited else live
 
     def _record_checkpoint(self) -> None:
@@ -251,18 +258,19 @@ class PublishingGuard:
         if is_same_window:
             del self._later_checkpoints[-2]
         elif len(self._later_checkpoints) > _MOST_LATER:
-            # Drop one checkpoint. Keep the oldest, which is the next to be marked good, unless a hold shows that the
-            # data is bad.
+            # The list is full. Normally, keep the oldest checkpoint, because it is the next to be marked as good.
+            # During a hold, drop the oldest, because it may have trained on the anomalous data.
             del self._later_checkpoints[0 if is_held else 1]
 
     def _mark_last_good(self, number: int) -> None:
-        """Mark the newest checkpoint from before time window `number` as the last known good checkpoint."""
+        """Mark the newest checkpoint from before the guard's time interval `number` as the last good checkpoint."""
         while self._later_checkpoints and self._later_checkpoints[0][0] < number:
             self._good_checkpoint = self._later_checkpoints.popleft()[1]
 
     def _mark_history_good(self, number: int) -> None:
-        """Once window `number` is in the live stream, mark the backfill's last checkpoint as good, so that no alarm
-        undoes it.
+        """Mark the backfill's last checkpoint as good, so that no alarm undoes the training on historical data.
+
+        This does nothing until the guard's time interval `number` has reached the live stream.
         """
         switch = self._coordinator.history_switch
         if switch is None or number < self._windows.window_index_at(switch.until_us):
@@ -285,7 +293,8 @@ class PublishingGuard:
                 return
         # A restarted guard that has lost its baseline cannot tell whether the anomaly is over.
         if not guard.alarms and guard.is_ready(self._latest_window):
-            # Impressions have the time at which they were served, and their labels may arrive much later.
+            # Predictions that the older model served up to now keep arriving with their late labels. Their event time
+            # is the time of serving, so the guard can ignore them by that time.
             self._served_from = 1 + self._windows.window_index_at(self._job.clock.now_us())
             self._release_hold("the data is normal again")
 
@@ -306,8 +315,10 @@ class PublishingGuard:
         )
 
     def _pin_last_good(self) -> Cursor | None:
-        """Save the last good checkpoint as a snapshot if the hold has none yet. Return the one to serve. Raises
-        StoreError.
+        """Save the last good checkpoint as a snapshot, and return the checkpoint that replicas must now serve.
+
+        Return None if updates are not held back, the snapshot was already saved, or no checkpoint is known to be good.
+        Raises StoreError.
         """
         state, hold = self._job.publishing, self._job.publishing.hold
         if hold is None or hold.checkpoint is not None or self._good_checkpoint is None:
@@ -353,11 +364,11 @@ class PublishingGuard:
             "records; replicas follow after the next good window",
         )
         self._later_checkpoints.clear()
-        # The current window was only partly observed.
+        # Resume the checks at the next guard window, because the current one was only partly observed.
         self._windows.reset_to_window(1 + self._windows.window_index_at(present.event_ts_us))
 
     def _warn_once(self, error: str, context: str = "") -> None:
-        """Log a fault once, until the baseline can be saved again."""
+        """Log an error, unless it has already been logged since the guard last saved its baseline."""
         if error_signature(error) not in self._reported:
             self._reported.add(error_signature(error))
             self._job.notify(f"guard: {context}{error}")

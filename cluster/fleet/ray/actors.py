@@ -30,14 +30,15 @@ if TYPE_CHECKING:
 
     from ray.actor import ActorHandle
 
-# Threads per actor. stay() occupies one, and the others keep slow commands from blocking fast ones.
+# Threads per actor. One is taken by the actor's stay() call, which blocks until the actor stops. The others keep slow
+# commands from blocking fast ones.
 _THREADS = 16
-# Heartbeats take milliseconds, except those that wait for an operation in flight.
+# The coordinator needs more threads, because a heartbeat may block its thread until a running operation has finished.
 _COORDINATOR_THREADS = 64
-# Fail calls to a dead actor at once, instead of waiting a second for the cause. This cuts a standby's
-# takeover after a kill from 1.8 s to 0.8 s.
+# Make Ray fail calls to a dead actor at once. By default, Ray waits a second to learn why the actor died. This setting
+# cuts the time until a standby replaces a killed leader from 1.8 s to 0.8 s.
 _WATCHFUL = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
-# Ray ignores the preferred machine of an actor that requests no resources.
+# A minimal resource request, because Ray ignores the preferred machine of an actor that requests no resources.
 _NEXT_TO_NOTHING = ResourcesSection(num_cpus=0, memory_bytes=1 << 20)
 
 
@@ -61,8 +62,9 @@ def make_coordinator(
 ) -> ActorHandle:
     """Start the coordinator's actor on the machine reserved by its placement group. Raises ValueError.
 
-    A coordinator that needs only CPUs leaves them reserved in the group and requests none itself. This lets
-    Ray restart it immediately on a full cluster. Shard failover cannot happen without a coordinator.
+    If the coordinator needs only CPUs, the placement group reserves them and the actor requests none. Ray can then
+    restart the actor at once, even on a full cluster. This matters because failed shards are replaced only while a
+    coordinator runs.
     """
     name = coordinator_name(job)
     strategy: object
@@ -83,7 +85,10 @@ def make_events_actor(
 
 
 def make_path_checker(job: str, actor: type, node_id: str) -> ActorHandle:
-    """Get or create the actor that tells other machines how this one sees the job's paths (sharing.Witness)."""
+    """Get or create an actor on `node_id`, through which other machines check that they see the same files.
+
+    actor: The class sharing.Witness.
+    """
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
     name = member_name(job, f"witness-{node_id[:8]}")
     return _create_actor(actor, (), ResourcesSection(num_cpus=0), name, _THREADS, strategy)

@@ -1,7 +1,10 @@
 """Check that this machine sees the job's stores and inputs (docs/design/control-plane.md#shared-paths).
 
-A process asks a witness on another machine to write a marker into a folder, and then looks for it. Input files
-need not be writable, and a complete copy of them is enough, so the witness reports their sizes instead.
+The check uses a *witness*, which is a Ray actor on another machine. The witness writes a marker file into a folder,
+and this process looks for the marker.
+
+For input files, the witness reports their sizes instead. Inputs may be read-only, and a complete copy of them is as
+good as a shared folder.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ if TYPE_CHECKING:
 
 PathKind = Literal["store", "event log", "input"]
 
-# This includes the start of the witness, and its calls to a store that does not respond.
+# The timeout of a call to the Witness actor. It leaves time to start the actor, and to wait for an unresponsive store.
 _CALL_S = 60.0
 _ATTEMPTS = 3
 _HEAD = "node:__internal_head__"
@@ -42,8 +45,10 @@ _ADVICE = {
 class SharedPaths:
     """Checks that a process shares the job's paths. Methods raise NotSharedError or ShardUnavailableError.
 
-    store: The URL of the job's store. machines: The IDs of the nodes that the command has found to share it.
-    readers: The nodes that have the job's inputs, if they are not simply the first of `machines`.
+    store: The URL of the job's store.
+    machines: The IDs of the Ray nodes that were found to share the store when the job was launched. Other nodes
+        compare their files with those of the first of these that is alive.
+    readers: The IDs of the nodes to prefer over `machines` for comparing input files and the event log.
     """
 
     job: str
@@ -61,7 +66,7 @@ class SharedPaths:
         check_stores_with(lambda url: self.require("store", url))
 
     def require(self, kind: PathKind, url: str) -> None:
-        """Check that this machine sees what the witness sees at a path or URL."""
+        """Check that this machine sees the same files at a path or URL as the job's other machines."""
         if url in self._proven:
             return
         is_own_store = url == self.store
@@ -69,7 +74,8 @@ class SharedPaths:
             faults: list[str] | None = []
         else:
             faults = self._ask_witness(kind, url)
-        # On a mismatch, either this machine or the witness may have lost its mount since the command checked it.
+        # Also look for the store's identity file, because this machine or the witness may have lost its mount since
+        # the job was launched.
         if is_own_store and not faults and (location := open_unchecked(url)).is_local:
             faults = [fault] if (fault := marker_fault(location, IDENTITY)) else faults
         if faults:
@@ -81,7 +87,10 @@ class SharedPaths:
             self._proven.add(url)
 
     def _ask_witness(self, kind: PathKind, url: str, attempt: int = 1) -> list[str] | None:
-        """Return how this machine's view differs from the witness's, or None if the witness has no view."""
+        """Compare the files at `url` with those on another machine, and return a message for each difference.
+
+        Return None if the other machine cannot access `url`, so that nothing could be compared.
+        """
         alive = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
         heads = [node_id for node_id, node in alive.items() if _HEAD in node["Resources"]]
         wanted = (*(() if kind == "store" else self.readers), *self.machines, *heads)
@@ -100,14 +109,14 @@ class SharedPaths:
             missed = _missing_files(kind, url, offered)
             return list(call_actor(where, witness, "withdraw", _CALL_S, kind, url, offered, missed))
         except ShardUnavailableError:
-            ray.kill(witness)  # nothing else replaces it if it hangs
+            ray.kill(witness)  # the actor may hang, so make the next attempt create a new one
             if attempt == _ATTEMPTS:
                 raise
             return self._ask_witness(kind, url, attempt + 1)
 
 
 class Witness:
-    """A Ray actor with which the processes on other machines compare their view of a path."""
+    """A Ray actor that lets processes on other machines check that they see the same files as its machine."""
 
     def offer(self, kind: PathKind, url: str) -> dict[str, int]:
         """Return the names and sizes of files that the caller must find. Call withdraw() afterward.
@@ -130,7 +139,11 @@ class Witness:
     def withdraw(
         self, kind: PathKind, url: str, offered: Mapping[str, int], missed: Mapping[str, str]
     ) -> list[str]:
-        """Delete the marker. Return the faults in `missed` for the files that this machine still has."""
+        """Delete any marker file that offer() wrote, and return the caller's error messages that still apply.
+
+        missed: An error message for each offered file that the caller did not find. A message no longer applies if
+            the file has since disappeared from this machine too.
+        """
         gone = _missing_files(kind, url, {name: offered[name] for name in missed})
         if kind != "input":
             remove_marker(open_unchecked(url, MARKER_DEADLINE_S), *offered)
@@ -138,7 +151,7 @@ class Witness:
 
 
 def _missing_files(kind: PathKind, url: str, offered: Mapping[str, int]) -> dict[str, str]:
-    """Return the fault of each offered file that this machine lacks, by name."""
+    """Return an error message, by file name, for each file in `offered` that is missing or incomplete here."""
     if kind == "input":
         short = (name for name, size in offered.items() if _file_size(name) < size)
         return {name: f"{name} is missing or shorter there" for name in short}
