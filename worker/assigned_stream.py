@@ -42,16 +42,19 @@ if TYPE_CHECKING:
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.preparation import PreparedBatch
 
-# How long to wait for a closed learner's calls to end. This exceeds their own deadline, usually 10 seconds.
+# How long to wait for the shard calls of a closed learner to end. This exceeds a call's timeout, usually 10 seconds.
 _SWEEP_S = 15.0
 
 
 class AssignedStream:
     """The stream partitions assigned to one worker, with their offsets and metrics. Not thread-safe.
 
-    Metrics start at zero, and records counted before the assignment are not counted again. `event_ts_us` is
-    the latest event time trained on, `batches` is the number of batches recorded, and `states` holds each
-    shard's stream offsets as read by claim_partitions(). `reached` holds the offsets that all shards have applied.
+    Records that were counted before the assignment are not counted again.
+
+    event_ts_us: The latest event time that was trained on.
+    batches: The number of batches whose results were recorded.
+    states: Each shard's stream offsets, as claim_partitions() read them.
+    reached: The offsets up to which all shards have applied the stream.
     """
 
     def __init__(
@@ -67,11 +70,13 @@ class AssignedStream:
         frozen: FrozenModel | None = None,
         observer: StreamObserver | None = None,
     ) -> None:
-        """Create the stream. It inherits the unacknowledged pushes of `before` for the partitions that both own.
+        """Create the stream for a new assignment.
 
-        on_batch: Called for every trained batch. on_scored: Called for every batch that the metrics score.
-        observer: Collects data for the anomaly guard.
-        frozen: An older model to compare with.
+        before: The worker's previous stream. Its unacknowledged pushes are kept for the partitions that both own.
+        on_batch: Called for every trained batch.
+        on_scored: Called for every batch that the metrics score.
+        frozen: An older copy of the model, with which the metrics compare the live model.
+        observer: Collects statistics of the data for the guard.
         """
         known = assignment.state
         self.assignment = assignment
@@ -137,9 +142,9 @@ class AssignedStream:
 
     @property
     def offsets_with_retired(self) -> Sequence[Positions]:
-        """`states` plus the offsets of finished files, which are stored separately (ps.store.retired).
+        """Each shard's stream offsets, plus those of finished files, which are stored separately (ps.store.retired).
 
-        Without those offsets, a source would treat the finished files as never read.
+        Without the added offsets, a source would treat the finished files as never read.
         """
         retired = self.assignment.retired
         return (
@@ -203,9 +208,10 @@ class AssignedStream:
                     del self.uneven[span.partition]
 
     def skip_counted_records(self, counted: Positions) -> None:
-        """Treat the records before these offsets as counted by the workers with which this one takes turns.
+        """Treat the records before the offsets `counted` as included in the metrics of the workers that take turns.
 
-        This worker still counts its own unacknowledged pushes before these offsets, and forgets the later ones.
+        This worker's unacknowledged pushes before these offsets were applied after all, so it adds them to its own
+        metrics. It discards its later unacknowledged pushes.
         """
         reached, uneven = dict(self.reached), dict(self.uneven)
         self._resolve_unacknowledged(counted)
@@ -257,7 +263,8 @@ def _drop_already_counted(
 ) -> tuple[PreparedBatch, BatchResult]:
     """Remove the examples before the offsets `counted` from a batch's outcome.
 
-    After a shard is restored, a live stream is batched differently, so a batch may be partly counted.
+    A live stream that is read again after a shard's restore gets different batch boundaries. A batch may therefore
+    contain both records that the metrics already include and new ones.
     """
     spans, probabilities = prepared.batch.spans, learned.probabilities
     if probabilities is None or all(span.begin >= counted.get(span.partition, 0) for span in spans):

@@ -70,12 +70,12 @@ class BatchLoop:
         self._parts = parts
         self._settings = settings
         self._stages = stages
-        # The number of prefetched batches cannot change later, so choose it for the largest batch size.
+        # The length of the prefetch queue is fixed, so allow for a batch size that grows during the run.
         size = max(settings.batch_size, settings.full_batch_size // 4)
         self._depth = settings.prefetch_batches * batches_per_read(
             size, parts.layout.values_per_example
         )
-        # When the stream was last idle.
+        # The monotonic time at which the worker last waited for new records or for other workers.
         self._last_idle_s = 0.0
         self._prefetcher: Prefetcher[Ready] | None = None
         # The latest assignment's stream, and the pacing that was chosen for it.
@@ -108,7 +108,7 @@ class BatchLoop:
             return learn(interruption, only_uneven=only_uneven)
         from trilith.worker.early_stopping import EarlyStopping
 
-        # The workers of such a job never take turns (cluster.coordinator.sharing).
+        # A job with early stopping never takes turns (cluster.coordinator.sharing), so turns need no handling here.
         stopping = EarlyStopping(stream, client, self._settings.passes)
         stopping.catch_up()
         try:
@@ -138,8 +138,9 @@ class BatchLoop:
         stopping: EarlyStopping,
         interruption: Callable[[], Interruption | None],
     ) -> bool:
-        """Read the rest of the first pass, to find the batches that early stopping holds out. Return False if
-        interrupted.
+        """Read the rest of the first pass without training, to find the batches that early stopping holds out.
+
+        Returns False if the worker was interrupted.
         """
         own = stream.assignment
         pacing = self._pacing_of(stream)(client, interruption, lambda: False)
@@ -250,7 +251,7 @@ class BatchLoop:
         in_flight = 0
         # With windows, the reader thread waits for this thread, so waiting for upcoming batches would block both.
         may_wait = not pacing.cuts_batches
-        held, held_s = None, 0.0  # a batch whose frozen check waits for the next ones
+        held, held_s = None, 0.0  # a batch that waits for upcoming batches, and its time waited
         while (reason := interruption()) is None:
             try:
                 wait_s = 0.0 if learner.has_next else _QUIET_S if in_flight else _IDLE_S
@@ -302,7 +303,8 @@ class BatchLoop:
             self._stages.backlog.record_wait(began_s)
         if ready is IDLE:
             return None
-        # Prefer the times in `seen`, because a joiner's views and actions are more recent than its examples.
+        # Measure the backlog from the newest record. `seen` also has a joiner's views and actions, which are newer than
+        # its training examples.
         if (batch := (ready.prepared.seen or ready.prepared).batch).size:
             self._stages.backlog.record_batch(int(batch.event_ts_us.max()), clock.monotonic_s())
         return ready

@@ -43,11 +43,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ModelParts:
-    """The parts of a model that a worker needs beside its layers (job.model_spec.ModelSpec.parts).
+    """The parts of a model that a worker needs besides the Model object (job.model_spec.ModelSpec.parts).
 
     make_steps: Returns the steps that the job's task runs on each batch before training.
     plans_pushes: Whether those steps compute the whole push, so that the learner only sends it.
-    make_recommender: For the top-k metrics of a model with serve.recommend (docs/design/retrieval.md#metrics).
+    make_recommender: Creates the object that computes recommendations for the top-k metrics. It is set for a model
+        with serve.recommend (docs/design/retrieval.md#metrics).
     """
 
     layout: FeatureLayout
@@ -94,7 +95,10 @@ class LearnerFactory:
         )
 
     def compute_loss(self, client: RoutingClient, batches: Iterable[PreparedBatch]) -> float:
-        """Return the served model's log loss or squared error, or their geometric mean over several labels."""
+        """Return the current model's total log loss or squared error on the batches, without training on them.
+
+        For a model with several labels, the result is the geometric mean of the labels' totals.
+        """
         spec, lookups = self._settings.metrics, LookupBuilder(self._layout.tables)
         of_numbers, total = [head for _, head in spec.heads] or spec.of_numbers, np.zeros(1)
         held = [part for part in batches if part.batch.size]
@@ -120,7 +124,10 @@ class LearnerFactory:
     def predict_slates(
         self, client: RoutingClient, prepared: PreparedBatch, slates: I64, now_us: int
     ) -> dict[int, list[float]]:
-        """Predict some slates of a batch as serving would, in the form of PreparedBatch.frozen."""
+        """Predict some slates of a batch as a server would at the event time `now_us`.
+
+        Returns each example's predictions, one per label, under its key from PreparedBatch.example_keys().
+        """
         seen, lookups = prepared.counted, LookupBuilder(self._layout.tables)
         rows = np.flatnonzero(np.isin(seen.groups, slates))
         batch = replace(select_rows(seen.batch, rows), labels=None)
@@ -136,9 +143,10 @@ class LearnerFactory:
     def predict_end_of_first_batch(
         self, client: RoutingClient, prepared: PreparedBatch
     ) -> dict[int, list[float]]:
-        """Predict the last fifth of a new model's first batch, after training temporary shards on the rest.
+        """Predict the last fifth of a new model's first batch for the frozen check.
 
-        A small file is one batch, and splitting that batch would change the model.
+        A small file fits into one batch, and splitting that batch would change what the model learns. So the
+        predictions come from temporary shards, which are trained on the first four fifths.
         """
         if not self._is_by_example or prepared.replayed or not len(prepared.counted.groups):
             return {}

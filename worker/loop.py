@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Reporting the metrics copies them, which is too expensive for every heartbeat.
+# The interval between two reports of the metrics. A report copies them, which is too expensive for every heartbeat.
 STATE_EVERY_S = 0.5
 # How often an idle worker checks for a stop request. A new desired state wakes it immediately.
 _POLL_S = 0.1
@@ -55,7 +55,7 @@ _FIRST_PAUSE_S = 0.02
 _LAST_PAUSE_S = 1.0
 # The worker fails after this many consecutive pushes are rejected as out of order or corrupt.
 _MOST_INVALID_RECORDS = 20
-# Reporting the example count takes a lock, which is too expensive for every small batch.
+# The number of batches between two reports of the example count. A report takes a lock, which would slow small batches.
 _COUNT_EVERY = 16
 # How long to try to report an assignment's final metrics before starting the next assignment.
 _LAST_REPORT_S = 10.0
@@ -64,9 +64,8 @@ _LAST_REPORT_S = 10.0
 class WorkerLoop:
     """The main loop of one worker process. The training thread calls run().
 
-    The coordinator's instructions determine the next action, in this order of precedence: stop, change
-    partitions, pause, or train. The worker gives up partitions even if it could not report their metrics in
-    time.
+    The coordinator's instructions determine the next action, in this order of precedence: stop, change partitions,
+    pause, or train. Before it changes partitions, the worker tries for a limited time to report its final metrics.
     """
 
     def __init__(
@@ -126,7 +125,8 @@ class WorkerLoop:
             on_change=self._batch_loop.wake,
         )
         self._stream: AssignedStream | None = None
-        # The shard leaders when the partitions were last claimed, and whether training has since reached their end.
+        # The shard leaders with which this worker last claimed its partitions. `_has_ended` says whether it has trained
+        # to the end of the partitions since then.
         self._leaders: tuple[Leader | None, ...] = ()
         self._has_ended = False
         # Why work under this assignment has stopped.
@@ -136,7 +136,7 @@ class WorkerLoop:
         self._state_at_s = 0.0
         self._reported_batches = self._counted_batches = -1
         self._responded_request = 0
-        # The latest instructions from the coordinator that were found not to require an interruption.
+        # The latest instructions that allowed training to continue. They are kept so that they are checked only once.
         self._unchanged: DesiredWorkerState | None = None
 
     def run(self, stop: threading.Event) -> None:
@@ -162,7 +162,10 @@ class WorkerLoop:
         return None
 
     def _desired_state(self, stop: threading.Event) -> DesiredWorkerState | None:
-        """Return the coordinator's latest instructions, first reporting and pausing for any checkpoint."""
+        """Return the coordinator's latest instructions, or None if there are none yet.
+
+        If a checkpoint has requested this worker's state, report it first. Block while the instructions say to wait.
+        """
         while True:
             seen, now = self._heartbeats.received, self._heartbeats.desired_state
             if now is None:

@@ -20,7 +20,11 @@ if TYPE_CHECKING:
 
 
 def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchStep]:
-    """Return the steps of a model that retrieves by its embeddings: enrich, log positives, count views, sample."""
+    """Return the steps of a supervised job with serve.recommend, which retrieves items by their embeddings.
+
+    The steps fill in stateful features, record the positive examples, count views for the selection rules, and
+    compute recommendations for the top-k metrics.
+    """
     client = RoutingClient(context.client.shards)
     # Even a model without state needs the enrichment, which gives the items of catalog updates their embeddings.
     steps: list[BatchStep] = [EnrichmentStep(context)]
@@ -38,7 +42,7 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
 
 
 def recommender_steps(context: StepContext) -> list[BatchStep]:
-    """Return the steps of a model with candidate sources: enrich, check the catalog, and compute the push."""
+    """Return the steps of a recommender or feed: fill in state, check the catalog, and compute the push."""
     from trilith.worker.learning.recommender_learner import PushPlanner
 
     model = cast("RecommenderCore", context.model)

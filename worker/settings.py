@@ -202,7 +202,8 @@ class TrainingSettings(TrainSection):
     needs_user_order: bool = False
     # Whether statistics count which item follows which for a user.
     counts_transitions: bool = False
-    # The stages ("history", "live") whose source reserves a range of offsets for each message.
+    # The stages of the job ("history", "live") whose source has Arrow messages. Each message reserves a fixed range of
+    # offsets, so some offsets have no record.
     padded: tuple[str, ...] = ()
     # How many pushes may be unacknowledged when a batch is pulled. 0 disables pipelining.
     staleness: int = 0
@@ -210,7 +211,7 @@ class TrainingSettings(TrainSection):
     compensates: bool = False
     # How to recognize duplicate events. None means that the stream has no duplicates.
     unique: UniqueEvents | None = None
-    # When the labels of a replay arrive. None means at once.
+    # The simulated delay of the labels in a replayed log. None means that each label comes with its record.
     delay: LabelDelay | None = None
     # The folder in which examples wait for delayed labels (docs/design/joiner.md#replay).
     waiting: WaitingFolder | None = None

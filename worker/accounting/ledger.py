@@ -55,10 +55,12 @@ _SCORED_TOGETHER = 8_192
 class Ledger:
     """A worker's running totals: metrics, counts of rejected records and stream offsets. Not thread-safe.
 
-    validating: Whether predictions count in the metrics, which they do only in the first pass.
-    positions: The offset counted so far in each partition. Replayed records are not counted again.
-    event_ts_us: The latest event time. An example is late if it is more than `lateness_us` behind it.
-    Other objects may read `metrics` and `quarantine` between batches. `warn` reports each batch note once.
+    Other objects may read `metrics` and `quarantine` between batches.
+
+    validating: Whether predictions count in the metrics, which they do only in the first pass over the data.
+    positions: The offset counted so far in each partition. Records before it are not counted again.
+    event_ts_us: The latest event time. An example is late if it is more than `lateness_us` behind that time.
+    warn: Reports the warnings that come with batches (PreparedBatch.notes). Each text is reported once.
     """
 
     def __init__(
@@ -245,7 +247,7 @@ class Ledger:
         observer = self._observer
         listings = 0 if batch.kinds is None else int(batch.is_kind(Kind.LISTING).sum())
         if learned.labels is not None:
-            # Only impressions are predicted. The other records are events and listings.
+            # A feed predicts only its impressions, so leave its events and catalog updates out of the metrics.
             clicks, rows = learned.labels, np.flatnonzero(~np.isnan(at_training))
             labels = clicks[rows]
             self._record_impressions(batch, clicks, unshrunk)
@@ -267,8 +269,8 @@ class Ledger:
                     (batch.served, at_training, labels, batch.event_ts_us, weights)
                 )
             self._record_predictions(scored, batch, labels, groups, records.slate_starts)
-            # Compare the frozen model with the live model's predictions from training time, when the frozen model
-            # predicts too.
+            # The frozen model predicts now, so compare it with the live model's current predictions. The served
+            # predictions are older.
             self._score_frozen_model(batch, labels, at_training)
             per_label = metrics_by_label(self._metrics).values() or [self._metrics]
             changed = unshrunk != at_training

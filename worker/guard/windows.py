@@ -12,9 +12,10 @@ if TYPE_CHECKING:
 
     from trilith.worker.guard.observation import ObservedColumns, ObservedWindows
 
-# After a longer gap in event time, the windows in between are skipped.
+# If event time jumps by more than this, the guard skips the windows in between.
 _LONGEST_GAP_US = 7 * 86_400_000_000
-# Workers are checked twice a second. A longer gap means that this process was paused, so it is capped.
+# The most idle time that one check adds to a worker. Checks run twice a second, so a longer interval means that this
+# process was paused.
 _LONGEST_WAIT_S = 2.0
 
 
@@ -30,9 +31,10 @@ class _WorkerObservations:
 
 
 class GuardWindows:
-    """Merges all workers' data statistics by time window. A window closes once every worker is past its end.
+    """Merges all workers' data statistics into the guard's windows, which are fixed intervals of event time.
 
-    A lagging worker delays closing by at most one window length. Time also advances while workers are idle.
+    A window closes once every worker is past its end, but a lagging worker delays that by at most one window length.
+    The time that a worker is idle is added to its event time, so windows also close if the stream stops.
     """
 
     def __init__(
@@ -46,8 +48,8 @@ class GuardWindows:
         self._until_us = until_us or 0
         # The latest event time that any worker has reported from the historical data of a backfill.
         self._history_us = 0
-        # Set while workers take turns. A window then closes only when all workers have reported it, because a late
-        # report does not mean that its worker lags.
+        # Whether a window stays open until all workers have passed it. This is set while workers take turns: they all
+        # read the same stream, so a late report does not mean that a worker lags.
         self.waits_for_all = False
         # The indices of the windows that were skipped without a check. The caller resets this range.
         self.skipped = range(0)
@@ -125,13 +127,11 @@ class GuardWindows:
         return self._next_window, self._merge_window(self._next_window), min(max(passed, 0.0), 1.0)
 
     def _is_between_stages(self, number: int) -> bool:
-        """Return whether a window lies between the last historical event and the start of the live stream, even in
-        part.
-        """
+        """Return whether a window overlaps the gap between the last historical event and the live stream's start."""
         return self.window_index_at(self._history_us) <= number < self._until_us / self._window_us
 
     def _watermark_us(self, live: Collection[Hashable]) -> int | None:
-        """Return the watermark: the event time up to which all observations are complete."""
+        """Return the event time up to which windows may close, or None if no active worker has reported."""
         clocks = [
             source.clock_us + source.quiet_us
             for key, source in self._sources.items()

@@ -34,9 +34,10 @@ if TYPE_CHECKING:
 
 
 class DelayedLabels:
-    """The steps that worker.learning.enrichment adds for a replay with delayed labels (docs/design/joiner.md#replay). Not thread-safe.
+    """Saves each example's features and prediction when it is shown, and restores them when its label arrives.
 
-    Served values are saved before the push that covers their records, so every checkpoint finds them.
+    The enrichment step uses this in a replay with delayed labels (docs/design/joiner.md#replay). The values are saved
+    before their records are pushed, so a job that resumes from any checkpoint finds them. Not thread-safe.
     """
 
     def __init__(
@@ -51,7 +52,8 @@ class DelayedLabels:
         self._client = RoutingClient(client.shards)
         self._lookups = LookupBuilder(layout.tables)
         self._values = ServedValues(folder, layout, enrichers, len(self._loss.heads))
-        # For each partition of labels: the segment of its oldest waiting record, and the label offset at which that changed.
+        # Saved values are stored in segment files. For each partition of labels, this holds the number of the oldest
+        # segment that is still needed, and the offset from which the earlier segments were no longer needed.
         self._oldest: dict[str, tuple[int, int]] = {}
 
     def find_unmatched_labels(self, prepared: PreparedBatch, arrivals: Arrivals) -> tuple[I64, I64]:
@@ -78,9 +80,10 @@ class DelayedLabels:
     def record_predictions(
         self, arrivals: Arrivals, seen: CountedExamples | None, enriched: Batch
     ) -> None:
-        """Predict the shown examples with the current weights, and save what was served.
+        """Predict the newly shown examples with the current weights, and save their features and predictions.
 
-        enriched: The examples of `seen` with their stateful features.
+        seen: The batch's records that read or update state.
+        enriched: The same records with their stateful features filled in.
         """
         places = np.empty(0, np.int64) if seen is None else seen.places
         records = arrivals.rows_at_positions(places)
@@ -116,7 +119,10 @@ class DelayedLabels:
         return batch
 
     def _release_segments(self, span: Span, oldest: int) -> None:
-        """Mark the segments before the source offset `oldest` as unneeded after this span of labels."""
+        """Mark the files of saved values whose labels have all arrived by the end of `span`, so they can be deleted.
+
+        oldest: The source offset before which no record still waits for its label.
+        """
         segment, position = self._oldest.get(span.partition, (0, 0))
         if oldest // SEGMENT_RECORDS > segment:
             if self._folder.is_temporary:

@@ -145,8 +145,8 @@ class EnrichmentStep:
             update = updates[enricher.table] = StateUpdate(
                 found.fids[some], found.updates.take(some, axis=0)
             )
-            # Later batches must see this update, but a shard may have applied it by the time they read. So they merge
-            # it only if the rule is idempotent, and otherwise overwrite the rows with the result.
+            # Later batches must see this update, but cannot tell whether the shard has applied it yet. If applying it
+            # twice is harmless, they merge it into the rows that they pull. Otherwise they use the rows computed here.
             rule = enricher.rule if enricher.rule.is_idempotent else None
             later = update if rule else StateUpdate(found.fids, found.rows)
             in_flight.append(PendingUpdate(enricher.table, later, rule))
@@ -170,10 +170,11 @@ class EnrichmentStep:
 def _new_item_updates(
     updates: CatalogUpdates, trained: IdTexts | None, seen: Batch
 ) -> dict[str, StateUpdate]:
-    """Return the state updates that give the items of catalog updates their embeddings and names.
+    """Return the state updates that create embeddings for the items of catalog updates, and store their names.
 
-    They replace the training step's update of the names, so they also include the examples' names (`trained`).
-    `seen` has the times of both the examples and the updates.
+    trained: The names in the training examples. They are included because the result replaces the training step's
+        own update of the name tables.
+    seen: The examples and the catalog updates, which give each name its latest event time.
     """
     if updates.names is None:
         return {}
@@ -204,7 +205,7 @@ def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) 
 
 
 def _drop_labels(prepared: PreparedBatch, dropped: I64, lost: I64) -> PreparedBatch:
-    """Remove the labels at these stream positions. Those in `lost` are counted as unusable."""
+    """Remove the labels at the stream positions `dropped` and `lost`, and report those in `lost` as invalid records."""
     records = prepared.records
     rows = np.flatnonzero(np.isin(records.places, lost)).tolist()
     invalid_records = records.reject(dict.fromkeys(rows, NOT_SERVED)).invalid_records

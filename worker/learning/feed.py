@@ -38,7 +38,7 @@ _US = 1_000_000
 
 
 def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
-    """Return the views and clicks of the counted records. With a joiner, they are separate records."""
+    """Return the views and clicks that each record adds. A joiner sends a view and its click as separate records."""
     batch = seen.batch
     assert batch.labels is not None  # noqa: S101  # it is a training batch
     assert batch.impressions is not None  # noqa: S101  # the job has selection rules
@@ -50,13 +50,13 @@ def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
 
 
 class ViewCountStep:
-    """The step that counts views and clicks for the selection rules of a model with embeddings."""
+    """The step that counts views and clicks for the selection rules, in a supervised job with serve.recommend."""
 
     def __init__(self, client: RoutingClient, exposure: Exposure, item: str, share: float) -> None:
         self._pull, self._exposure, self._item = client.pull, exposure, item
         self._share = share
-        # The next free number for a new item. It is tracked here because the shards' counter lacks the batches in
-        # flight.
+        # New items are numbered in order of arrival, and this is the next free number. The counter on the shards is not
+        # enough, because it does not include this worker's unacknowledged batches.
         self._arrivals = 0
 
     def __call__(self, ready: Ready) -> Ready:
@@ -111,10 +111,11 @@ def click_model_step(
     dense: Mapping[str, F32],
     reads: BatchReads,
 ) -> tuple[F32, dict[str, F32]]:
-    """Predict a batch's impressions, and return the predictions with the push that trains the click model.
+    """Predict a batch's impressions. Return the predictions, and the dense updates that train the click model.
 
-    If an impression has no logged inputs, they are computed from the current state. If that state already includes
-    the impression's click, the impression is not trained on. Its prediction is then NaN, as it is for events.
+    If the server did not log the click model's inputs for an impression, they are computed from the current state.
+    That state may already include the impression's own click, which would leak the label. Such an impression is
+    skipped. The prediction is NaN for skipped impressions, and for records that are not impressions.
     """
     batch, seen, clicks = prepared.batch, prepared.seen, retrieval.clicks
     assert batch.impressions is not None  # noqa: S101  # the caller has a feed

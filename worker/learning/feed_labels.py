@@ -40,9 +40,12 @@ def label_step(
     dense: Mapping[str, F32],
     pull: Pull,
 ) -> tuple[dict[str, F32], dict[str, StateUpdate], CountedExamples]:
-    """Train on the labels other than the click. Return dense updates, state updates and the records left to count.
+    """Train on the labels other than the click.
 
-    predicted: The click model's predictions for the training examples, or NaN.
+    Returns the updates of dense variables, the updates of state tables, and the records of `seen` that the caller
+    should go on to count as views and events.
+
+    predicted: The click model's prediction for each training example, or NaN if it made none.
     """
     model, impressions = retrieval.labels, seen.batch.impressions
     assert model is not None  # noqa: S101  # the caller has a feed with several labels
@@ -69,7 +72,7 @@ def label_step(
     updates[PROMISING] = model.list_update(
         counted.items, counted.outcomes, updates[LABEL_SUMS], pull
     )
-    # A final label's record can be days old, and must not count as an event or a login.
+    # Remove the records that only deliver a final label. They can be days old, so they are not new events or logins.
     return samples, updates, seen.without_kind(Kind.FINAL_LABEL)
 
 

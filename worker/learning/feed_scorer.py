@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 
 class ScorerTraining:
-    """Adds the scorer's gradients to the push of a feed. Not thread-safe."""
+    """Trains a feed's scorer, a supervised model whose logits are inputs of the feed's click model. Not thread-safe."""
 
     def __init__(
         self,
@@ -73,10 +73,10 @@ class ScorerTraining:
             self._write_logits(prepared, rows, late_rows, logits)
         labels = shown.clicks.copy()
         if self._model.loss.heads:
-            # Hide the click in records of late labels, because the impression's own example has trained on it.
+            # A record that delivers a final label must not train the click again, as its impression already did.
             labels[len(rows) :] = np.nan
             labels = np.column_stack([labels, shown.labels])
-        if (slates := prepared.slates) is not None:  # a late label is alone in its slate
+        if (slates := prepared.slates) is not None:  # each final label gets its own slate
             slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
         trained = self._gradients(
             Inputs(replace(batch, labels=labels), lookups, pulled.rows, pulled.dense, slates=slates)
@@ -85,7 +85,11 @@ class ScorerTraining:
         return self._compensation.apply_to(step, prepared, pulled)
 
     def _late_labels(self, prepared: PreparedBatch) -> tuple[I64, list[Batch]]:
-        """Return the indices of the FINAL_LABEL records in `prepared.seen`, and a list with their batch, if any."""
+        """Find the records that deliver a label after its impression, such as a purchase (Kind.FINAL_LABEL).
+
+        Returns their row indices in `prepared.seen`, and a list that holds one batch of these records. Both are empty
+        if there is no such record.
+        """
         seen, raw = prepared.seen, prepared.raw
         if seen is None or not len(rows := np.flatnonzero(seen.batch.is_kind(Kind.FINAL_LABEL))):
             return np.empty(0, np.int64), []
@@ -101,7 +105,10 @@ class ScorerTraining:
     def _write_logits(
         self, prepared: PreparedBatch, rows: I64, late_rows: I64, logits: F32
     ) -> None:
-        """Store the scorer's logits as inputs of the click model, for the examples `rows` and the records `late_rows`."""
+        """Write the scorer's logits into `prepared`, where the click model reads them as inputs.
+
+        logits: One row for each training example in `rows`, then one for each row `late_rows` of `prepared.seen`.
+        """
         _impressions(prepared.batch).inputs[rows, self._logits] = logits[: len(rows)]
         if (seen := prepared.seen) is not None:
             counted = np.append(seen.training_rows[rows], late_rows)
@@ -110,7 +117,10 @@ class ScorerTraining:
             ]
 
     def _gradients(self, inputs: Inputs) -> TrainingStep:
-        """Compute gradients and keep only finite ones, so that a shard does not reject the push with its counts."""
+        """Compute the scorer's gradients, leaving out the examples that make them NaN or infinite.
+
+        A shard would otherwise reject the whole push, which also carries the feed's counts of views and clicks.
+        """
         step = compute_checked_step(self._model, inputs)
         if step.dropped is not None or step.spoilers is not None:
             self._failures += 1

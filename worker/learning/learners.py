@@ -42,7 +42,10 @@ if TYPE_CHECKING:
 
 @dataclass
 class PendingUpdate:
-    """Feature state updates that shards have not acknowledged. `rule` merges them; None overwrites."""
+    """An update of a state table that the shards have not acknowledged yet.
+
+    rule: How to merge the update into pulled rows. If None, the update's rows replace them.
+    """
 
     table: str
     update: StateUpdate
@@ -62,11 +65,13 @@ class PlannedPush(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """A batch that is ready for training, with its deduplicated feature IDs by table (`lookups`).
+    """A batch that is ready for training, with the results of the steps that have run on it.
 
-    state: State table updates to send with the gradients. flat: The feature IDs ordered by example.
-    pending: The state updates that later batches must see until the shards have acknowledged this one.
-    sample: The top-k requests that were made from this batch, for the metrics.
+    lookups: The batch's distinct feature IDs, by table.
+    state: The updates of state tables to push with the gradients.
+    flat: The feature IDs ordered by example, for a learner that trains one example at a time.
+    pending: The state updates that later batches must see until the shards have acknowledged this batch.
+    sample: The recommendations for some of the examples, which the top-k metrics score.
     plan: A recommender's push, which a step computes in advance.
     """
 
@@ -91,7 +96,7 @@ class BatchOutcome(NamedTuple):
 
     @classmethod
     def from_result(cls, prepared: PreparedBatch, learned: BatchResult) -> BatchOutcome:
-        """Return the outcome with the batch's example weights in the unit of the metrics."""
+        """Return the outcome, with the batch's example weights converted to those that the metrics use."""
         if prepared.counts is not None:
             return cls(prepared.without_replayed, learned.truncate(len(prepared.counts)))
         batch, unit = prepared.batch, learned.metrics_unit

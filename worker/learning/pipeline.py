@@ -37,13 +37,16 @@ class _InFlightBatch:
 class PipelinedLearner(CloseOnExit):
     """A Learner that overlaps pulls, computation and pushes. Use it as a context manager in one thread.
 
-    A batch's pull follows all earlier pushes except the last `staleness`, and at most staleness + 1 pushes
-    are in flight. If another batch is queued, a push waits for the next enqueue(), train_next() or flush(), so that
-    it can share a round trip with the next pull. A second thread collects acknowledgments. A partition's
-    first push is acknowledged before its second push starts.
+    The order of its calls to the shards follows these rules:
 
-    Outcomes become available in order, once all shards have acknowledged the push. The next method call
-    raises any error. After an error only close() works, and it abandons the calls in flight.
+    - The weights that a batch pulls include all earlier pushes, except possibly the last `staleness`.
+    - At most staleness + 1 pushes are unacknowledged at a time.
+    - If another batch is queued, a push is delayed until the next enqueue(), train_next() or flush(). It can then
+      share a round trip with the next pull.
+    - A partition's second push waits until the first is acknowledged, because a shard cannot detect a lost first push.
+
+    A second thread waits for the acknowledgments, and collect() returns the acknowledged batches in order. An error in
+    that thread is raised by a later method call. After an error, call close(), which abandons the calls in flight.
     """
 
     needs_lookups = True

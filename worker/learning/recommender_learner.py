@@ -50,14 +50,14 @@ if TYPE_CHECKING:
     from trilith.worker.stream.counted import CountedExamples
     from trilith.worker.stream.preparation import PreparedBatch
 
-# The ranker trains on events that are replayed as requests. A request costs as much as counting ten events, so only a
-# sample is replayed: all of a model's first _ALL_EVENTS events, and after N events the fraction _ALL_EVENTS / N. Each
-# batch replays at least _LEAST_REQUESTS events.
+# To train the ranker, an event is turned into a request for recommendations. That takes as long as updating the counts
+# for ten events, so only a sample is used. The sample has all of a model's first _ALL_EVENTS events, and after N events
+# the fraction _ALL_EVENTS / N. It has at least _LEAST_REQUESTS events of each batch.
 _ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
-# The smallest fraction of a batch's events that is replayed. On a news log, 1/64 lowered the hit rate by 1%.
+# The smallest fraction of a batch's events that trains the ranker. On a news log, 1/64 lowered the hit rate by 1%.
 _LEAST_SHARE = 1 / 32
-# Workers change the ranker concurrently. Shards add up changes of fewer gradient steps than this, and average larger
-# ones.
+# Each worker trains its own copy of the ranker on a batch, and pushes the difference. Shards add up concurrent
+# differences that come from fewer gradient steps than this, and average those that come from more.
 _ADDED_STEPS = 16
 # The maximum number of items that a worker warns about because they are not in the catalog.
 _MOST_UNLISTED = 20
@@ -87,9 +87,10 @@ class PushPlanner:
         self._unlisted: set[bytes] = set()
 
     def check_catalog(self, ready: Ready) -> Ready:
-        """Add a warning for each item that no catalog update has listed.
+        """Add a warning to the batch for each item that has an event but is not in the catalog.
 
-        With catalog_only, also drop its name. Its events still count, but servers skip items without a name.
+        With model.catalog_only, the item's name is also left out of the push. Servers do not recommend an item without
+        a name, but its events still update the model.
         """
         prepared, options = ready.prepared, self._options
         batch = prepared.batch
@@ -128,7 +129,7 @@ class PushPlanner:
         """Read the state that a batch needs, and return the batch with its push."""
         prepared = ready.prepared
         if prepared.updates is not None and (seen := prepared.seen) is not None:
-            # The enrichment has already stored these attributes, and they must not count as events.
+            # Remove the catalog updates. The enrichment step has stored their attributes, and they are not events.
             prepared = replace(prepared, seen=seen.without_kind(Kind.CATALOG_UPDATE))
         if not prepared.batch.size and (prepared.seen is None or self._retrieval.clicks is None):
             return ready._replace(plan=PlannedPush(empty_step(prepared.batch), {}, sample=None))
@@ -213,12 +214,12 @@ class PushPlanner:
         return planned._replace(updates=concat_updates(planned.updates, updates))
 
     def _owner_and_item_ids(self, batch: Batch) -> tuple[U64, U64]:
-        """Return each record's user or else its guest, and its item."""
+        """Return the user ID and the item ID of each record. The guest ID stands in for a user who is not logged in."""
         users, guests, items = self._user_guest_item_ids(batch)
         return users if guests is None else np.where(is_anonymous(users), guests, users), items
 
     def _user_guest_item_ids(self, batch: Batch) -> tuple[U64, U64 | None, U64]:
-        """Return a batch's users, its guests if the model has any, and its items."""
+        """Return each record's user ID, guest ID and item ID. The guest IDs are None unless model.guest is set."""
         columns, options = batch.columns, self._options
         guests = None if options.guest is None else columns[options.guest].fids
         return columns[options.user].fids, guests, columns[options.item].fids
@@ -306,7 +307,11 @@ class PushPlanner:
         return RetrievalSample(rows, items[rows], top[own], popular[own], changes.weight, items)
 
     def _popular_top_k(self, found: RetrievedCandidates, targets: I64) -> U64:
-        """Return the baseline's top k: the most popular items at the half-life that has had the most hits."""
+        """Return each request's k most popular candidates, which are the baseline of the top-k metrics.
+
+        Popularity is counted with several half-lives. This uses the half-life whose top k has most often contained the
+        item of the event, and then updates those counts of hits.
+        """
         shares, offsets = found.popularity, found.listed.offsets
         top = self._model_top_k(found, shares[self._popular_hits.argmax()])
         if (is_found := targets >= 0).any():

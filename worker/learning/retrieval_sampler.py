@@ -1,7 +1,7 @@
-"""Sample positive examples before training, and find what Recommend would have returned (docs/design/retrieval.md#metrics).
+"""Compute recommendations for sampled positive examples before training on them (docs/design/retrieval.md#metrics).
 
-The cost is budgeted in examples, not in seconds, so a job samples the same events in every run. This module
-never modifies a shard.
+The top-k metrics score these recommendations. The sample's size depends on an estimate of its CPU cost instead of on
+measured time, so a job samples the same examples in every run. This module never modifies a shard.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.preparation import PreparedBatch
 
-# The budget for sampling, where training on one example costs 1. After n examples, it is _SHARE * n plus _ALLOWANCE *
-# sqrt(min(n, _FIRST_EXAMPLES)). The second term gives short runs a sample too.
+# The CPU budget for sampling. Its unit is the time that training on one example takes. After n examples, the budget is
+# _SHARE * n + _ALLOWANCE * sqrt(min(n, _FIRST_EXAMPLES)). The second term gives short runs a sample too.
 _SHARE, _ALLOWANCE, _FIRST_EXAMPLES = 0.04, 400, 10_000
-# The costs, in the same unit, of scoring one item, of one request, and of one round of requests.
+# The estimated costs of scoring one item, of one request, and of one group of requests. Training on one example costs 1.
 _PER_ITEM, _PER_REQUEST, _PER_ROUND = 0.2, 150, 600
 _LEAST_REQUESTS, _MOST_REQUESTS = 8, 64
 # The maximum number of items to rank. Those with the most recent positive examples are kept.
@@ -36,7 +36,7 @@ _MOST_ITEMS = 200_000
 _HALF_LIVES = np.array([300.0, 3e3, 3e4, 3e5])
 # Examples are buffered, and added to the item counts once this many examples or this many batches are waiting.
 _MOST_WAITING, _MOST_BATCHES = 1 << 18, 1 << 12
-# The number of events on which the half-lives are compared after each update of the counts.
+# To choose the best half-life, each one's top k items are tested on this many events whenever the counts are updated.
 _COMPARED = 256
 
 
@@ -72,9 +72,9 @@ class Recommends(Protocol):
 
 
 class SeenItems:
-    """The items that a worker has seen, with decayed counts of their positive examples.
+    """The items that a worker has seen, with decayed counts of their positive examples, for the popularity baseline.
 
-    The counts have several half-lives. The baseline uses the one that has predicted the most events so far.
+    Each item has one count per half-life. The baseline uses the half-life whose top k has had the most hits so far.
     """
 
     def __init__(self, k: int, most: int = _MOST_ITEMS) -> None:
@@ -144,22 +144,30 @@ def _top_k_indices(counts: F64, k: int) -> I64:
 
 
 class RetrievalSampler:
-    """Turns a few positive examples into top-k requests whenever the budget allows. Not thread-safe."""
+    """Computes recommendations for a few positive examples, within a CPU budget, for the top-k metrics.
+
+    Not thread-safe.
+    """
 
     def __init__(self, recommender: Recommends, k: int) -> None:
         self._recommender, self._k = recommender, k
         self._items = SeenItems(k)
         self._examples, self._spent = 0, 0.0
-        # The number of positive examples since the last round of requests. It sets the next round's weight in the
-        # metrics.
+        # The number of positive examples since the last sample. The next sample stands for all of them in the metrics.
         self._events = 0
 
     def attach_sample(self, client: RoutingClient, ready: Ready) -> Ready:
-        """Return a batch with its sample, if it has one. The batch must have its stateful features."""
+        """Return the batch with recommendations for some of its examples in `sample`, if the CPU budget allows any.
+
+        The batch's stateful features must already be filled in.
+        """
         return ready._replace(sample=self.sample(ready.prepared, client))
 
     def sample(self, prepared: PreparedBatch, client: RoutingClient) -> RetrievalSample | None:
-        """Observe a batch that is about to be trained on, and return its sample if it has one."""
+        """Count the items of a batch that is about to be trained on, and compute recommendations for some examples.
+
+        Returns None if the batch has no positive example, or if the CPU budget is used up.
+        """
         batch, size = prepared.batch, prepared.batch.size - prepared.replayed
         for fids in () if prepared.updates is None else prepared.updates.items.values():
             self._items.add(fids, np.zeros(len(fids), np.bool_))
@@ -185,7 +193,7 @@ class RetrievalSampler:
         return _PER_REQUEST + _PER_ITEM * min(self._recommender.shortlist, len(self._items))
 
     def _requests_within_budget(self) -> int:
-        """Return the size of a round of requests, or 0 if the budget does not allow one yet."""
+        """Return how many examples to sample now, or 0 if the remaining CPU budget is too small for that many."""
         of_items = _PER_ROUND + _PER_ITEM * len(self._items)
         requests = min(max(round(of_items / self._request_cost), _LEAST_REQUESTS), _MOST_REQUESTS)
         allowance = _ALLOWANCE * math.sqrt(min(self._examples, _FIRST_EXAMPLES))

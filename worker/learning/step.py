@@ -60,9 +60,9 @@ class BatchResult:
     spoilers: The rows excluded because they made the batch's gradients unusable, int64[k].
     gradients: The gradients of dense variables by name, if known.
     retrieval: What the model would have recommended for some of the examples, if the job recommends.
-    metrics_unit: The divisor of the example weights in metrics.
-    unshrunk: The predictions before the floor (model.stages.floor), if they may differ.
-    labels: A feed's clicks, which it predicts instead of Batch.labels. They are NaN for events and listings.
+    metrics_unit: The metrics divide the example weights by this number, which brings them to a common scale.
+    unshrunk: The predictions before model.stages.floor shrank them toward the base rate, or None if it did not.
+    labels: A feed's clicks, which it predicts instead of Batch.labels. They are NaN except for impressions.
     """
 
     probabilities: F32 | None
@@ -136,7 +136,7 @@ class TrainingStep:
         """Return the batch's result. A duplicate push (`applied` is False) never counts as dropped."""
         if self.dropped is not None:
             return BatchResult(None, self.dropped if applied else None)
-        # An empty batch has the same result either way.
+        # A duplicate push reports no predictions, so that they are not scored twice. An empty batch has none anyway.
         if not applied and self.probabilities.size:
             return BatchResult(None)
         return BatchResult(
@@ -223,11 +223,11 @@ def compute_checked_step(model: Model, inputs: Inputs) -> TrainingStep:
 
 
 def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> TrainingStep:
-    """Compute a step without the records that make the gradients unusable, such as huge numbers.
+    """Compute a step without the examples that make the gradients unusable, such as those with huge numbers.
 
-    Excludes as few records as possible, largest dense inputs first, until all gradients are finite and within
-    the limit. If excluding half is not enough, drops the whole batch with `reason`. Runs the model forward
-    and backward about log2(size) times.
+    A binary search finds how many examples to exclude, starting with those that have the largest dense inputs. It
+    runs the model forward and backward about log2(size) times. If a shard would still reject the gradients with half
+    of the examples excluded, the whole batch is dropped with `reason`.
     """
     batch = inputs.batch
     largest = np.nan_to_num(np.abs(batch.dense), nan=np.inf).max(axis=1, initial=0.0)

@@ -35,7 +35,7 @@ class StepContext(NamedTuple):
         A step that may run with pipelining therefore needs its own RoutingClient.
     needs_lookups: Whether the learner takes batches with deduplicated feature IDs.
     in_flight: The earlier batches that the shards have not acknowledged yet, oldest first.
-    sampler: The source of the top-k metrics of a model that retrieves by its embeddings, or None.
+    sampler: Computes recommendations for the top-k metrics. It is set for a supervised job with serve.recommend.
     partition_share: The fraction of the job's partitions that this worker reads. Workers that take turns read all.
     """
 
@@ -56,8 +56,8 @@ class StepContext(NamedTuple):
 class StepRunner:
     """Runs the steps on each batch, waits for the other workers, and then calls the learner. Not thread-safe.
 
-    The steps run before the wait, because the other workers may push later events as soon as it ends. State that
-    was read afterward could include those events. Callers use a runner as they would use its `learner`.
+    The steps must read their state before the wait. After the wait, other workers may push later events, which would
+    leak into this batch's features. A runner has the same interface as a Learner.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class StepRunner:
 
     def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         settled, doubtful = self.learner.close()
-        # Do not report these batches as acknowledged, because the shards may lack them.
+        # Detach the pacing, so that _complete() does not report unconfirmed batches to it as acknowledged.
         self._pacing = ALONE
         return self._complete(settled), self._complete(doubtful)
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.worker.metrics.spec import LoopSpec
 
-# Columns that serving.server.impressions logs. Only requests that got a slate have `greedy`.
+# Columns that serving.server.impressions logs. `greedy` is set only if the server chose a slate for the request.
 _LOGGED = ("position", "propensity", "greedy", "served_randomly")
 # The "recent" metrics cover at least this many requests and this many seconds.
 _RECENT_REQUESTS, _RECENT_S = 1_000, 10
@@ -44,7 +44,10 @@ _LABEL_SHAPE = (2, traffic.EXPLORED, GROUPS)
 
 
 def loop_traffic_columns(spec: LoopSpec | None) -> tuple[str, ...]:
-    """Return the columns that Earnings reads if the records have them. Streams add `tally` themselves."""
+    """Return the columns that Earnings reads if the records have them.
+
+    The result omits the `tally` column, which holds each record's kind, because streams always include it.
+    """
     if spec is None:
         return ()
     logged = (*_LOGGED, SOURCE, WAIT, CATALOG, AB_ARM, AB_GROUP)
@@ -53,10 +56,12 @@ def loop_traffic_columns(spec: LoopSpec | None) -> tuple[str, ...]:
 
 
 class Earnings:
-    """A closed loop's traffic by period of impression time. Not thread-safe.
+    """Counts a closed loop's requests and clicks in periods, by the time of their impressions. Not thread-safe.
 
     The newest periods last a second, and older ones are merged, so about a hundred periods cover years.
-    `catalog` counts the items that were logged at any position. `reach` has the counts that only a feed has.
+
+    catalog: Estimates the number of distinct items in the logged impressions.
+    reach: The additional counts of a feed (worker.metrics.reach).
     """
 
     def __init__(self, spec: LoopSpec) -> None:
@@ -77,7 +82,8 @@ class Earnings:
             return
         if not is_usable.all():
             records = filter_rows(records, is_usable)
-        # Combine both halves of the hash. Each half also selects a partition, so one alone is less random here.
+        # Combine both halves of the hash. Either half may have been used to assign requests to partitions, and would
+        # then not be uniform within this worker's records.
         keys = (hashes[:, 0] ^ hashes[:, 1])[is_usable]
         shown_s = shown_us[is_usable] // 1_000_000
         seconds, period = dictionary_encode(arrow_array(shown_s))
@@ -193,7 +199,10 @@ class Earnings:
         return [(start, period) for start, period in periods if start < open_from_s]
 
     def recent(self, pending_s: float = 0.0, *, clicks: float = -np.inf) -> Traffic:
-        """Return the traffic of the latest periods, going back until it has this many clicks."""
+        """Return the traffic of the latest periods.
+
+        The result goes back until it covers _RECENT_REQUESTS requests, _RECENT_S seconds and `clicks` clicks.
+        """
         periods = self.periods(pending_s)
         requests, found = 0, []
         for start, period in reversed(periods):
@@ -204,14 +213,15 @@ class Earnings:
         return combine_traffic(found)
 
     def lift(self, *, is_recent: bool) -> Lift | None:
-        """Return the lift in value if the job ranks by value, which may lower clicks. Otherwise return the lift in
-        clicks.
+        """Return the model's relative gain per request over random slates, or None if there is too little data.
+
+        A job that ranks by value may give up clicks on purpose, so its gain is in value. Other jobs compare clicks.
         """
         counted, pending_s = self.recent if is_recent else self.total, self.spec.value_pending_s
         if any(label.weight for label in self.spec.labels):
             return counted(pending_s).value_lift(self.spec.value_weights)
-        # If most requests still await their clicks, include them, or the lift would reflect only the cold start. The
-        # missing clicks lower both sides of the ratio.
+        # Requests whose clicks may still arrive are normally left out. In a new job they are the majority, and the rest
+        # show only the untrained model, so include them. Their missing clicks lower both sides of the ratio alike.
         is_young = 2 * self.total(self.spec.pending_s).requests <= self.total().requests
         return counted(0.0 if is_young else self.spec.pending_s).lift
 
@@ -239,8 +249,9 @@ class Earnings:
         return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
 
     def _value_metrics(self) -> dict[str, float | None]:
-        """Return the value per request, if the job defines a value. Each label counts only requests for which it is
-        final.
+        """Return the value per request, if the job defines a value as a weighted sum of labels.
+
+        Each label is averaged only over the requests that are old enough for that label to have arrived.
         """
         values: dict[str, float] = defaultdict(float)
         for label in self.spec.labels:

@@ -9,10 +9,13 @@ from trilith.worker.errors import MetricsError
 
 
 class LoopLabel(NamedTuple):
-    """A label whose realized values a closed loop sums.
+    """The settings for summing the observed values of one label, such as revenue, in a closed loop.
 
-    weight, conditions: As in ValueFormula. least, most: The range of valid values.
-    pending_s, adds_late: As in LoopSpec.
+    weight: The label's weight in the value of an impression.
+    conditions: The indices of the labels that must be positive for this label to count.
+    least, most: The range of valid values.
+    pending_s: How long after an example this label may still arrive, in event time.
+    adds_late: Whether values that arrive after the example are added to the sum.
     """
 
     name: str
@@ -30,14 +33,14 @@ class LoopSpec(NamedTuple):
     """The settings for measuring what a closed loop earns (worker.metrics.earnings).
 
     label: The joined label that counts as clicks.
-    pending_s: How long after an example a follow-up example may add a click, in event time.
-    adds_late: Whether follow-up examples count. They do not if they may replace an earlier value.
+    pending_s: How long after an example the joiner may still send a late click for it, in event time.
+    adds_late: Whether such late labels are summed. It is False if they may replace a value that was already summed.
     names_items: Whether impressions identify items, and not just their index in the request.
     logs_all: Whether the server logs all candidates of a request that asks for no slate.
-    item_ttl_s: How long a recommended item stays in the catalog without an event, or None for ever.
+    item_ttl_s: How long a recommended item stays in the catalog without an event, or None for no limit.
     starts_from_log: Whether the job first trains on past events, whose items are not new.
-    unlogged: The attributes that only the impressions of other models have, because a feed logs none.
-    labels: The labels of a job that has several. All weights are 0 unless it sets a value.
+    unlogged: The attribute features that a feed leaves out of its logged impressions.
+    labels: The labels of a job that has several. Their weights are 0 unless the job ranks by value.
     """
 
     label: str
@@ -57,15 +60,13 @@ class LoopSpec(NamedTuple):
 
     @property
     def value_pending_s(self) -> float:
-        """How long after an example the last label of its value may arrive."""
+        """How long after an example the labels that make up its value may still arrive."""
         weights = self.value_weights
         return max(label.pending_s for label in self.summed_labels if label.name in weights)
 
     @property
     def value_weights(self) -> dict[str, float]:
-        """The weight of each label when A/B tests compare models. If the job sets no value, only the first label
-        counts.
-        """
+        """The weight of each label in the value that A/B tests compare. By default, only the first label counts."""
         weights = {label.name: label.weight for label in self.labels if label.weight}
         return weights or {self.summed_labels[0].name: 1.0}
 
@@ -164,7 +165,8 @@ class MetricsSpec(MetricsSection):
     has_labels: bool = True
     # Set if the job reads the examples of its own joiner.
     loop: LoopSpec | None = None
-    # Whether equal rows are expected: a bandit without event times repeats its choices for returning visitors.
+    # Whether identical examples are normal, so that they cause no warning. A bandit without event times produces them,
+    # because it repeats its choices for returning visitors.
     expects_repeats: bool = False
     # Whether recommendations are ranked by value, in which case the hit rate on clicks does not measure their quality.
     ranks_by_value: bool = False
@@ -185,7 +187,7 @@ class MetricsSpec(MetricsSection):
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as numbers, strings and lists, for from_dict()."""
         found = asdict(self)
-        # These are not saved, because they affect only the assessment of the results, which reads the job's own spec.
+        # These settings do not change the saved sums, so leave them out. Code that needs them reads the job's own spec.
         del found["expects_repeats"], found["ranks_by_value"], found["takes_initial_bias"]
         del found["checks_frozen"]
         # Leave out defaults that older releases do not know.
@@ -196,8 +198,8 @@ class MetricsSpec(MetricsSection):
             if found[name] == default:
                 del found[name]
         if self.loop is not None:
-            # Save only the first five fields, because older releases reject the others. Merging saved metrics does not
-            # need them: the state of Reach includes the item TTL.
+            # Save only the first five fields of LoopSpec, because older releases reject the others. Of those others,
+            # merging saved metrics needs only item_ttl_s, and worker.metrics.reach saves its own copy of it.
             found["loop"] = self.loop[:5]
         return {**found, "group_by": [*self.group_by]}
 

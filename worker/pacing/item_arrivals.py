@@ -1,7 +1,8 @@
 """Give distinct numbers to the new items of workers that take turns.
 
-The table @arrivals lists new items by number, in rows of a fixed capacity. Workers that read the same counter
-would fill the same row, and a feed would never try the items that do not fit.
+A feed finds new items to explore in the table @arrivals. Each new item takes the next number from a shared counter,
+and that number selects a row of limited capacity. Workers that read the counter at the same time would overfill one
+row, and the items that do not fit would never be explored.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ def number_arrivals_in_turn(client: RoutingClient, exposure: Exposure | None) ->
 
     def renumber(updates: StateUpdates) -> StateUpdates:
         arrivals = updates.get(ARRIVALS)
-        # A row has space for twice PAGE_ITEMS. Keep the numbers if a similar batch from each other worker would still
-        # fit.
+        # Renumbering must wait for the other workers, so avoid it if possible. A row has PAGE_ITEMS spare places, which
+        # are enough if they could hold as many new items from each other worker as this batch has.
         if arrivals is None or len(arrivals.fids) * (client.workers - 1) <= PAGE_ITEMS:
             return updates
         client.wait_for_others()

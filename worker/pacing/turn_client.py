@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     StateUpdates = Mapping[str, StateUpdate]
 
-# How long a shard holds an early push. The worker then checks its instructions, and sends the push again.
+# How long a shard holds a push whose turn has not come. The worker then checks for an interruption, and resends it.
 _LOCAL_WAIT_MS, _REMOTE_WAIT_MS = 20, 500
 _RANKS, _RECORDS_PER_RANK = (1 << RANK_BITS) - 1, 64
 
@@ -39,7 +39,8 @@ class TurnTakingClient(RoutingClient):
     """A client that selects this worker's batches, and pushes each after the batch before it in the stream.
 
     The reader thread calls select(). Every selected record must then be pushed, in order.
-    on_wait: Called while a push is early, with whether some shard has applied it. It raises to give up.
+    on_wait: Called repeatedly while a push waits for its turn. The argument says whether some shard has already
+        applied the push. The callback can end the wait by raising an exception.
     """
 
     def __init__(
@@ -55,11 +56,12 @@ class TurnTakingClient(RoutingClient):
         self._wait_ms = _LOCAL_WAIT_MS if isinstance(shards[0], LendingShard) else _REMOTE_WAIT_MS
         # The number of batches read so far, including those of other workers, and the hash (token_of) of the last one.
         self._batches = self._token = 0
-        # This worker's unfinished turns, each with its number of records, and how many records of the oldest turn are
-        # pushed.
+        # This worker's batches that are not fully pushed, each as its turn and its number of records. `_pushed` counts
+        # the records of the oldest one that have been pushed.
         self._turns: deque[tuple[Turn, int]] = deque()
         self._pushed = 0
-        # Corrects state updates that depend on the batches in flight. It may call wait_for_others().
+        # A hook that may rewrite a push's state updates just before they are sent (worker.pacing.item_arrivals). It may
+        # call wait_for_others() to read state that includes all earlier batches.
         self.revise: Callable[[StateUpdates], StateUpdates] = lambda updates: updates
 
     def select(self, stream: Iterator[MicroBatch]) -> Iterator[MicroBatch]:

@@ -41,7 +41,10 @@ class RotationMember:
         self._attempts = 0
 
     def next_arrival(self, start: int | None) -> Arrival:
-        """Return a request to join a rotation at the offsets with the hash `start`, or to leave it if that is None."""
+        """Return this worker's request to join or leave the rotation.
+
+        start: A hash of the stream offsets at which the worker joins, or None to leave.
+        """
         self._attempts += 1
         own, counted = self.stream.assignment, dict(self.stream.ledger.positions)
         return Arrival(own.generation, own.member, own.members, self._attempts, start, counted)
@@ -81,7 +84,8 @@ class Turns(Pacing):
         def on_wait(is_partly_applied: bool) -> None:
             member.stages.record_progress()  # waiting for another worker is not a stall of this one
             error = RotationOverError if is_partly_applied else TurnMissedError
-            # A checkpoint may pause the worker in interruption(), and needs all shards at the same offsets.
+            # Do not check for an interruption while only some shards have the push. That check may pause the worker for
+            # a checkpoint, which needs all shards at the same offsets.
             if (not is_partly_applied and self._interruption()) or self._is_overdue():
                 raise error
             if (current := meet(arrival, 0.0)) is None or current.is_over:
@@ -95,7 +99,7 @@ class Turns(Pacing):
                 if not train(client):
                     return False
             except SourceError:
-                client.wait_for_others()  # the error ends the job, so the readable records come first
+                client.wait_for_others()  # let the others train on the readable records before the job fails
                 raise
             client.wait_for_others()
         except TurnMissedError:

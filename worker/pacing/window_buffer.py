@@ -17,22 +17,24 @@ if TYPE_CHECKING:
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.pacing import BatchingRules
 
-# The time buckets (ticks) of a later pass over the stream come after all those of an earlier pass.
+# Event time is measured in ticks of TICK_S seconds. Each pass over the data adds this offset, so that its ticks come
+# after those of the previous pass.
 _TICKS_PER_PASS = 1 << 32
 
 
 class WindowBuffer:
-    """A buffer of records that wait until the other workers reach their time window.
+    """A buffer of records that wait until the other workers reach their window of event time.
 
-    A record's time bucket comes from the latest event time up to that record. All records of a slate, or of
-    overlapping slates, get the last record's bucket.
+    Each record gets a tick, which is the latest event time up to that record in units of TICK_S seconds. A window must
+    not split a slate, so all records of a slate, or of overlapping slates, get the tick of the last one.
     """
 
     def __init__(self, cutting: BatchingRules) -> None:
         self._cutting = cutting
         self._held: MicroBatch | None = None
         self._ticks: I64 = np.empty(0, np.int64)
-        # For each record and for the end: the number of earlier examples, and its slate's first record.
+        # For each buffered record, the number of examples before it and the index of its slate's first record. Both
+        # arrays have one more entry, for the end of the buffer.
         self._examples_before: I64 | F64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
         self._first_tick = self._latest_tick = cutting.pass_number * _TICKS_PER_PASS
@@ -67,7 +69,11 @@ class WindowBuffer:
         self._ticks = ticks
 
     def upcoming_time_buckets(self) -> tuple[list[int], int]:
-        """Return the time buckets of the 1st, 2nd, 4th, ... buffered example, and the last to fit a batch."""
+        """Return the event times of the next batch in ticks, from which shard 0 chooses the next window.
+
+        The list has the times of the 1st, 2nd, 4th, 8th, ... example. The integer is the latest time up to which all
+        buffered records fit into one batch.
+        """
         fitting = self._records_that_fit(self._current_batch_size())
         before = self._examples_before[: fitting + 1] - self._examples_before[0]
         marks = (1 << np.arange(max(int(before[-1]), 1).bit_length())) - 1

@@ -31,12 +31,16 @@ _DEFAULT_MAX_DRIFT_S = 60.0
 # How long the reader thread and the training thread wait in one call. The training thread waits less, because it must
 # also respond to checkpoint requests.
 _READER_WAIT_S, _TRAINER_WAIT_S = 0.25, 0.05
-# A worker reports at least this often while it trains, as a sign of life. This must not exceed the shortest train.max_wait.
+# A training worker reports to shard 0 at least this often, so that the others keep waiting for it. This must not exceed
+# the shortest train.max_wait.
 _REPORT_EVERY_S = 1.0
 
 
 class LeftBehindError(WorkerError, OperationalError):
-    """The worker lagged, so its statistics may include future events. It must reread the batch."""
+    """The other workers stopped waiting for this one, so it must read its batch again.
+
+    The statistics that it read for the batch may include later events.
+    """
 
 
 def start_windows(
@@ -67,10 +71,12 @@ def start_windows(
 
 
 class Windows(Pacing):
-    """The pacing of a worker with its own partitions, which reads each window of event time with the others.
+    """The pacing of a worker that has its own partitions, and trains on the same range of event time as the others.
 
-    The reader thread runs cut(), while the training thread calls may_push() and advance(). The callback `is_over`
-    returns whether the worker is stopping, and marks the worker idle.
+    The reader thread runs cut(), while the training thread calls may_push() and advance().
+
+    is_over: Returns whether the worker is stopping. It is called during waits, and also records that the worker is
+        waiting rather than stalled.
     """
 
     cuts_batches = True
@@ -94,8 +100,8 @@ class Windows(Pacing):
         self._reported_s = 0.0
         self._is_idle = self._is_live = self._is_at_barrier = False
         self._trained = threading.Condition()
-        # The number of records passed to the training thread, in total and before the current window. `_counts` has the
-        # number that has reached each stage.
+        # The number of records passed to the training thread, in total and before the current window. `_counts` says
+        # for how many records training has started, and how many the shards have acknowledged.
         self._handed_over = self._before_window = 0
         self._counts: dict[RecordStage, int] = {"started": 0, "acknowledged": 0}
 
@@ -106,7 +112,11 @@ class Windows(Pacing):
             return False
 
     def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt:
-        """Return the batch size schedule. It follows the records of all workers, estimated from this worker's share."""
+        """Return the function that gives the batch size at each position in this worker's stream.
+
+        Batches grow with the number of records that all workers have read. That total is estimated from this worker's
+        own count and its share of the partitions.
+        """
         del divides  # shard 0 divides the batches, through the size that it grants with each window
         return lambda place: size_at(min(place, first) + int(max(place - first, 0) / self.share))
 

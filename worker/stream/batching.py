@@ -24,16 +24,17 @@ if TYPE_CHECKING:
 # Small batches are read and prepared together, up to this many records, to amortize call overhead. More would
 # add latency for little gain. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
 _RECORDS_AT_ONCE = 8_192
-# The most IDs and numbers to process together. Larger arrays leave the cache, and each needs fresh memory pages.
+# The maximum number of feature values to process together. Larger arrays are slower, because they do not fit into the
+# CPU cache and need newly allocated memory pages.
 VALUES_AT_ONCE = 1 << 20
 
 
 class OffsetSizes(NamedTuple):
-    """How much of a batch each offset of a stream takes, if that is not always one example.
+    """The number of examples that each stream offset counts as when batches are cut, if that is not always one.
 
     of_records: Returns the number of examples that each record becomes, at least 1, as int64[n].
-    of_skipped: The size of an offset without a record. Sums of it must be exact, so that batches do not depend on
-        chunk sizes. It must be above 0, which bounds the number of offsets in a batch.
+    of_skipped: The size of an offset without a record. It must be above 0, or a batch could cover any number of
+        offsets. Its sums must have no rounding error, or batch boundaries would depend on the source's chunk sizes.
     """
 
     of_records: Callable[[pa.RecordBatch], I64] | None = None
@@ -41,15 +42,19 @@ class OffsetSizes(NamedTuple):
 
 
 class DensityLimit(NamedTuple):
-    """A rule that lets a batch exceed `least` examples only if that adds at most `span_us` of event time."""
+    """A rule that allows large batches only where the stream is dense, with many records per unit of event time.
+
+    A batch may exceed `least` examples only if the additional examples extend it by at most `span_us`.
+    """
 
     least: int
     span_us: int
 
     def limit_size(self, most: int, records: MicroBatch, cuts: I64, before: I64 | F64) -> int:
-        """Return the size of the batch that begins at cuts[0]: `least`, doubled up to `most` while it is dense.
+        """Return the next batch's size in examples: `least`, doubled for as long as the rule and `most` allow.
 
-        cuts, before: The positions at which a batch may end, and the cumulative examples at each.
+        cuts: The stream position at which the batch begins, followed by those at which it may end.
+        before: The cumulative number of examples at each of these positions.
         """
         size = self.least
         while size < most:
@@ -58,10 +63,11 @@ class DensityLimit(NamedTuple):
             first, small, last = records.places.searchsorted((cuts[0], *cuts[ends]))
             times_us = records.event_ts_us[first:last]
             since_us = times_us.max(initial=0) - self.span_us
-            # A log without times has only zeros.
+            # Stop if the larger batch adds too much event time, or if the log has no event times (all are 0).
             if not 0 < since_us <= times_us[: small - first].max(initial=0):
                 break
-            # A joiner's examples are older than the views between them. In an unsorted log, most records are old.
+            # Also stop unless a quarter of the records lie within the last `span_us`, which rules out an unsorted log.
+            # Requiring all would rule out a joiner's stream too, whose examples are older than the views around them.
             if 4 * np.count_nonzero(times_us >= since_us) < len(times_us):
                 break
             size = larger
@@ -71,8 +77,8 @@ class DensityLimit(NamedTuple):
 class BatchSizeGrowth(NamedTuple):
     """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled.
 
-    doubled_below: A size that has begun to grow is doubled once more if it is below this.
-    density: If set, the size is only an upper limit, which dense parts of the stream reach.
+    doubled_below: Once growth has begun, any batch size below this number of examples is doubled once more.
+    density: If set, this rule keeps batches smaller where the stream has few records per unit of event time.
     """
 
     after: int
@@ -120,7 +126,8 @@ def iter_batches(
     pieces: Consecutive chunks of records. None means that the stream is idle, and flushes a partial batch.
     size_at: Returns the maximum number of examples in the batch that starts at a position.
     sizes: If None, every offset counts as one example.
-    at_once: If `sizes` is None, how many batches of the first size may be yielded together for split_every().
+    at_once: For speed, consecutive batches may be yielded as one, which the caller splits with split_every(). It has
+        at most at_once * size_at(0) records. This is ignored if `sizes` is set.
     """
     batch_size = size_at(0)
     if batch_size < 1 or begin < 0:
@@ -181,7 +188,7 @@ def iter_slate_batches(
     size_at: Returns the maximum number of examples in the batch that starts at a position.
     stop: The end position. A slate that crosses it is left out, unless the stream starts with that slate.
     cut_at: Returns a position by which a batch must end, given the next records and the batch size.
-    at_once: With `density`, how many batches of the least size may be yielded together. See iter_batches().
+    at_once: With `density`, how many batches of `density.least` examples may be yielded as one. See iter_batches().
     """
     if stop == 0:
         return
@@ -227,7 +234,10 @@ def iter_slate_batches(
 
 
 def cumulative_examples(piece: MicroBatch, sizes: OffsetSizes | None) -> I64 | F64:
-    """Return the cumulative size at each offset, [n + 1]. Unparsed records count as one example."""
+    """Return the number of examples before each of the piece's n offsets, followed by the total, as [n + 1].
+
+    An invalid record counts as one example.
+    """
     count = piece.end - piece.begin
     if sizes is None:
         return np.arange(count + 1)

@@ -16,13 +16,15 @@ if TYPE_CHECKING:
 
 
 class CountedExamples(NamedTuple):
-    """The records that update state, including those that do not train. Their kinds say what each one updates.
+    """The records of a batch that read or update state, including those that are not trained on.
 
-    batch: Their features. groups: Their slate numbers. places: Their indices in the stream.
-    learned: The value of `training_rows`, or None if row i of `batch` is training example i.
-    numbers: The values whose means are tracked (model.assembly.assemble), if any.
-    has_drawn_negatives: Whether the negative examples were drawn, instead of shown to a user.
-    is_late: Whether the stored state may include later events, so that no example may use it.
+    batch: The records' features, labels and kinds. A record's kind determines which state it updates.
+    groups: Each record's slate number.
+    places: Each record's index in the worker's stream.
+    learned: Each training example's index in `batch` (see `training_rows`), or None if both have the same rows.
+    numbers: The numeric values whose means the statistics track (model.assembly.assemble), if any.
+    has_drawn_negatives: Whether the negative examples were sampled at random, instead of shown to a user.
+    is_late: Whether the stored state may include later events, so that no example may use that state.
     """
 
     batch: Batch
@@ -89,7 +91,7 @@ class CountedExamples(NamedTuple):
         )
 
     def with_outcomes_hidden(self, blank: float) -> CountedExamples:
-        """Set the labels to `blank` in the records whose kinds lack Effect.COUNTS_OUTCOME."""
+        """Return a copy with the label `blank` in each record whose kind must not add its label to the statistics."""
         labels, numbers = np.array(self.batch.labels), self.numbers
         has_outcome = self.batch.has_effect(Effect.COUNTS_OUTCOME)
         labels[~has_outcome] = blank

@@ -56,17 +56,20 @@ if TYPE_CHECKING:
 
 # The memory for the waiting records of all open partitions.
 MEMORY_BYTES = 64 << 20
-# A whole batch is predicted before its labels are trained on, so each label takes effect a little late. To keep that
-# lag below 1/_SLACK of the label's delay, a batch ends early, but never with fewer than _LEAST_RECORDS records.
+# A whole batch is predicted before its labels are trained on, which adds to the simulated delay of those labels. A batch
+# therefore ends before it adds more than 1/_SLACK to any label's delay. It keeps at least _LEAST_RECORDS records anyway.
 _SLACK, _LEAST_RECORDS = 10, 64
 
 
 class Arrivals(NamedTuple):
-    """Where the rows of a batch come from, before any were rejected or expanded.
+    """The source of each row of a batch in a replay with delayed labels, before any rows are rejected or expanded.
 
-    places: Each row's index in the stream. origins: Its partition, as an index into `partitions`.
-    offsets, oldest: See ingest.joiner.delayed. spans: The batch's offset ranges.
-    is_timed_by_label: Whether metric windows follow the arrival of labels, because event times are unordered.
+    spans: The batch's offset ranges.
+    places: Each row's index in the worker's stream.
+    origins: Each row's partition, as an index into `partitions`.
+    offsets: The offset of each row's record in the original log.
+    oldest: For each label, an offset in the original log before which all records have received their labels.
+    is_timed_by_label: Whether metric windows use the labels' arrival times, because the event times are unordered.
     """
 
     partitions: tuple[str, ...]
@@ -111,7 +114,8 @@ def is_labeled(columns: pa.RecordBatch) -> Bool:
 class DelayedReader(StreamReader):
     """A StreamReader that also yields each record when its label arrives. The source must be finite.
 
-    folder: Remembers where partitions ended. It is None if no run can resume.
+    folder: Stores the offsets at which earlier runs reached the end of each partition, which a resumed run needs to
+        read the labels in the same order. It is None if the run cannot be resumed.
     """
 
     delay: LabelDelay
@@ -139,7 +143,11 @@ class DelayedReader(StreamReader):
         stop: int | None = None,
         only_uneven: bool = False,
     ) -> Iterator[MicroBatch]:
-        """See StreamReader.read(). `place` and `stop` count shown records, and `partitions` omits labels."""
+        """Yield batches as StreamReader.read() does, with each record once when shown and once with its label.
+
+        partitions: The source's partitions. This method adds a partition of labels for each.
+        place, stop: The numbers of the first record and of the end. They count only the shown copies.
+        """
         at, labels = (
             min_positions(states),
             {partition_name_in_pass(name, LABELS): name for name in partitions},
@@ -151,10 +159,10 @@ class DelayedReader(StreamReader):
                 else self.folder.safe_resume_offsets(name)
             )
             ends = [end for end in ends if end <= at.get(name, 0) or label in at]
-            # If the folder knows nothing of this partition, decide from the offsets whether labels are still pending.
-            # If none are, the earlier records were trained on without a delay.
+            # Without saved offsets, infer whether an earlier run left labels pending. If it did, the labels are read
+            # from the beginning. Otherwise they start at the current offset, as all earlier records are trained on.
             has_labels = at.get(label, 0) not in (0, at.get(name, 0))
-            # Without a folder, an interrupted call may have ended before its first label.
+            # Without a folder, a label offset of 0 may mean that training was interrupted before the first label.
             has_labels |= self.folder is None and not at.get(label)
             self._ends[name] = ends or [0 if has_labels else at.get(name, 0)]
             if self.folder is not None:
@@ -210,7 +218,10 @@ class DelayedReader(StreamReader):
     def _read_with_label_times(
         self, partition: str, begin: int, limit: int | None
     ) -> Iterator[tuple[TimedChunk, I64, I64]]:
-        """Yield a source's chunks with each row's label and event time. Unusable label times are rejected."""
+        """Yield each chunk of the source with its rows' label arrival times and event times.
+
+        A record whose label has an invalid arrival time is rejected.
+        """
         for timed in super()._timed_chunks(partition, begin, limit=limit):
             chunk = timed.chunk
             clock = timed.keys[chunk.offsets - chunk.span.begin]
@@ -228,9 +239,10 @@ class DelayedReader(StreamReader):
             yield timed, known_us, shown_us
 
     def _read_label_partition(self, partition: str, begin: int) -> Iterator[TimedChunk]:
-        """Yield a partition of labels, starting where an earlier run found the source to end, at or before `begin`.
+        """Yield a partition's labels in order of arrival, starting at or before the offset `begin`.
 
-        All labels arrive when the source ends. If it grows later, both partitions continue from that offset.
+        Whenever a run reaches the end of the source, it releases all pending labels. To reproduce that order after the
+        source has grown, each range between two such ends is read separately. Reading starts with the range of `begin`.
         """
         name = strip_pass_suffix(partition)
         ends = self._ends[name]

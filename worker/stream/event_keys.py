@@ -64,7 +64,8 @@ class EventKeys:
         A record that is reread at the same stream offset, such as after a restart, is not a duplicate.
         """
         stored = pull({_TABLE: self.fids})[_TABLE]
-        # Compared as bytes, because NumPy would release the GIL and wait to get it back.
+        # Return early if no key is stored yet. Comparing bytes is faster than NumPy, which would release the GIL and
+        # then wait to get it back.
         if self.are_distinct and stored.tobytes() == bytes(stored.nbytes):
             return None
         marks, times_s = self.rows[:, 0], _decode_times_s(self.rows)

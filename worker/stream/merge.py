@@ -1,9 +1,10 @@
-"""Merging of partitions into one stream by event time.
+"""Merge partitions into one stream by event time.
 
-The next record is always the one with the smallest key, and ties go to the partition that is listed first.
-The order therefore depends only on the partitions' positions and content, not on chunk sizes or earlier
-reads. An idle live partition does not block the others, so its later records follow those read in the
-meantime.
+The next record is always the one with the smallest sort key, which normally follows its event time. Ties go to the
+partition that is listed first. The order therefore does not depend on chunk sizes or on earlier reads.
+
+A live stream is an exception. An idle partition does not block the others, so a record that arrives in it later may
+follow records with larger event times.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ class MergeInput:
 
 
 def mix_in_groups(feeds: Sequence[MergeInput], partitions: Sequence[str]) -> list[MergeInput]:
-    """Delay shuffled partitions so that they are merged in groups, each of which takes every nth partition."""
+    """Shift the sort keys of shuffled partitions, so that the merge reads them in groups of at most MOST_MIXED.
+
+    With n groups, each group has every nth partition. A group is read to its end before the next one begins.
+    """
     groups = -(-len(partitions) // MOST_MIXED)
     starts = {name: rank % groups << KEY_BITS for rank, name in enumerate(partitions)}
 
@@ -81,14 +85,15 @@ def merge_by_event_time(
     wait: Wait | None = None,
     on_broken: Callable[[SourceError], object] | None = None,
 ) -> Iterator[MicroBatch | None]:
-    """Yield the records of all feeds in event-time order, in pieces of any size.
+    """Yield the records of all partitions in event-time order, in pieces of any size.
 
     If more than `most_open` partitions overlap in time, the excess files are closed between reads and buffer
     about `waiting_records` records in total. If a partition fails, the others continue, and its SourceError
     is raised after they end.
 
     place: The stream position of the first record.
-    wait: Set for a live stream, which keeps all files open. It is called after yielding None for idle feeds.
+    wait: Set for a live stream, which keeps all files open. If all partitions are idle, the merge yields None and
+        then calls this function.
     on_broken: Called as soon as a partition of a live stream fails.
     """
     if wait is not None:
@@ -167,7 +172,7 @@ class _Buffer:
         # Whether the last poll returned no records.
         self.is_quiet = False
         self._chunks: Iterator[TimedChunk] | None = None
-        # The first chunk has an unread record, unless it is the only chunk.
+        # The buffered chunks, oldest first. fill() removes those that have been read completely.
         self._waiting: deque[TimedChunk] = deque()
 
     @property

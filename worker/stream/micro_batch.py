@@ -35,14 +35,18 @@ class InvalidRecord(NamedTuple):
 class MicroBatch:
     """A range [begin, end) of consecutive records in the stream that a worker merges from its partitions.
 
-    A record becomes one row, or several if it has item lists, unless it is rejected or skipped.
-    places: Each row's index in that stream, ascending. event_ts_us: Its event time (negative if untrusted).
-    origins: Each record's index into `partitions`, int32[end - begin], or None if all are from the first.
+    A record becomes one row, or one row per item if it has item lists. A rejected or skipped record has no row.
+
     offsets: Each partition's offset at the start of the batch.
+    origins: Each record's index into `partitions`, int32[end - begin], or None if all are from the first partition.
+    places: The index of each row's record in the merged stream, ascending.
+    event_ts_us: Each row's event time. It is negative if the record's time is implausible and must be replaced.
     slates: The stream index at which each row's slate begins, or None if each record is its own slate.
-    ranks: Each partition's 1-based number in the source, or None if this worker reads all partitions.
-    items: Each row's index in its record's lists, or None if no record has lost some of its rows.
-    is_grown: Whether this is one large batch of a dense stream, and not several that were read together.
+    ranks: A positive number for each partition, which orders simultaneous events that different workers read. It is
+        None if this worker reads the stream alone.
+    items: Each row's index in its record's item lists. It is None while every record still has all its rows.
+    is_grown: Whether the batch is large because the stream is dense (batching.DensityLimit). Any other large
+        micro-batch holds several training batches, and is split later.
     """
 
     begin: int
@@ -82,7 +86,7 @@ class MicroBatch:
         return np.zeros(len(at), np.int32) if self.origins is None else self.origins[at]
 
     def partitions_at(self, places: I64) -> I64 | None:
-        """Return the 1-based number of each record's partition, or None if one worker reads them all."""
+        """Return the value in `ranks` for the partition of each record at `places`, or None if there are no ranks."""
         if self.ranks is None:
             return None
         ranks = np.array([self.ranks[name] for name in self.partitions], np.int64)
@@ -129,7 +133,7 @@ class MicroBatch:
         return numbers, self.offsets_at(at)
 
     def file_records(self) -> I64:
-        """Return the number in its file of each row's record if that file is shuffled, or else -1."""
+        """Return each row's original record number in its file, or -1 for the rows of a file that is not shuffled."""
         if FILE_RECORD not in self.columns.schema.names:
             return np.full(len(self.places), -1)
         return np.asarray(self.columns[FILE_RECORD].fill_null(pa.scalar(-1)))

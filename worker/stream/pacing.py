@@ -16,14 +16,18 @@ if TYPE_CHECKING:
     # Returns the batch size limit, given the number of records that precede the batch.
     SizeAt = Callable[[int], int]
 
-# started: the state is read, and training has begun. acknowledged: all shards have applied the update.
+# How far training on a record has progressed. "started" means that its stateful features were read and the learner has
+# begun. "acknowledged" means that all shards have applied its push.
 RecordStage = Literal["started", "acknowledged"]
 
 
 class BatchingRules(NamedTuple):
     """The rules for splitting one pass over a stream into batches.
 
-    times: Returns each row's event time in microseconds. sizes, density: See worker.stream.batching.
+    times: Returns each row's event time in microseconds.
+    size_at: Returns the maximum size of the batch that starts at a stream position.
+    sizes: How many examples each offset counts as, or None if each counts as one.
+    density: The rule that keeps the batches of a sparse stream small, if any.
     """
 
     times: Callable[[MicroBatch], I64]
@@ -35,9 +39,11 @@ class BatchingRules(NamedTuple):
 
 @dataclass(eq=False)
 class Pacing:
-    """The decisions that depend on other workers. The defaults are those of a worker that waits for nobody.
+    """Keeps a worker in step with the other workers. This base class is for a worker that waits for nobody.
 
-    A worker creates a new instance whenever it reopens its stream, because the earlier reader thread may still run.
+    A worker creates a new pacing whenever it reopens its stream, because the earlier reader thread may still be using
+    the old one.
+
     share: The fraction of the job's records that this worker trains on.
     may_pipeline: Whether the worker may read weights before the shards have acknowledged its last push.
     """
@@ -55,14 +61,14 @@ class Pacing:
         return train(client)
 
     def for_catching_up(self) -> Pacing:
-        """Return the pacing for records that some shards have already applied, which wait for nobody."""
+        """Return a pacing that never waits for other workers, for resending records that only some shards have."""
         return Pacing(self.share, self.may_pipeline)
 
     def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt | None:
-        """Return this worker's batch sizes, or None if they are the job's sizes `size_at`.
+        """Return the function that gives this worker's batch sizes, or None to use the job's function `size_at`.
 
         first: The number of records that all workers had trained on when the stream was opened.
-        divides: Whether a young model's batches are divided among the workers.
+        divides: Whether the workers use smaller batches early in training, when stale gradients do the most harm.
         """
 
     def cut(
@@ -85,7 +91,7 @@ class Pacing:
         return True
 
     def advance(self, stage: RecordStage, records: int) -> None:
-        """Add to the number of records that have reached a stage."""
+        """Report that training has started on this many more records, or that the shards have acknowledged them."""
 
     def keep_alive(self) -> None:
         """Make the other workers keep waiting for this one, which has not begun to train yet."""

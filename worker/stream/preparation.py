@@ -45,17 +45,21 @@ _ONLY_THE_CLICK = (
 class PreparedBatch:
     """A training batch with the records it was made from. Row i of both is the same example.
 
-    retimed: The number of rows whose event time was replaced. repeated: The number of dropped duplicates.
+    retimed: The number of rows whose implausible event time was replaced.
     lookups: The batch's embedding lookups, if they were built once for several models.
-    replayed: The number of replayed examples at the batch's end, which have no record (worker.stream.replay).
+    replayed: The number of old examples that train.replay appended to `batch`. They have no row in `records`.
     keys: The deduplication keys of all usable records, including those that negative sampling dropped.
-    seen: The examples that update count and sequence features, and the state of the selection rules.
+    repeated: The number of records that were dropped as duplicates.
+    seen: The records that read or update state, such as statistics and histories. Some may not be trained on.
     updates: The batch's catalog updates, if it has any. Their attributes are in `seen`.
-    arrivals: Set in a replay with delayed labels. `batch` then has the labeled examples, and `seen` has all.
+    arrivals: The source of each record, in a replay with delayed labels. `batch` then has only the examples whose
+        labels have arrived.
     raw: In a closed loop, the records as they were read, before any were rejected or sampled.
     notes: Warnings about how the labels and weights were read.
-    counts: The weights of the records in metrics, if `batch` divides them among repeats (worker.stream.counts).
-    frozen: Each label's frozen prediction for some current or upcoming examples, by example_keys().
+    counts: Each record's weight in the metrics. It is set if a weight stands for a number of examples, and training
+        spreads that weight over several copies of the record (worker.stream.counts).
+    frozen: The predictions that the frozen check made in advance for some current or upcoming examples. Each key comes
+        from example_keys(), and each value has one prediction per label.
     """
 
     records: MicroBatch
@@ -74,7 +78,10 @@ class PreparedBatch:
     frozen: Mapping[int, Sequence[float]] | None = None
 
     def example_keys(self) -> list[int]:
-        """Identify each new example by its features and its place in the stream, whatever batch it is in."""
+        """Return a key for each example that is not replayed, from its features and its index in the stream.
+
+        The key does not depend on how the stream is divided into batches.
+        """
         places, hashes = self.records.places, self.batch.hashes
         keys: I64 = places if hashes is None else places + hashes[: len(places)].view(np.int64)
         return list(keys.tolist())
@@ -91,7 +98,7 @@ class PreparedBatch:
         return replace(self, batch=replace(self.batch, repeats=rows >= first), seen=seen)
 
     def mark_late(self) -> PreparedBatch:
-        """Mark the stored state as possibly later than this batch, so that no example uses it."""
+        """Return a copy whose examples do not use the stored state, because that state may include later events."""
         if self.seen is None:
             return self
         seen = self.seen._replace(learned=np.full(self.batch.size, -1), is_late=True)
@@ -108,7 +115,7 @@ class PreparedBatch:
 
     @property
     def counted(self) -> CountedExamples:
-        """The examples in whole slates, as stateful features see them. Replayed examples have no slate."""
+        """The records that read or update state. They are `seen`, or the training examples if `seen` is None."""
         if self.seen is not None:
             return self.seen
         return CountedExamples(self.batch, self.records.slate_starts, self.records.places)
@@ -133,9 +140,10 @@ class PreparedBatch:
         return replace(kept, arrivals=self.arrivals, raw=self.raw), left
 
     def split_every(self, n: int) -> Iterator[PreparedBatch]:
-        """Split the batch into views of n records. Requires one example per record and no corrected times.
+        """Split the batch into views of n records.
 
-        The counted examples, if any, must be those of `batch`.
+        Each record must have at most one example, and no event time may have been replaced. If `seen` is set, it must
+        hold the same rows as `batch`.
         """
         keys = self.keys
         for rows, part in self.records.split_every(n):
@@ -186,7 +194,7 @@ def classify_records(
 ) -> U8 | None:
     """Return the kind of each record, or None if all are plain examples.
 
-    A recommender's events and listings still count as examples here. Its reader of labels tells them apart.
+    A recommender's events and listings get the kind EXAMPLE here, and their own kinds when their labels are read.
     rule: The job's test for catalog updates. arrivals: Set in a replay with delayed labels.
     """
     columns = records.columns
@@ -201,7 +209,8 @@ def classify_records(
         kinds[may_be_update] = np.where(is_labeled, Kind.LATE_LABEL, Kind.UNLABELED)[may_be_update]
         may_be_update &= ~is_labeled
     if rule is not None and len(rows := np.flatnonzero(may_be_update & rule.matches(columns))):
-        # A valid example is no update. It can have an empty label if positive_if lists the empty value.
+        # A matching record is a catalog update only if it is invalid as an example. An empty label does not prove that,
+        # because positive_if may list the empty value.
         matched = records.select_rows(rows)
         bad_rows = examples.assemble(matched.columns, matched.event_ts_us).bad_rows
         kinds[rows[[bad.row for bad in bad_rows]]] = Kind.CATALOG_UPDATE
@@ -247,12 +256,14 @@ class _Preparer:
     def _prepare_together(self, raw: MicroBatch) -> PreparedBatch | None:
         """Prepare several batches as one, or return None if the result would depend on where they are split.
 
-        This is the case with replacement times, catalog updates and records that are only counted.
+        The split matters if the records include implausible event times, catalog updates, or a joiner's views and
+        actions.
         """
         has_counters = self._examples.features.is_stateful and is_tallied(raw.columns)
         if has_counters or (raw.event_ts_us < 0).any():
             return None
-        # A job gets here only if pair counts are its only state, and those do not use the partitions' ranks.
+        # The ranks, which order simultaneous events, can be dropped. Batches are prepared together only if the job has
+        # no state other than pair counts, and those do not depend on that order.
         whole = self._prepare(replace(raw, ranks=None))
         return whole if whole.seen is None or whole.seen.batch is whole.batch else None
 
@@ -290,7 +301,11 @@ class _Preparer:
     def _split_off_state_records(
         self, records: MicroBatch, kinds: U8
     ) -> tuple[MicroBatch, U8, CountedExamples | None, CatalogUpdates | None]:
-        """Return the examples with their kinds, the count-only records if the job counts them, and the updates."""
+        """Separate the training examples from the records that only update state.
+
+        Returns the examples, their kinds, a joiner's views, actions and final labels, and the catalog updates. The
+        third value is None if the job does not count such records, and the fourth if there are no valid updates.
+        """
         from trilith.worker.stream import state_records
 
         examples, counters, updates = self._examples, None, None
@@ -350,10 +365,15 @@ class _Preparer:
         return good, AssembledBatch(batch, (), numbers, assembled.notes)
 
     def _skippable_mask(self, records: MicroBatch, kinds: U8 | None) -> Bool:
-        """Return a mask of a feed's outside events, which another model skips if it cannot use them."""
+        """Return a mask of the records that are skipped instead of quarantined if they are invalid.
+
+        These are events that reached a feed's joiner without an impression (Kind.OUTSIDE). They are normal in a feed's
+        stream, but a supervised model that reads the stream may be unable to use them.
+        """
         if kinds is None or self._examples.label.has_events:
             return np.zeros(len(records.places), np.bool_)
-        # A label delay replaces the joiner's kinds and reads each record twice. Only the first copy counts.
+        # Read the joiner's original kinds, because a label delay overwrites them in `kinds`. The delay also reads each
+        # record twice, so leave out the second copy, or the record would be counted as skipped twice.
         is_outside = is_kind(tally_kinds(records.columns), Kind.OUTSIDE)
         return is_outside & ~is_kind(kinds, Kind.LATE_LABEL)
 
@@ -377,13 +397,16 @@ class _Preparer:
             seen = seen.with_reads_at_slate_starts()
         elif self._delay is None:
             return seen
-        # An unknown label counts as no click. A number has no such default.
+        # Hide the labels that must not be counted yet. A binary label becomes 0 (no click), and a numeric label NaN.
         is_numeric = features.pair_counts and features.pair_counts.shares
         return seen.with_outcomes_hidden(np.nan if is_numeric else 0.0)
 
 
 def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
-    """Train only on the examples whose labels have arrived. Unusable records were counted when shown."""
+    """Reduce the training batch to the examples whose labels have arrived.
+
+    A replay reads each record twice, so only the first copy of an invalid record is reported.
+    """
     records, rows = prepared.records, np.flatnonzero(prepared.batch.has_effect(Effect.TRAINS))
     records = replace(
         records.select_rows(rows),

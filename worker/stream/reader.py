@@ -65,13 +65,14 @@ if TYPE_CHECKING:
     from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.slates import SlateKeys
 
-# An idle live stream checks whether to stop every _QUIET_S at first, and every _IDLE_S after _IDLE_WAITS waits.
+# While a live stream is idle, the reader checks every _QUIET_S seconds whether it should stop. After _IDLE_WAITS checks,
+# the interval becomes _IDLE_S seconds.
 _QUIET_S, _IDLE_S, _IDLE_WAITS = 0.02, 0.1, 50
 # How many times to try to reread records that a lagging shard lacks. These attempts take at least 2.5 minutes.
 _MOST_ATTEMPTS = 256
 _PREVIEWED_PARTITIONS = 4
-# Each call of the text parser has a fixed cost of hundreds of records. So the deferred columns of small batches are
-# parsed together, this many records at a time.
+# Each call of the text parser has an overhead equal to parsing hundreds of records. So complete_batches() collects
+# small batches until they have this many records, and parses their remaining columns together.
 _PARSED_AT_ONCE = 4_096
 LOST = "could not be read again, after a restart or a shard's failure"
 
@@ -104,14 +105,19 @@ class StreamReader:
     """A reader of a source's partitions in event-time order, in batches. Not thread-safe.
 
     columns: The column names for batches without rows.
-    max_jump_us, clock: The limit and the wall clock for checking event times (ingest.stream.event_times).
-    sizes, at_once, size_at, density: See worker.stream.batching. Without `size_at`, all batches have `batch_size`.
+    max_jump_us: How far an event time may be ahead of nearby records before it is replaced (train.max_jump).
+    sizes: How many examples each offset counts as, or None if each counts as one.
+    at_once: How many small batches may be yielded as one, for speed.
     is_over: Returns whether to end a live stream. It is polled while the stream is idle.
     on_broken: Called as soon as a partition of a live stream fails.
-    slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
-    inferred_slates: Set if equal keys are one slate only in nearby records.
-    pacing: Keeps this worker in step with the others. until: Offsets at which partitions end.
-    skim: Lets the source defer columns, which complete_batches() then adds.
+    slate_keys: Returns each record's slate key. No batch splits a slate. If None, each record is its own slate.
+    inferred_slates: If set, records with equal slate keys form one slate only if they are close together.
+    size_at: Returns the batch size at a stream position. If None, all batches have `batch_size`.
+    density: The rule that keeps the batches of a sparse stream small, if any.
+    pacing: Keeps this worker in step with the others.
+    clock: The wall clock against which event times are checked.
+    until: The offsets at which to stop reading the partitions.
+    skim: If set, the source parses only some columns at first, and complete_batches() parses the rest.
     """
 
     source: Source
@@ -200,8 +206,8 @@ class StreamReader:
                     rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
                 )
         elif self.source.is_live and self.on_broken is not None:
-            # An unreadable partition does not end a running live job, so only report it while the job catches up for a
-            # pause.
+            # The job is only catching up before a pause. A live job continues without an unreadable partition, so
+            # report the failures instead of raising them.
             while failures:
                 self.on_broken(failures.pop())
         if failures:
@@ -210,7 +216,11 @@ class StreamReader:
     def _partition_ranks(
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
-        """Number the stream partitions in source order. Deleted ones count too, so no number ever decreases."""
+        """Number the partitions in the source's order, so that all workers order simultaneous events alike.
+
+        Deleted partitions are counted too, so that the numbers do not decrease when old files are removed. Returns
+        None unless the workers are paced by windows.
+        """
         if not self.pacing.cuts_batches:
             return None
         listed = self.source.partitions()
@@ -300,9 +310,10 @@ class StreamReader:
                 if chunk.chunk.is_silent and self.source.is_live and self._wait_for_records():
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
-            # Return to short waits in two cases: while the server does not respond, because retries are counted in
-            # waits, and after new records if other workers wait for this one. Otherwise long waits are harmless, as new
-            # records end them early.
+            # Go back to the short wait (_QUIET_S) in two cases:
+            # - The source's server does not respond. Its backoff is a number of waits, so long ones delay the retries.
+            # - Records have arrived, and other workers wait for this one's windows. They must soon learn if it is idle.
+            # Otherwise a long wait is harmless, because new records end it early.
             if chunk.chunk.is_silent or (
                 self.pacing.cuts_batches and not chunk.chunk.is_idle_marker
             ):
@@ -317,8 +328,8 @@ class StreamReader:
         before = BEFORE_ALL
         for name in sorted(found, key=found.__getitem__):
             if self.max_jump_us is not None and found[name] - before > self.max_jump_us:
-                # The partition seems to start after a long gap. Check its first times, because wrong ones would open it
-                # too late.
+                # The partition seems to begin long after the others, but its first event times may be wrong. Use its
+                # first plausible time if that is earlier, so that the merge does not open the partition too late.
                 found[name] = self._earliest[name] = min(found[name], self._first_plausible(name))
             before = max(before, found[name])
         return found
@@ -375,7 +386,10 @@ class StreamReader:
 
 
 def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[MicroBatch]:
-    """Yield batches of a finite, skimmed stream with all their columns."""
+    """Parse the columns that the source left unparsed because of `skim`, and yield the complete batches.
+
+    The stream must be finite, because small batches are held back to be parsed together.
+    """
     held: list[MicroBatch] = []
     with closing(flush_at_end(batches)) as stream:
         for batch in stream:

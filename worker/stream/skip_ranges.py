@@ -25,9 +25,11 @@ if TYPE_CHECKING:
 def drop_skipped_records(
     stream: Iterable[MicroBatch], skips: Skips, updates: UpdateRule | None = None
 ) -> Iterator[MicroBatch]:
-    """Yield the batches without the records in the ranges `skips`, except those that `updates` matches.
+    """Yield the batches without the records in the ranges `skips`.
 
     A batch that loses all its records is still yielded, so that the stream offsets advance past it.
+
+    updates: The rule that recognizes catalog updates, which are kept even inside a skipped range.
     """
     try:
         for records in stream:

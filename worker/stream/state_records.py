@@ -75,9 +75,10 @@ def assemble_catalog_updates(
 def assemble_count_only_records(
     records: MicroBatch, kinds: U8, examples: ExampleSpec
 ) -> tuple[CountedExamples, MicroBatch]:
-    """Return a joiner's valid views, actions and final labels, and `records` with the invalid labels rejected.
+    """Assemble a joiner's views, actions and final labels, which update state but are not training examples.
 
-    An invalid view or action is dropped, because its example has the same fault and reports it.
+    Returns the valid ones, and a copy of `records` in which the invalid final labels are rejected. An invalid view or
+    action is dropped without a report, because its example has the same fault and is reported.
     """
     columns, shown_us, counted_us = _at_impression_time(records, examples)
     if isinstance(examples.label, HeadLabels):
@@ -86,7 +87,8 @@ def assemble_count_only_records(
     usable = np.delete(np.arange(len(kinds)), [bad.row for bad in assembled.bad_rows])
     batch = replace(assembled.batch, event_ts_us=counted_us[usable])
     counted = CountedExamples(batch, records.slate_starts[usable], records.places[usable])
-    # Only a feed trains on final labels. Its other records must not train those labels a second time.
+    # A feed trains labels such as purchases only from FINAL_LABEL records, so hide these labels in its other records.
+    # Other models cannot use FINAL_LABEL records, and drop them.
     is_final = is_useless = batch.is_kind(Kind.FINAL_LABEL)
     if batch.impressions is not None:
         batch.impressions.labels[~is_final] = np.nan
@@ -100,9 +102,10 @@ def assemble_count_only_records(
 def _at_impression_time(
     records: MicroBatch, examples: ExampleSpec
 ) -> tuple[pa.RecordBatch, I64, I64]:
-    """Return count-only records as of their impressions, the impressions' times, and the times to count them at.
+    """Move the timestamps of a joiner's actions back to the times of their impressions.
 
-    An action counts at its own time. But features such as the hour of the day must be those of its impression.
+    Features such as the hour of the day must describe the impression, but statistics count an action at its own time.
+    Returns the changed columns, each record's impression time, and the time at which to count each record.
     """
     columns, times_us = records.columns, records.event_ts_us
     if ACTION_DELAY not in columns.schema.names or isinstance(examples.event_time, OffsetClock):
