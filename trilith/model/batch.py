@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.model.calibration import NegativeSampling
     from trilith.ps.stream import Spans
 
-# With fewer columns, a view of each is cheaper than packing them again.
+# From this many ID columns on, columns_with() packs them into one array. With fewer, separate views are cheaper.
 _MANY_COLUMNS = 16
 
 
@@ -43,7 +43,8 @@ class IdTexts(NamedTuple):
 class Impressions:
     """The impression data of each record. The properties are writable views, with NaN for unknown values.
 
-    values: One row for each record, with its position, its click, its inputs and its `label_count` labels.
+    values: One row per record: the position in the slate, the click, the click model's inputs, and `label_count`
+        further labels. The properties below describe each part.
     """
 
     values: F32
@@ -82,12 +83,14 @@ class Batch:
     spans: The ranges of stream offsets that the batch covers, including rejected records.
     ingest_us: The time at which the batch was read.
     names: The original ID strings, for features that store them.
-    exact: The unrounded values of FeatureSpec.filterable_numerics, complex128[size, k].
-    ranks: The rank of each example's partition (ps.state.event_order), int64[size]. Defaults to 0.
+    exact: The unrounded values of the k numeric item attributes that requests can filter by, complex128[size, k].
+    ranks: The number of each example's partition, int64[size], which orders events with equal times
+        (ps.state.event_order). Defaults to 0.
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
     hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
-    repeats: A mask of the examples that were trained on before, if any. They update no output stage.
-    impressions: With selection rules, what each record says about its impression.
+    repeats: A mask of the examples that were trained on before, if any. They do not update the stages that adjust
+        the model's output, such as calibration.
+    impressions: Each record's position and click, if the job has rules for selecting the items of a slate.
     cleared: If catalog updates clear attributes, a structured array with a mask for each attribute's name.
     kinds: Each record's kind (model.record_kinds), or None if all are plain examples.
     """
@@ -120,7 +123,7 @@ class Batch:
         return is_kind(self.record_kinds, kind)
 
     def has_effect(self, effect: Effect) -> Bool:
-        """Return a mask of the records whose kinds have an effect."""
+        """Return a mask of the records whose kind has `effect`, such as being trained on."""
         return has_effect(self.record_kinds, effect)
 
     def packed_columns(self, names: tuple[str, ...] | None = None) -> PackedColumns:
@@ -198,7 +201,7 @@ class Batch:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PackedIndices(Mapping[str, "I64"]):
-    """A lookup's inverse indices by feature. `columns` has them in place of the batch's feature IDs."""
+    """A packed form of Lookup.inverse. `columns` has the batch's layout, with an index into Lookup.fids for each ID."""
 
     columns: PackedColumns
 
@@ -247,8 +250,9 @@ class Lookup:
 class Inputs:
     """The input of a forward pass: the batch, its lookups, and the parameters pulled for it.
 
-    lookups and rows are keyed by table. rows[t] is float32[u, width], aligned with lookups[t].fids. dense
-    holds the dense variables by name. The layers multiply with `products`, which only training replaces.
+    lookups, rows: Both are keyed by table. rows[t] is float32[u, width], aligned with lookups[t].fids.
+    dense: The dense variables, by name.
+    products: The matrix multiplication that the layers use. Only training may choose another than float32.
     slates: In training, each example's slate number, or None if each example is its own slate.
     """
 

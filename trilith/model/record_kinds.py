@@ -20,18 +20,19 @@ class Kind(IntEnum):
     VIEW, ACTION, JOINED, FINAL_LABEL = 1, 2, 3, 4
     # A replay with a label delay reads each record twice: when it is shown, and when its label arrives.
     UNLABELED, LATE_LABEL = 5, 6
-    # A record that reached a joiner without an impression. A model that cannot use it skips it.
+    # A record that a feed's joiner passed on without joining it to an impression, such as a purchase made elsewhere.
+    # Models that cannot use such records skip them.
     OUTSIDE = 7
-    # A recommender's record that is no impression: a user's event, or a listing, which adds an item to the catalog.
+    # A recommender's records other than impressions: a user's event, or a listing, which adds an item to the catalog.
     EVENT, LISTING = 8, 9
     # An item's or a user's ID with its attributes, and no label.
     CATALOG_UPDATE = 10
-    # An extra copy of an example, which only reads the state at the start of its slate.
+    # An extra copy of an example, placed at the start of its slate. It reads statistics there, and updates nothing.
     READ = 11
 
 
 class Effect(IntEnum):
-    """A column of the table below."""
+    """Something that a record can do in training. Each value is a column of the table _EFFECTS below."""
 
     TRAINS = 0  # the record is in the batch that the learner gets
     COUNTS_VIEW = 1
@@ -59,7 +60,7 @@ _COLUMNS = np.array([_EFFECTS[kind] for kind in Kind], np.bool_).T
 
 
 def has_effect(kinds: U8, effect: Effect) -> Bool:
-    """Return a mask of the records whose kinds have an effect."""
+    """Return a mask of the records whose kind has `effect`, such as being trained on."""
     mask: Bool = _COLUMNS[effect].take(kinds)
     return mask
 

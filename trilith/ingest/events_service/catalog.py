@@ -36,7 +36,7 @@ class EventsCoordination(Protocol):
     """The coordinator's interface for the events service. Calls raise PsError."""
 
     def forget(self, feature: str, ids: Sequence[str]) -> bool:
-        """Delete IDs for good, and return whether the shards and replicas have completed that."""
+        """Delete IDs permanently. Return whether all shards and replicas have finished deleting them."""
         ...
 
     def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
@@ -45,7 +45,10 @@ class EventsCoordination(Protocol):
 
 
 class JobCatalog:
-    """Changes a job's items. Methods raise RecordsError, or SinkError if they should be retried. Thread-safe."""
+    """Updates, withdraws and restores the items of a job's catalog. Thread-safe.
+
+    Methods raise RecordsError for an invalid request, and SinkError if the caller should retry.
+    """
 
     def __init__(
         self, examples: ExampleSpec, rules: StreamRules, coordinator: EventsCoordination
@@ -111,21 +114,22 @@ class JobCatalog:
         return pb.ItemsResponse(items=len(items))
 
     def observe_append(self, stream: str, records: pa.RecordBatch, now_us: int) -> str:
-        """Treat appended catalog updates as update() does, and return any warning. Never raises."""
+        """Withdraw or restore items as the catalog updates in `records` require. Return any warning. Never raises."""
         rule = self._update_rule
         if self._examples.features.recommended is None or rule is None or stream != self._stream:
             return ""
         return self._apply_ahead_of_training(*self._items.read_appended(records, rule, now_us))
 
     def retry_unsaved(self) -> None:
-        """Save the changes of stored updates that could not be saved earlier. Call it from one thread."""
+        """Retry the withdrawal changes that the coordinator failed to save. Only one thread may call this."""
         while self._unsaved:
             self._change(self._unsaved[0], wait=False)
             self._unsaved.popleft()
 
     def _apply_ahead_of_training(self, changes: Sequence[WithdrawalChange], *warnings: str) -> str:
-        """Save the withdrawal changes of updates that are already in the stream. Return any warnings instead of
-        raising.
+        """Withdraw or restore items now, without waiting for training to read their catalog updates.
+
+        If the coordinator fails, queue the changes for a retry and add a warning. Return all warnings as one string.
         """
         try:
             if changes:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How long other partitions wait for a slow log.
+# How long a live read waits for a log's records before it lets the caller go on to other partitions.
 _TIMEOUT_S = 1.0
 # The timeout of a call, and how long to wait for an unreachable service when its data is required.
 _CALL_TIMEOUT_S, _AWAY_S = 5.0, 60.0
@@ -63,7 +63,7 @@ class ServedLogSource(EventLogSource):
         self._away_s = away_s
         self._stub: Any = pb_grpc.EventsStub(address.open_channel())
         self._is_reported = False
-        # Guards the feeds, and is notified whenever they receive data.
+        # Guards `_feeds`, the open streaming reads, and is notified whenever one of them receives data.
         self._changed = threading.Condition()
         self._feeds: set[LogFeed] = set()
         self._discover_logs(away_s)

@@ -30,8 +30,8 @@ _WAIT_S, _IDLE_WAIT_S, _IDLE_POLLS = 0.05, 0.25, 100
 _POLL_EVERY_S = 5.0
 # How long to wait for a lagging partition that has more records.
 _TIMEOUT_S = 0.05
-# An idle partition responds several times a second. A gap longer than this means that this process, the log's process
-# or the network was paused.
+# Even an idle partition responds to polls several times a second. A gap between responses that is longer than this
+# means that this process, the log's process or the network was paused.
 _MOMENT_S = 1.0
 # Producers that could not deliver during a pause retry within this time.
 _AGAIN_S = 10.0
@@ -54,10 +54,12 @@ class _Poll(NamedTuple):
 
 @dataclass(slots=True)
 class _Pause:
-    """A period in which a partition did not respond. Its records may arrive up to `length_us` late.
+    """A period in which a partition did not respond, so that its records may arrive late.
 
-    past_us: An event time after the pause.
-    until_s: The value of `listened_s` by which delayed records have arrived. None until the backlog is read.
+    length_us: The length of the pause. The partition's watermark is held back by this much.
+    past_us: The estimated event time at the end of the pause. Reading up to it means that the backlog has been read.
+    until_s: The partition's total polling time (_Partition.listened_s) at which the watermark is no longer held
+        back. It is None until the backlog has been read.
     """
 
     length_us: int
@@ -70,8 +72,10 @@ class _Partition:
     """The read state of one partition.
 
     newest_us: The latest trusted event time read from this partition.
-    vouched_us: The latest event time read from any partition before this partition's last empty poll.
-    listened_s: Seconds spent polling, excluding pauses. quiet_from_s: `listened_s` when it became idle.
+    vouched_us: The latest event time read from any partition before this partition's last empty poll. While this
+        partition is idle, it counts as read up to that time.
+    listened_s: The total seconds spent polling this partition, excluding pauses.
+    quiet_from_s: The value of `listened_s` at which the partition became idle, or None if it is not idle.
     """
 
     stream: str
@@ -127,10 +131,13 @@ class _Partition:
 class JoinInputs:
     """A reader that merges the partitions of several streams and tracks their watermark. Not thread-safe.
 
-    The watermark is the event time up to which all partitions have been read, minus the lateness. A partition
-    that has been idle for `idle_s` counts as read up to the latest event time at its last poll. If all are
-    idle, the watermark advances with the clock. After a pause, the watermark lags by the length of the pause
-    until delayed records have had time to arrive.
+    The watermark is the event time up to which all partitions have been read, minus `lateness_us`.
+
+    - A partition that has been idle for `idle_s` does not block the others. It counts as read up to the latest
+      event time that any partition had reached at its last poll.
+    - If all partitions are idle, the watermark advances with the wall clock.
+    - If a partition stopped responding for a while, the watermark lags by the length of that pause, until the
+      delayed records have had time to arrive.
     """
 
     def __init__(
@@ -149,9 +156,10 @@ class JoinInputs:
         """Start reading the streams.
 
         positions: The start offsets by stream. newest_us: The latest event time read before those offsets.
-        max_ahead_us: How far a valid event time may be ahead of the append time, or else of the read time.
+        max_ahead_us: How far a valid event time may be ahead of the time at which its record was appended. If that
+            time is unknown, the current time is used.
         away_us: How long the joiner was down before this start.
-        rest_s: How long records may accumulate in a partition that was just read to its end.
+        rest_s: How long to wait after reading a partition to its end, so that the next poll gets more records.
         """
         self._sources = sources
         self._positions = {name: dict(positions.get(name, {})) for name in sources}
@@ -209,7 +217,7 @@ class JoinInputs:
     def take(self, timeout_s: float) -> StreamChunk | None:
         """Return the next chunk, or None on timeout. Raises SourceError if a partition is unreadable."""
         found = self._wait_for_chunk(self._clock.monotonic_s() + timeout_s)
-        # Check afterwards, so that partitions created during a pause are known before its records are used.
+        # Look for new partitions after the wait, so that the watermark accounts for any that were created meanwhile.
         is_due = self._clock.monotonic_s() >= self._polled_at_s + _POLL_EVERY_S
         if is_due or any(source.has_new_partitions() for source in self._sources.values()):
             self._discover_partitions()
@@ -267,7 +275,7 @@ class JoinInputs:
                     )
 
     def _process_next_poll(self, partition: _Partition, timeout_s: float) -> bool:
-        """Process a partition's next poll, unless it has records waiting. Return whether there was one."""
+        """Process a partition's next poll result, unless it has an unread chunk. Return whether a result was processed."""
         if partition.next is not None or partition.has_ended:
             return False
         try:
@@ -301,7 +309,7 @@ class JoinInputs:
         taken_us, quiet_polls = self.newest_us, 1
         for chunk in source.read(partition, begin):
             if self._closed.is_set():
-                return  # a silent source never yields, so its thread must stop here
+                return  # the loop yields nothing while the source does not respond, so check here
             mark = self._caught_up.add if chunk.is_idle_marker else self._caught_up.discard
             mark((stream, partition))
             if not chunk.is_silent:

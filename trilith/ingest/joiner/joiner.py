@@ -1,12 +1,19 @@
 """The join logic, which turns impressions and actions into examples without a clock or I/O.
 
-Each impression yields exactly one example. Some join policies later add at most one correcting example per
-label, and a deferred label has at most one record of its own.
-The labels reflect the actions within their windows, however the records are ordered or duplicated.
-Arrival order only breaks ties between actions with the same event time. An impression that arrives more than
-JoinSpec.remember_us after its windows is counted and dropped. Nothing more is written for an impression once the client
-has reported it as not shown. Candidates that wait for a report of shown items (reports.py) become
-impressions when they are reported.
+Each impression yields exactly one example, whose labels come from the actions within each label's window.
+Duplicates and the order of arrival do not change the labels, except to break ties between simultaneous actions.
+
+Two kinds of record may follow an example, each at most once per label:
+
+- A correcting example, if the join policy wrote the example before the label was known.
+- The final value of a deferred label, such as a purchase, for which the example does not wait.
+
+Three kinds of impression are treated differently:
+
+- One that arrives more than JoinSpec.remember_us after its label windows have closed is counted and dropped,
+  because the joiner can no longer tell whether it is a duplicate.
+- One that the client reports as not shown yields no further records.
+- If a client promises to report which candidates it showed, they become impressions only with that report (reports.py).
 """
 
 from __future__ import annotations
@@ -56,8 +63,8 @@ if TYPE_CHECKING:
 
 # The limit on examples per step, apart from those due at the same instant.
 MOST_EXAMPLES = 1 << 14
-# Wide examples are also limited by size, because a commit's examples must fit into one append. After a restart,
-# they are assumed to be wide until some have been read.
+# A step's examples are also limited in bytes, because they must fit into one append to the output stream. After a
+# restart, an example's size is unknown until some have been read, so _ASSUMED_ROW_BYTES is used.
 _MOST_EXAMPLE_BYTES, _ASSUMED_ROW_BYTES = 32 << 20, 32 << 10
 _VOID = (
     "{0.action} actions with a value of 0 or less do not count as positive; if they should, omit the "
@@ -79,8 +86,9 @@ class JoinStepResult:
     """The output of one Joiner.step() call.
 
     examples: Labeled impressions and label corrections, interleaved in time order to avoid biasing training.
-    gone: The numbers of the storage segments that are no longer needed.
-    The caller must save the new impressions with their columns (`shown`), and the new actions (`acted`).
+    shown: The new impressions, with their columns. The caller must save them.
+    acted: The new actions. The caller must save them too.
+    gone: The numbers of the segments (stored groups of impressions) that are no longer needed.
     """
 
     examples: pa.RecordBatch | None
@@ -124,7 +132,8 @@ class Joiner:
         self._labeler = Labeler(spec, self._entries, self.segments, self._unused_keys)
         # The impressions that the current step has stored.
         self._stored_impressions: list[tuple[NewImpressions, pa.RecordBatch]] = []
-        # For each label, whether an action can be treated as if it had occurred later without changing any example.
+        # For each label, whether an action that missed the first example can still count in a correction. That moves
+        # the action to a later time, so the label must not depend on the action's exact time.
         self._is_timeless = np.array(
             [
                 label.keep == "occurred"
@@ -136,9 +145,11 @@ class Joiner:
         self._is_deferred = np.array([label.is_deferred for label in spec.labels])
         self._latest_us = AFTER_ALL - 1
         self._saved_impressions: SavedImpressions | None = None
-        # Impressions up to this time had ended under earlier, shorter windows.
+        # The label windows of impressions up to this event time closed before a restart. They stay closed even if
+        # the job now has longer windows.
         self._ended_before_us = 2 * BEFORE_ALL
-        # Keys up to this time may have been deleted under an earlier, shorter JoinSpec.remember_us.
+        # Impressions up to this event time cannot be checked for duplicates, because an earlier run with a shorter
+        # JoinSpec.remember_us may have deleted their keys.
         self._forgotten_us = BEFORE_ALL
         self.waiting = 0
 
@@ -164,7 +175,7 @@ class Joiner:
             arrived += self._held_rows.impressions(self._held_rows.record_reports(reports))
         found = None if actions is None else self._usable_actions(actions)
         keys = [own for _, own, _ in arrived] + ([] if found is None else [found.keys])
-        # Windows include their end, and more records may still arrive at the watermark itself.
+        # Subtract 1 us: a label window that ends exactly at the watermark may still receive actions.
         watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
         watermark_us = self._reload_impressions(keys, watermark_us)
         self._entries.reserve(sum(map(len, keys)))
@@ -200,11 +211,11 @@ class Joiner:
 
     @property
     def is_reloading(self) -> bool:
-        """Whether some saved impressions are not in the table yet. Each step loads more of them."""
+        """Whether some impressions from before a restart are not loaded yet. Each step() loads more of them."""
         return self._saved_impressions is not None
 
     def restore_impressions(self, shown: NewImpressions, phases: U8) -> None:
-        """Account for a saved segment of impressions. Call this after setting the watermark."""
+        """Restore the counts and keys of a saved segment of impressions. Call this after setting the watermark."""
         ended = phases == ENDED
         if shown.is_held.any():
             self._held_rows.restore(shown, ended)
@@ -228,14 +239,15 @@ class Joiner:
     def resume(self, saved: SavedImpressions, ended_us: int, forgotten_us: int | None) -> None:
         """Finish restoring. Later steps load the impressions from `saved`.
 
-        ended_us: The event time up to which impressions had ended, under any earlier settings.
-        forgotten_us: The event time up to which saved keys may have been deleted, if it is known.
+        ended_us: The label windows of impressions up to this event time had closed before the restart.
+        forgotten_us: The keys that detect duplicates may have been deleted up to this event time. None if unknown.
         """
         self._saved_impressions, self._ended_before_us = saved, ended_us
         self._forgotten_us = BEFORE_ALL if forgotten_us is None else forgotten_us
         if self.spec.policy != "fake_negatives":
-            # Shorter windows can make millions of impressions overdue. Moving the watermark back to the first of
-            # them lets later steps write them in parts. Fake negatives are due regardless of the watermark.
+            # A restart with shorter label windows can make millions of examples due at once. Move the watermark back
+            # to the first of them, so that they are written over several steps. This would not help with
+            # fake_negatives, which writes examples regardless of the watermark.
             self.watermark_us = min(self.watermark_us, saved.first_write_us - 1)
         self._expire_held_candidates()  # the unmatched reports were counted before the restart
 
@@ -255,7 +267,7 @@ class Joiner:
         return min(watermark_us, saved.first_due_us - 1)
 
     def _expire_held_candidates(self) -> int:
-        """Drop and count the candidates whose report is overdue. Return the number of unmatched reports."""
+        """Drop the candidates that no client reported as shown in time. Return how many reports matched no candidate."""
         unreported, unmatched = self._held_rows.expire(self.watermark_us)
         self.counts.reports_missing += int(
             (~self._unused_keys.contains_at_any_time(unreported)).sum()
@@ -263,7 +275,7 @@ class Joiner:
         return unmatched
 
     def evict_columns(self, memory_bytes: int) -> None:
-        """Evict the columns that do not fit into `memory_bytes` beside the tables. All must have been saved."""
+        """Free impressions' columns until they and the join tables fit into `memory_bytes`. Save the columns first."""
         self.segments.evict(memory_bytes - self._entries.size_bytes - self._candidates.size_bytes)
 
     @property
@@ -273,7 +285,7 @@ class Joiner:
 
     @property
     def _closed_windows_until_us(self) -> int:
-        """The event time up to which the windows of impressions have ended."""
+        """The event time of the latest impression whose label windows have closed."""
         return max(self._ended_before_us, self.watermark_us - self.spec.close_delay_us)
 
     def _is_too_late(self, shown_us: I64) -> Bool:
@@ -283,7 +295,10 @@ class Joiner:
         )
 
     def _read_impressions(self, records: pa.RecordBatch) -> list[tuple[pa.RecordBatch, U64, I64]]:
-        """Return the usable impressions with their keys and times, and hold those that await a report."""
+        """Return batches of usable impressions as (records, join keys, event times).
+
+        Candidates are held back until the client reports which of them it showed.
+        """
         keys, good = compute_join_keys(records)
         if self._parts > 1:
             own = joiner_key_mask(keys, self._part, self._parts)
@@ -300,7 +315,7 @@ class Joiner:
             )
             usable[rows] = False
             self.counts.candidates += len(rows)
-            # If a request lists an item twice, the candidate in its slate counts.
+            # If a request lists an item twice, prefer the copy that the server put into the slate.
             rows = rows[np.argsort(parse_numbers(records[PLANNED]).values[rows] < 0, kind="stable")]
             unseen = self._held_rows.non_duplicate_indices(
                 keys[rows], shown_us[rows], self._closed_windows_until_us
@@ -351,7 +366,7 @@ class Joiner:
     def _store_segment(
         self, records: pa.RecordBatch, keys: U64, shown_us: I64, rows: I64, *, is_held: bool
     ) -> tuple[NewImpressions, pa.RecordBatch, I64]:
-        """Store some rows in a segment. Return them, their columns and their places in the segment."""
+        """Store the records at `rows` in a segment. Return their keys and times, columns, and indices in the segment."""
         # A slice of a larger batch would keep all of it in memory.
         is_whole = len(rows) == records.num_rows
         is_whole = is_whole and records.get_total_buffer_size() < 1.1 * records.nbytes
@@ -385,8 +400,8 @@ class Joiner:
             is_open = (phases == WRITTEN) & (table.reported[entries] >> found.labels & 1 == 0)
             late &= ~(is_open & self._is_deferred[found.labels])
         if spec.emits_corrections and spec.first_us is not None:
-            # If the first example was written without this action, move the action into the second window, so that the
-            # correcting example includes it.
+            # An action may arrive after the first example was written, although it occurred in time for it. Move its
+            # time to just after that example's cutoff (`first_us`), so that the correcting example includes it.
             missed = is_shown & (phases == WRITTEN) & (found.times_us <= shown_us + spec.first_us)
             missed &= found.times_us >= shown_us - spec.remember_us
             late |= missed & ~self._is_timeless[found.labels]
@@ -394,7 +409,7 @@ class Joiner:
             found = found._replace(times_us=times_us)
         self.counts.actions_late += int(np.count_nonzero(late))
         if spec.late_us:
-            # Other late actions no longer set a label, but still yield a count-only record.
+            # Keep a late action unless its impression has ended. It sets no label, but still updates statistics.
             late &= phases == ENDED
         if late.any():
             found = found.filter(~late)
@@ -415,7 +430,7 @@ class Joiner:
             table.set_due(entries, np.minimum(table.due_us[entries], due_us))
 
     def _expire_orphan_actions(self, entries: I32) -> None:
-        """Count the due actions that have no impression, and keep them while a late impression could still be accepted."""
+        """Count the actions whose impression is overdue as unmatched. Keep them while the impression can still arrive."""
         table, spec = self._entries, self.spec
         is_new = table.phase[entries] == WAITING
         counts, latest_us = table.count_actions(entries)
@@ -444,8 +459,9 @@ class Joiner:
     def _apply_not_shown_reports(
         self, records: pa.RecordBatch, acted: NewActions | None
     ) -> NewActions | None:
-        """Process clients' reports that a response was not shown. Return `acted` plus these reports, for
-        saving.
+        """Process clients' reports that a response was not shown.
+
+        Return `acted` with these reports appended, so that both are saved together.
         """
         found = not_shown_reports(records, self._latest_us)
         if found is None:

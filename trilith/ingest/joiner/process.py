@@ -5,8 +5,9 @@
 3. Append the examples to their partitions with that sequence number.
 
 After a crash before step 2, the same records are read again. After a later crash, the next start appends the
-committed examples, and partitions that already have the sequence number ignore them. The commit also records
-how the examples are split, which a restart may change. So every example is written exactly once.
+committed examples, and partitions that already have the sequence number ignore them. That append splits the
+examples among the partitions as the commit recorded, even if the job's settings have changed. So every example
+is written exactly once.
 """
 
 from __future__ import annotations
@@ -70,13 +71,13 @@ _MOST_UNSAVED, _MOST_UNWRITTEN_BYTES = 1 << 17, 32 << 20
 _KEEP_EVERY_S = 10.0
 _MOST_GATHERED_BYTES = 8 << 20
 _TAKE_S = 0.05
-# With nothing to commit, the joiner waits this many times as long. A poll of any partition ends the wait.
+# With nothing to commit, the joiner waits for input up to this many times _TAKE_S. Any poll result ends the wait.
 _IDLE_TAKES = 10
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
 # next commit, but no longer than this (docs/design/joiner.md#throughput).
 _LONGEST_GATHER_S = 0.1
-# Warn if a step yields more bytes of examples than this. Steps normally yield at most half as much, so it means that
-# very many examples were due at the same instant.
+# Warn if one step yields more bytes of examples than this. A step exceeds half of this size only if very many
+# examples are due at the same instant.
 _LARGE_STEP_BYTES = 64 << 20
 _SIMULTANEOUS = (
     "over 64 MiB of examples were due at the same instant, so the joiner built them together, regardless of "
@@ -101,14 +102,14 @@ class JoinPlan:
     folder: The state folder, which must not be shared with other joiners.
     memory_bytes: The memory limit for impressions that await labels. The rest are kept only in `folder`.
     commit_every_s: The longest time that a finished example waits to be written, apart from `await_s`.
-    await_s: How long after a step with live impressions the next step waits for more of them. Servers send them
-        once per model version, so one step then handles that version's actions and closed windows too.
+    await_s: How long to wait for more live impressions before the next join step. Servers send impressions once
+        per model version, so this wait leads to one step per version instead of many small ones.
     partitioned_by: The column that selects each example's output partition, among `sink` and `more_sinks`.
     partitioner: The hash that assigns requests to joiners. If set, both sources must be SharedSources.
-    updates: The test for catalog updates among the actions. They are copied to the examples at once.
-        So are the events that a feed did not cause.
-    event_time: Set if impressions have the job's time as a timestamp in another column. Updates then get it too.
-    is_feed: Whether the copied records are marked as OUTSIDE.
+    updates: Selects the records of the action stream that are copied to the output without a join. These are
+        catalog updates and, in a feed, user events that belong to no impression.
+    event_time: The job's event time column, if it is a separate timestamp column. It is added to the copied records.
+    is_feed: Whether the job is a feed. The copied records are then marked as belonging to no impression.
     before_append: Receives the state of each commit before its examples are appended, and may raise.
     store: Returns the job's checkpoint store. No examples are written for the IDs that it lists as deleted.
     """
@@ -180,7 +181,7 @@ class JoinerProcess(CloseOnExit):
         self._changes = PendingChanges()
         self._warn_at = {name: getattr(self.counts, name) + 1 for name in _WARNINGS}
         self._unsaved = self._unwritten_bytes = 0
-        # The records that were read but not joined yet, by stream. A stream's batches have one schema.
+        # The records that were read but not joined yet, by stream. All batches in one list have the same schema.
         self._pending: dict[str, list[pa.RecordBatch]] = {}
         self._pending_rows = self._pending_bytes = 0
         self._join_at_s = self._clock.monotonic_s()
@@ -261,7 +262,7 @@ class JoinerProcess(CloseOnExit):
         return not self._inputs.all_ended or self._joiner.watermark_us < AFTER_ALL
 
     def _next_join_time_s(self, watermark_us: int, streams: set[str]) -> float:
-        """Return the time of the next join step, after a step with records of `streams` up to `watermark_us`."""
+        """Return the monotonic time of the next join step, given the last step's watermark and the streams it read."""
         now_s = self._clock.monotonic_s()
         if not streams or self._joiner.watermark_us < watermark_us - 1:
             # Join at once if the last step had no records, or if it left due examples unwritten.
@@ -275,8 +276,8 @@ class JoinerProcess(CloseOnExit):
         records, span = taken.chunk.columns, taken.chunk.span
         before = self._pending.get(taken.stream)
         if before and not before[0].schema.equals(records.schema):
-            # Concatenation could change the types of keys and times. The watermark already covers the new
-            # records, so it must not be used yet.
+            # Join the buffered records first, because concatenating two schemas could change the types of keys and
+            # times. Do not advance the watermark, because it already covers the new chunk, which is not joined yet.
             self._join_buffered(BEFORE_ALL)
         self._pending.setdefault(taken.stream, []).append(records)
         self._pending_rows += records.num_rows
@@ -325,7 +326,8 @@ class JoinerProcess(CloseOnExit):
         if self._pending:
             self._join_buffered(self._inputs.watermark_us())
         elif self._joiner.is_reloading:
-            # After a change to fake_negatives, the first commit marks all waiting examples as written.
+            # If the policy changed to fake_negatives at the restart, this commit marks all waiting examples as
+            # written. Run a step first, so that they really are.
             self._join_buffered(BEFORE_ALL)
         changes, joiner = self._changes, self._joiner
         examples = concat_batches(changes.examples) if changes.examples else None
@@ -380,7 +382,7 @@ class JoinerProcess(CloseOnExit):
         self._store.close()
 
     def _downtime_us(self) -> int:
-        """Return the joiner's downtime, plus how far its watermark was being held back when it stopped."""
+        """Return the joiner's downtime, plus any extra lag that its watermark had when the joiner stopped."""
         state, away_us = self._state, max(0, self._clock.now_us() - self._store.written_us)
         if state.watermark_us == BEFORE_ALL:
             return away_us
@@ -412,7 +414,7 @@ class JoinerProcess(CloseOnExit):
         if examples is not None:
             self._append_examples(examples, state)
         state = replace(state, partitions=len(outputs), partitioned_by=plan.partitioned_by)
-        # Shared sources pass on only this joiner's records.
+        # With a partitioner, the sources already drop other joiners' records, so this joiner keeps all that it reads.
         share = (plan.part, plan.parts) if plan.partitioner is None else (0, 1)
         joiner = restore_joiner(plan.spec, state, self._store, *share, plan.memory_bytes)
         return with_label_settings(state, plan.spec, joiner.segments.newest), joiner
@@ -450,7 +452,8 @@ def restore_joiner(
         joiner.restore_impressions(shown, phases)
         saved.add(shown, phases, reported)
     saved.seal()
-    # Number new segments beyond the ranges to which earlier label settings apply, even if those segments are deleted.
+    # Each era, a period with the same label settings, covers a range of segment numbers. Number new segments after
+    # the ranges of past eras, so that old settings never apply to new impressions.
     segments.newest = max([segments.newest, *(era.end or 0 for era in state.eras)])
     for number, actions in store.actions():
         created = next(era for era in state.eras if era.covers_segment(number))
@@ -473,7 +476,7 @@ def _renumber_labels(actions: NewActions, labels: Sequence[str], spec: JoinSpec)
 
 
 def with_label_settings(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:
-    """Return the joiner state, noting that changed label settings apply from storage segment `segment`."""
+    """Return `state` with the label settings of `spec`. If they changed, they apply from segment number `segment` on."""
     labels = tuple(label.name for label in spec.labels)
     new = SettingsEra(
         spec.write_delay_us,

@@ -1,7 +1,8 @@
 """The saved impressions that a restarted joiner has not loaded into its table yet (docs/design/joiner.md#long-windows).
 
-A restart only indexes them. Memory holds a sorted 64-bit address for each request: the high bits of its hash,
-then the index of its segment. Requests with equal high bits are loaded together, so a collision changes no result.
+A restart builds only an index of them, and loads them later. The index is a sorted array with a 64-bit *address*
+for each request: the high bits of the request's hash, followed by the index of the segment that stores it.
+Requests with equal high bits are loaded together, so a hash collision changes no result.
 """
 
 from __future__ import annotations
@@ -22,22 +23,23 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.records import NewImpressions
     from trilith.ingest.joiner.spec import JoinSpec
 
-    # Returns the impressions of a saved segment, and `phase` and `reported` of each (see JoinEntries).
+    # Reads a saved segment by number. Returns its impressions, the join phase of each, and for each a bit mask of the
+    # labels that were written after its example (see JoinEntries).
     ReadSegment = Callable[[int], tuple[NewImpressions, U8, U32]]
 
 _SEGMENT_MASK = np.uint64((1 << 24) - 1)
-# Each step loads about this many impressions in addition to those that it needs. That takes less than 0.1 s.
+# Each join step loads about this many saved impressions besides those that it needs, which takes less than 0.1 s.
 ROWS_PER_STEP = 1 << 15
 
 
 class SavedImpressions:
-    """An index of saved impressions, which returns each of them once, as a ROW. Not thread-safe."""
+    """An index of saved impressions, which returns each one once, in an array of dtype ROW. Not thread-safe."""
 
     def __init__(self, spec: JoinSpec, read: ReadSegment) -> None:
         self._spec = spec
         self._read = read
-        # For each phase, the delay from an impression's time until it is due. A finished impression is due to be
-        # forgotten.
+        # For each phase (WAITING, WRITTEN, ENDED), the delay from an impression's event time to its next step: writing
+        # its example, ending it, or forgetting its key.
         write_us = 2 * BEFORE_ALL if spec.write_delay_us is None else spec.write_delay_us
         self._waits_us = np.array(
             [write_us, spec.keep_delay_us, spec.keep_delay_us + spec.remember_us]
@@ -48,7 +50,7 @@ class SavedImpressions:
         self._due_us: I64 = np.empty(0, np.int64)
         self._addresses: U64 = np.empty(0, np.uint64)
         self._is_taken = np.empty(0, np.bool_)
-        # The earliest due time of the indexed impressions that may still yield a record.
+        # The earliest event time at which an indexed impression may yield an example or a label record.
         self.first_write_us = int(NEVER)
 
     @property
@@ -57,7 +59,7 @@ class SavedImpressions:
         return int(self._due_us.min(initial=NEVER))
 
     def add(self, shown: NewImpressions, phases: U8, reported: U32) -> None:
-        """Index a segment, except for its held candidates. Call seal() after the last segment."""
+        """Index a segment's impressions, but not candidates that await a client's report. Call seal() after the last."""
         own = ~shown.is_held
         if own.any():
             requests = shown.keys[:, 1][own]
@@ -100,9 +102,10 @@ class SavedImpressions:
         return np.concatenate(found)
 
     def take_next_due(self, overdue_us: int, due_us: int) -> Iterator[np.ndarray]:
-        """Yield the segments that are due by `overdue_us`, and then about ROWS_PER_STEP more impressions.
+        """Yield saved impressions, one segment at a time, until about ROWS_PER_STEP have been loaded.
 
-        Segments that are due by `due_us` come first. The newest come next, because most actions refer to them.
+        Segments that are due by `overdue_us` are always loaded, even beyond that limit. Those that are due by
+        `due_us` come next. The rest follow newest first, because most actions refer to recent impressions.
         """
         count = 0
         while (first_us := self.first_due_us) != NEVER:

@@ -2,7 +2,9 @@
 
 Joiner K of N owns the records whose key hashes to K modulo N. If N divides the number of partitions and
 producers set this key, those records are in partitions K, K + N, and so on, and the joiner reads only these
-partitions. A joiner that finds a record in the wrong partition starts to read all partitions, and signals the
+partitions.
+
+A joiner that finds a record in the wrong partition starts to read all partitions, and signals the
 other joiners to do the same by committing an offset in a consumer group. Each record keeps its owner, so no
 record is lost or joined twice (docs/design/joiner.md#throughput).
 """
@@ -108,7 +110,7 @@ class SharedTopic(KafkaTopicSource):
         """Return the joiner that owns each record. If one is misrouted, start reading all partitions."""
         share, number = self._share, self._parse_partition_name(chunk.span.partition)[0]
         hashes = key_hashes(chunk.columns, share.column, share.partitioner)
-        # A record without a key goes to the joiner that owns its partition, which counts it as unusable.
+        # A record without a key goes to the joiner that owns the partition. That joiner counts the record as unusable.
         owners = np.where(hashes == NO_KEY, number, hashes) % share.parts
         is_misplaced = owners != number % share.parts
         # Report only if the number of joiners divides the number of partitions. Otherwise all joiners already read
@@ -138,7 +140,7 @@ class SharedTopic(KafkaTopicSource):
                     self._owning_joiners(chunk)
 
     def _poll_misrouting_reports(self, timeout_s: float) -> str | None:
-        """Read all partitions if another joiner reported a misrouted record. Return any Kafka error."""
+        """Switch to all partitions if another joiner reported a misrouted record. Return Kafka's error text, or None."""
         if self._reads_all:
             return None
         kafka = import_kafka()

@@ -45,16 +45,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# TOPIC/NUMBER+FIRST, where FIRST is the offset of the message at position 0.
+# TOPIC/NUMBER+FIRST, where FIRST is the Kafka offset at which the job began to read. It is the job's offset 0.
 _PARTITION = re.compile(r"(?P<topic>.*)/(?P<number>[0-9]+)(?:\+(?P<first>[0-9]+))?", re.DOTALL)
 _CALL_TIMEOUT_S = 10.0
 # A short timeout for checks that must not block the caller.
 _POLL_S = 1.0
-# When reading up to the current end, a broker that is silent for this long is an error.
+# A read that does not follow the topic fails if the broker sends nothing for this long.
 _MOST_SILENT_S = 60.0
 # A broker that has just become a partition's leader may report a stale end offset for this long.
 _SETTLED_S = 1.0
-# How often to retry a message that the broker does not have.
+# The interval between attempts to read a message that is not available yet.
 _AGAIN_S = 0.1
 # How often to confirm with the broker that a partition is still idle.
 _VOUCH_EVERY_S = 0.25
@@ -70,7 +70,7 @@ class KafkaSettings:
     skip_lost: Skip deleted messages instead of raising an error.
     vouch: Keep confirming that a partition is idle. Otherwise a broker outage can look like idleness.
     counted_us: An Avro or Protobuf timestamp field to return as microseconds since the Unix epoch.
-    section: The section of the job file that holds `on_lost`.
+    section: The job file section that configures this topic, "source" or "join". Error messages name it.
     """
 
     payload: PayloadFormat | SchemaFormat = "json"
@@ -176,7 +176,7 @@ class KafkaTopicSource(Source):
     def known_columns(self) -> list[str]:
         """Return the columns of each partition's oldest records, if there are any.
 
-        With a registry, also include requested columns that the oldest or newest messages' schemas declare.
+        With a schema registry, a requested column also counts if the oldest or newest messages' schemas declare it.
         """
         view = replace(self._view, columns=None, follow=False, begin="beginning", skip_lost=False)
         return KafkaTopicSource(self._topic, view)._discover_columns(self._view.columns or ())  # noqa: SLF001
@@ -320,7 +320,7 @@ class KafkaTopicSource(Source):
     def _resume_offset(
         self, partition: str, offset: int, silent_s: float, cut_off_at: int | None
     ) -> int:
-        """Return where to resume after the broker reported `offset` as missing. Raises SourceError.
+        """Return the Kafka offset to read next, after the broker reported `offset` as missing. Raises SourceError.
 
         silent_s: Seconds since the last message. cut_off_at: The offset where the log was truncated, if any.
         """

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 _ARROW_FILE = b"ARROW1"
 _BATCH_ROWS = 65_536
 _BATCH_BYTES = 64 << 20
-# Workers on one machine decode a row group together, in at most _MOST_PARTS sets of columns. For groups with fewer than
-# _LEAST_SHARED_ROWS rows, sharing would cost more than it saves.
+# Workers on one machine share the decoding of a Parquet row group by splitting its columns into at most _MOST_PARTS
+# sets. With fewer than _LEAST_SHARED_ROWS rows in the group, sharing would cost more than it saves.
 _MOST_PARTS, _LEAST_SHARED_ROWS = 16, 16_384
 
 
@@ -51,7 +51,7 @@ class StoredTable(Protocol):
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield the batches from the one that holds row `begin`, each with the index of its first row.
 
-        paths: The required columns, which appear under their top-level field names. None means all.
+        paths: The columns to read, or None for all. A nested column is returned inside its top-level column.
         """
         ...
 
@@ -93,7 +93,7 @@ class ColumnarReader(Reader):
                 raise _damaged_file_error(file, 0, error) from error
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        # A worker that skims discards most records, so the fixed cost of a chunk matters more.
+        # With `skim`, the worker keeps only its share of the records, so larger chunks spread the fixed cost per chunk.
         at, size = begin, self._chunk_rows * (1 if file.skim is None else 4)
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
@@ -152,8 +152,8 @@ class ColumnarReader(Reader):
 class ParquetReader(ColumnarReader):
     """A reader for Parquet files.
 
-    Row groups before `begin` are not read. It holds one row group's selected columns in memory, as stored,
-    plus a batch of at most 65,536 rows.
+    Row groups before the requested offset are not read. The reader keeps one row group's selected columns in
+    memory, still encoded, plus a decoded batch of at most 65,536 rows.
     """
 
     def __init__(
@@ -214,7 +214,7 @@ class ParquetTable:
         rows: int,
         columns: list[str],
     ) -> pa.Table | None:
-        """Return a row group that the workers on this machine have decoded together, if they can."""
+        """Decode a row group together with this machine's other workers. Return None if that is not possible."""
         if self._decoding is None or not columns or rows < _LEAST_SHARED_ROWS:
             return None
 
@@ -224,7 +224,7 @@ class ParquetTable:
                 for batch in decode(own, use_threads=False):
                     batch.validate(full=True)
                     yield batch
-            except OSError as error:  # the input has failed, not the temporary folder
+            except OSError as error:  # an OSError would be blamed on the workers' temporary folder
                 raise pa.ArrowInvalid(str(error)) from error
 
         fields = list(dict.fromkeys(name.partition(".")[0] for name in columns))

@@ -1,9 +1,11 @@
 """Negative sampling for logs that contain only clicks.
 
-Record b of a partition becomes 1 + k records from offset b * (1 + k): the original with label 1, then k
-copies with label 0. Their items are drawn uniformly from the partition's last `pool` records, and so in
-proportion to recent popularity. The draws depend only on the partition and the offset. A catalog update gets
-no label and no negatives, and is never drawn.
+Each record becomes 1 + k records: the original with label 1, then k copies with other items and label 0.
+The record at offset b thus moves to offset b * (1 + k).
+
+The other items are drawn uniformly from the partition's last `pool` records, and so in proportion to recent
+popularity. The draws depend only on the partition and the offset. A catalog update gets no label and no
+negatives, and is never drawn.
 """
 
 from __future__ import annotations

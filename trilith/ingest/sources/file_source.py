@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 # A file that has a schema or header but no records is assumed to be shorter than this.
 _MOST_EMPTY_BYTES = 4_096
-# The maximum number of scans while files are being renamed or deleted concurrently.
+# The maximum number of attempts to identify the files while another program is renaming or deleting them.
 _MOST_LOOKS = 50
 _DIGITS = re.compile(r"(\d+)")
 _Response = TypeVar("_Response")
@@ -50,8 +50,9 @@ class FileSource(Source):
     """A source with one partition per file, in natural order (day-2 before day-10). Thread-safe.
 
     A partition's name combines the file's name and a hash of its first bytes, so a renamed file stays the
-    same partition. Empty files and copies are skipped. If records are sorted or shuffled, a partition is a fixed range of
-    a file (ingest.sources.parts). Only the files that existed at the start are read.
+    same partition. Empty files, copies and files that appear after the source was opened are skipped.
+
+    If records are sorted or shuffled, a partition is a fixed range of a file's records (ingest.sources.parts).
     """
 
     def __init__(
@@ -61,20 +62,20 @@ class FileSource(Source):
         find_again: Callable[[], Sequence[DataFile]] | None = None,
         shuffle: ShuffleRule | None = None,
     ) -> None:
-        """Create the source. `find_again` lists the files again after a rename, or is None if none occur."""
+        """Create the source. `find_again` lists the files again to find renamed ones. Without it, they count as gone."""
         self._sorting_reader = reader if isinstance(reader, SortingReader) else None
         self.reader: Reader = self._sorting_reader or PartReader(reader)
         self._shuffler = Shuffler(shuffle)
         # The files found by the last scan, which may be none.
         self.files = files
         self._find_again = find_again
-        # The partition names that earlier reads used, and those that this source has assigned and a caller may still
-        # hold.
+        # Partition names that must stay valid: those from earlier runs (`_known_names`), and those that this source
+        # has given out (`_assigned_names`).
         self._known_names: frozenset[str] = frozenset()
         self._assigned_names: frozenset[str] = frozenset()
         self._trained_offsets: Mapping[str, int] = {}
         self._until_us = 0
-        # The files, by their whole-file partition names.
+        # The files by partition name, without a suffix for a record range. None until the files are identified.
         self._files: Mapping[str, KnownFile] | None = None
         self._parts: Sequence[str] = ()
         self._counts: dict[tuple[str, Fingerprint], int] = {}
@@ -95,7 +96,7 @@ class FileSource(Source):
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         if event_ts_us is None:
-            return  # a partition's name tells a worker which records it covers
+            return  # only workers pass None, and their partitions' names already give the record ranges
         with self._names_lock:
             self._trained_offsets, self._until_us, self._files = dict(learned), event_ts_us, None
 
@@ -188,7 +189,7 @@ class FileSource(Source):
 
     def _assign_partition_names(self, known: Collection[str]) -> None:
         if not {*self._known_names, *self._parts, *self._assigned_names}.issuperset(known):
-            # The caller, such as a store, knows files by other names than were assigned here.
+            # `known` has other names, such as those saved in a checkpoint. They replace the names assigned so far.
             self._assigned_names = frozenset()
         self._known_names |= frozenset(known)
         in_use = {FilePart.from_name(name).file for name in self._known_names}
@@ -303,7 +304,7 @@ def _may_be_empty(head: bytes) -> bool:
 
 
 def _is_complete_parquet(head: bytes) -> bool:
-    """Return whether a small file has a Parquet footer. Writers create such files without rows for their schema."""
+    """Return whether a small file ends with a Parquet footer. Some writers create such files only to store a schema."""
     return head.rstrip(b" ").endswith(b"PAR1")
 
 

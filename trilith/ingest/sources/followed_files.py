@@ -32,8 +32,8 @@ logger = logging.getLogger(__name__)
 
 # The interval of polling files for growth, which costs 1 to 2 ms of CPU time per second.
 _POLL_S = 0.01
-# Listings of an object store are at least _LISTED_EVERY_S apart, and at least _LISTED_SHARE times as long as the last
-# listing took.
+# An object store is listed at most every _LISTED_EVERY_S. If listing is slow, the interval grows to _LISTED_SHARE
+# times the duration of the last listing.
 _LISTED_EVERY_S, _LISTED_SHARE = 1.0, 5
 # How many times to search for a moved file before its records count as lost.
 _MOST_LOOKS = 3
@@ -60,7 +60,7 @@ class FollowedFiles(FileSource):
         self._find = find
         self._pause = pause
         self._clock = clock or SystemClock()
-        # When an object store may be listed again. Local files are listed every time.
+        # The monotonic time before which an object store is not listed again. Local files have no such limit.
         self._listed_until_s = -math.inf
         # The paths of remote files that need not be opened again to be identified.
         self._unchanged: frozenset[str] = frozenset()
@@ -84,7 +84,7 @@ class FollowedFiles(FileSource):
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Follow a partition until its file is deleted or compressed."""
-        if FilePart.from_name(partition).order is not None:  # a run without `follow` began it
+        if FilePart.from_name(partition).order is not None:  # shuffled by a run without `follow`
             yield from super().skim(partition, begin, None)
             return
         at, retries = begin, 0
@@ -144,7 +144,8 @@ class FollowedFiles(FileSource):
         return {**named, **kept}, notes
 
     def _is_empty(self, file: DataFile) -> bool:
-        # An unterminated first line could start many files, so it cannot identify one.
+        # Bookmarks make the reader ignore a line without a newline. Many files could begin with the same partial
+        # line, so such a file counts as empty.
         return super()._is_empty(replace(file, bookmarks=Bookmarks()))
 
     def _file_with_bookmarks(self, partition: str, begin: int) -> DataFile:

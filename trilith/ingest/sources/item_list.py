@@ -39,9 +39,11 @@ class ItemListSource(WrappedSource):
     """A finite source of catalog updates (docs/design/sources.md#catalogs).
 
     columns: The columns of each chunk, which are null if the list lacks them.
-    at_us: The time of the updates. With `events`, they also occur at the time of the first event.
-    if_changed: The warning for a job that resumes with another list.
-    weights: The reader of the events, if only the list may add items.
+    at_us: The event time of the catalog updates.
+    if_changed: The warning to log if the list has changed since the job first loaded it.
+    events: The history of events, if any. The list is then also read before it, at the time of its first event.
+    weights: Set if only the list may add items to the catalog. It finds the records of `events` that have no
+        user, which are skipped.
     """
 
     items: Source
@@ -58,7 +60,7 @@ class ItemListSource(WrappedSource):
 
     def partitions(self) -> Sequence[str]:
         if not self.rows.has_variants:
-            return self.items.partitions()  # the names in the stores of earlier releases
+            return self.items.partitions()  # unprefixed, as earlier releases saved them
         before, after = (
             [f"{prefix}{self._digest}/{name}" for name in self.items.partitions()]
             for prefix in (_BEFORE, _AFTER)
@@ -89,7 +91,7 @@ class ItemListSource(WrappedSource):
                 yield part.with_partition_name(partition)
 
     def skim(self, partition: str, begin: int, skim: Skim) -> Iterator[EventChunk]:
-        del skim  # merging variants and skipping events need the parsed columns of every record
+        del skim  # read() needs the parsed columns of every record, to merge an item's variants and to skip events
         return self.read(partition, begin)
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
@@ -116,7 +118,7 @@ class ItemListSource(WrappedSource):
 
     @cached_property
     def _digest(self) -> str:
-        """A hash of the whole list. A file's fingerprint covers only its beginning."""
+        """A hash of the whole item list. The hash in a file's partition name covers only the file's first bytes."""
         digest = xxhash.xxh32()
         for file in self.items.files if isinstance(self.items, FileSource) else ():
             for block in read_blocks(file):

@@ -33,7 +33,7 @@ def parse_log_partition(partition: str) -> tuple[str, int] | None:
 
 
 class EventLogSource(Source):
-    """A source with one partition per event log. A partition keeps the name that it started with."""
+    """A source with one partition per event log. A partition keeps its name when the logs are listed again."""
 
     may_grow = has_retention = True
 

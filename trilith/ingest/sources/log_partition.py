@@ -1,4 +1,4 @@
-"""Reading one embedded log as a partition, in chunks from an offset."""
+"""Read one local event log as a source partition, in chunks from a given offset."""
 
 from __future__ import annotations
 
@@ -36,11 +36,12 @@ _FAULTS = (CorruptSegmentError, RecordsGoneError, OSError, pa.ArrowException)
 
 @dataclass(frozen=True, slots=True)
 class LogReadSettings:
-    """The settings for reading an event log. For `columns`, see ingest.sources.columnar.
+    """The settings for reading an event log.
 
+    columns: The columns to read, which may be nested ("user.id"), or None for all.
     skip_lost: Skip deleted or corrupt records instead of raising an error.
     chunk_rows: The number of records up to which consecutive appends are merged into one chunk.
-    is_timed: Whether to report when the records were appended.
+    is_timed: Whether chunks include the time at which each record was appended (EventChunk.written_us).
     """
 
     columns: tuple[str, ...] | None
@@ -69,7 +70,7 @@ class LogPartition:
         return self._next_offset - self._first
 
     def read_to(self, end: Watermark) -> Iterator[EventChunk]:
-        """Yield chunks up to a watermark of the log.
+        """Yield chunks from the current offset up to `end`, the point up to which the log is synced to disk.
 
         Raises SourceError at an unreadable record, after yielding the earlier ones.
         """

@@ -1,4 +1,4 @@
-"""A source that reads an embedded log as it grows."""
+"""A source that reads an event log from local files as the log grows."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk
 
-# A log that another process writes is polled every _POLL_S times the number of logs, which keeps the total cost
-# constant. _SLOWEST_POLL_S caps this interval, and always applies after _IDLE_POLLS empty polls.
+# Logs that another process writes must be polled. The interval is _POLL_S times the number of logs, so that the total
+# cost stays constant, but at most _SLOWEST_POLL_S. After _IDLE_POLLS empty polls, it is always _SLOWEST_POLL_S.
 _POLL_S, _SLOWEST_POLL_S, _IDLE_POLLS = 0.002, 0.02, 1_000
 # How long clients retry sending their records (ingest.events_service.sender).
 _HELD_US = 180_000_000
@@ -35,8 +35,8 @@ _HELD_US = 180_000_000
 class WriterStallDetector:
     """A monitor that uses a log writer's heartbeats to detect that the writer has stalled. Not thread-safe.
 
-    A writer that never sends heartbeats is assumed healthy. A log counts as complete if it has had no writer
-    since monitoring began, or if its writer has been gone for longer than clients retry.
+    A writer that never sends heartbeats is assumed healthy. A writer that exited during monitoring counts as
+    stalled for as long as clients retry (_HELD_US), because their records may still arrive.
     """
 
     def __init__(self, log: LogReader) -> None:
@@ -89,7 +89,7 @@ class LogSource(EventLogSource):
         super().__init__(follow=follow)
         self._begin = begin
         self._pause = pause
-        # By log identity: the reader, and the last reading thread with its offset.
+        # Both are keyed by log ID. `_read_to` has the thread that last reached a log's end, and the offset of that end.
         self._logs: dict[str, LogReader] = {}
         self._read_to: dict[str, tuple[int, int]] = {}
         self._discovery_lock = threading.Lock()
@@ -157,7 +157,7 @@ class LogSource(EventLogSource):
                 self._pause(min(poll_s, timeout_s))
 
     def _awaited_offsets(self, thread: int) -> dict[str, int]:
-        """Return the offset up to which each log that a thread waits for has been read, by log identity."""
+        """Return the read offsets of the logs that `thread` reads, or of all logs if it reads none, by log ID."""
         read_to = list(self._read_to.items())
         own = [entry for entry in read_to if entry[1][0] == thread] or read_to
         return {identity: end for identity, (_, end) in own}

@@ -56,7 +56,7 @@ class MemorySource(Source):
             yield reject_rows(chunk, undecodable_rows(rows))
 
     def select_columns(self, rows: pa.RecordBatch) -> pa.RecordBatch:
-        """Return the columns to read of some of the table's rows."""
+        """Reduce a batch of the table's rows to the columns that this source reads."""
         return (
             project_columns(rows, [*self._paths.values()], [*self._paths]) if self._paths else rows
         )

@@ -41,7 +41,11 @@ _NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
 
 @dataclass(frozen=True)
 class _SortedFile:
-    """A file's sorted rows and rejected records. `order` has their offsets before sorting, and `records` their number."""
+    """A file's sorted rows, followed by its rejected records.
+
+    order: The offset that each record had before sorting.
+    records: The total number of records, including rejected ones.
+    """
 
     columns: pa.RecordBatch
     rejected: list[RejectedRecord]
@@ -55,11 +59,12 @@ class OrderedReader(Reader):
     Offsets are positions in the sorted order, so a growing file is read in parts (ingest.sources.parts).
     Rejected records come last, including those with an empty or null sort value.
 
-    The event time column is sorted by its parsed time. Another column is sorted as numbers, or as times, if
-    at least half of its values are, and the other values are rejected. Otherwise it is sorted as strings.
+    The event time column is sorted by its parsed time. Any other string column is sorted as numbers if at least
+    half of its values are numbers, and likewise for times. Values of another type are then rejected. If neither
+    applies, the column is sorted as strings.
 
-    Reads that overlap in time share one sort, which holds the whole file in memory, twice while sorting. A
-    MovieLens rating takes about 45 bytes. Thread-safe.
+    Concurrent reads share one sorted copy of the whole file, which is kept in memory. That takes about 45 bytes
+    per MovieLens rating, and twice as much during the sort. Thread-safe.
     """
 
     def __init__(
@@ -112,7 +117,10 @@ class OrderedReader(Reader):
         return count_complete_records(self._reader, file)
 
     def was_trained_unsorted(self, file: DataFile, records: int, until_us: int) -> bool:
-        """Return whether the first `records` records were trained on in file order, judging by event times."""
+        """Return whether the first `records` records were trained on in file order.
+
+        If they were, none of them is later than `until_us`, the latest event time that was trained on.
+        """
         if self._event_time is None:
             return False
         for chunk in self._reader.read(file, 0):

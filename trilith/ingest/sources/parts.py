@@ -3,7 +3,7 @@
 An unsorted file is one partition, however much it grows. Sorting a grown file would change its offsets, so
 each run sorts only the new records, as a separate partition. For example, "orders.csv@0123456789ab~0-1000" is
 the first 1,000 records, and "…~1000-1200" is the records that were appended before the next run. A shuffled
-part also has its order in its name, so that every later run can repeat it.
+part's name also has the settings of its shuffle, so that every later run reads the records in the same order.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ _NAME = re.compile(
 class RecordOrder:
     """A random order of a file's records (ingest.sources.shuffled).
 
-    run: The number of consecutive records that stay together. slate: Records with equal values in this column stay
-    together.
+    run: The number of consecutive records that the shuffle keeps together.
+    slate: The name of a column. The shuffle keeps records with equal values in it together.
     mixes_files: Whether the source's files differ so much that they must be interleaved.
     """
 
@@ -86,8 +86,9 @@ class FilePart:
 
 
 def in_file_order(partition: str) -> str:
-    """Return the name of a partition with the same records in file order, which is cheaper to sample than a shuffled
-    one.
+    """Return the name of the unshuffled partition with the same records.
+
+    Reading a sample from that partition is cheaper than from the shuffled one.
     """
     part = FilePart.from_name(partition)
     return partition if part.order is None else replace(part, order=None).name

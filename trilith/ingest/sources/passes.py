@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 # The partition names of later passes. See partition_name_in_pass().
 _LATER = re.compile(r"(.*)#([1-9][0-9]*|labels)", re.DOTALL)
-# The pass that reads each record again when its label arrives. It runs beside the first (docs/design/joiner.md#replay).
+# The number of the special pass that reads each record again when its delayed label arrives. That pass runs at the
+# same time as pass 0 (docs/design/joiner.md#replay).
 LABELS = -1
 
 

@@ -20,10 +20,13 @@ class Reader(Protocol):
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         """Yield chunks from record `begin` to the end of the file, in order and without gaps.
 
-        Spans and rejected records carry file.partition. Rejection reasons are a few fixed strings without
-        record values. A selected column that the file lacks is null, and an empty file yields nothing. The
-        file is opened once, with file.open(). Raises ingest.errors.SourceError, with the offset reached, if
-        the file cannot be read to its end. Earlier chunks stay valid.
+        - Spans and rejected records use the partition name file.partition.
+        - A rejection's reason is one of a few fixed strings, without record values, so that reasons can be counted.
+        - A selected column that the file lacks is null, and an empty file yields nothing.
+        - The file is opened once, with file.open().
+
+        Raises ingest.errors.SourceError, with the offset reached, if the file cannot be read to its end. Earlier
+        chunks stay valid.
         """
         ...
 

@@ -1,4 +1,4 @@
-"""A source that reads historical data and then a live stream, taking each event from exactly one.
+"""A source that reads historical data and then a live stream, so that no event is read from both.
 
 The boundary is an event time. History supplies the events before it, and the live stream supplies the rest.
 The decision depends only on a record's own time, so it is the same for every reader and every replay.
@@ -45,7 +45,8 @@ class StagedSource(WrappedSource):
         """Combine the two sources.
 
         since_us: The event time at which history starts, or None for its first record.
-        until_us: A function that computes the boundary, unless saved partition names have it. It may be slow.
+        until_us: Returns the event time of the switch to the live stream. It may be slow, and is not called if saved
+            partition names already contain that time.
         """
         super().__init__(live_stream, history)
         self.may_grow = True
@@ -54,7 +55,7 @@ class StagedSource(WrappedSource):
         self._since_us = since_us
         self._get_until_us = until_us
         self._until_us: int | None = None
-        # Whether partition names of the live stage are in use.
+        # Whether training has reached the live stream, as the partition names given to match_partitions() show.
         self._has_switched_to_live = False
 
     @property
@@ -98,7 +99,7 @@ class StagedSource(WrappedSource):
         return self.source_for([partition]).skim(partition, begin, skim)
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
-        """Restore the history-to-live switch time from saved partition names, and pass them to each stage."""
+        """Restore the time of the switch to the live stream from saved partition names. Pass each stage its own names."""
         by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
         for name in known:
             found = parse_stage_partition(name)
@@ -121,7 +122,8 @@ class StagedSource(WrappedSource):
 class StageSource(WrappedSource):
     """One stage of a StagedSource: the records with an event time in [begin_us, end_us).
 
-    None means no bound. Other records count as skipped, but those with an unreadable time are passed on.
+    A bound of None is no limit. Records outside the range count as skipped. Records with an unreadable time are
+    passed on, so that they are rejected and reported later.
     """
 
     def __init__(
@@ -177,7 +179,7 @@ class StageSource(WrappedSource):
         return map(self._filter_by_event_time, super()._convert(partition, chunks))
 
     def _offsets_in(self, source: Source, offsets: Mapping[str, int]) -> dict[str, int]:
-        """Leave out the partitions of the other stage."""
+        """Return the offsets of this stage's partitions only, under their names in the wrapped source."""
         prefix = stage_partition_name(self.stage, self._until_us, "")
         in_stage = {name: at for name, at in offsets.items() if name.startswith(prefix)}
         return super()._offsets_in(source, in_stage)

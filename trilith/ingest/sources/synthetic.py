@@ -82,8 +82,8 @@ class ClickStreamSpec(_StreamSpec):
     schema_name = "SyntheticSource"
 
     format: Literal["synthetic"] = tag_key("synthetic")
-    # Popularity is Zipf-distributed over slots. An ID occupies a slot for its lifetime, then fades out over a
-    # quarter of that time while its successor fades in.
+    # Popularity follows a Zipf distribution over ranks. A user or item holds a rank for its lifetime. It then fades
+    # out over a quarter of that time, while a new one fades in at the same rank.
     users: int = key("The number of active users.", 100_000, ge=1, lt=1 << 24, default=5_000)
     user_life_s: Duration = key(
         "How long a user stays active, in event time.", "7d", name="user_life", default=6_000.0

@@ -1,10 +1,13 @@
 """Reading a partition's event times, and replacing implausible ones (docs/design/sources.md#clock-errors).
 
-A single time in the future would expire embeddings and empty every time window. Each time is therefore
-compared with its neighbors in the partition, which gives the same result when the stream is reread.
-ingest.stream.clock_errors finds short runs that are slightly ahead, and implausible_time_mask() finds long bursts
-that are far ahead. Only the time is replaced. The record is kept, because the check can be wrong, for example
-in a log that is sorted by user.
+A single event time far in the future would expire embeddings and reset all windowed statistics. Each time is
+therefore compared with its neighbors in the partition, which gives the same result when the stream is reread.
+
+There are two checks. ingest.stream.clock_errors finds a few records whose times are slightly ahead, and
+implausible_time_mask() finds longer bursts that are far ahead.
+
+Only the time is replaced. The record is kept, because a check can be wrong, for example in a log that is
+sorted by user.
 """
 
 from __future__ import annotations
@@ -48,20 +51,22 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
 
-    # A chunk, and int64[3, n] with its rows' offsets, event times, and a flag for examples that waited for labels.
+    # A chunk, and int64[3, n] with each row's offset, event time and delay group. Rows in one group are written equally
+    # long after their event time: 0 is for undelayed rows, 1 for joined examples, and others for deferred labels.
     Read = tuple[EventChunk, I64]
 
-# The merge key of records that precede the first record with a time.
+# The sort key (TimedChunk.keys) of the records that precede a partition's first valid event time.
 BEFORE_ALL = int(np.iinfo(np.int64).min)
-# Each group of 16 records is checked against 64 of the next 1,024. That detects a burst of 500 implausible
-# times for the cost of one small sort. More distant records have no influence.
+# Each group of _STEP records is compared with a sample of _WITNESSES of the next 1,024 records. That detects a burst
+# of 500 implausible times for the cost of one small sort. Records more than _REACH away have no influence.
 _STEP, _WITNESSES = 16, 64
 _REACH = _STEP * (_WITNESSES + 1)
-# If fewer than this many records follow, earlier ones are used too. A gap in time is therefore trusted once five
-# records follow it.
+# Near a partition's end, a time is compared with the median of at least this many records, including earlier ones if
+# too few follow. A jump in time is thus trusted once a majority of these, five records, come after the jump.
 _NEAREST = 8
-# A partition counts as unordered if time goes backward at more than one in _RARE sampled records. A time may then be
-# ahead by _AHEAD_PER_FALL times the typical backward step, such as a year if times go back by a day.
+# A partition counts as unordered if time goes backward at more than one in _RARE sampled records. Large jumps are
+# normal in such a partition, so a time may be ahead by _AHEAD_PER_FALL times the typical backward step. For example,
+# steps back of a day allow a jump of a year.
 _RARE = 7
 _AHEAD_PER_FALL = 365
 # A placeholder for an unknown wall clock, later than any event time.
@@ -126,13 +131,16 @@ def iter_timed_chunks(
 ) -> Iterator[TimedChunk]:
     """Yield a partition's chunks from record `begin` with event times, rejecting unreadable times.
 
-    A time is implausible if it is more than `max_jump_us` ahead of most nearby records and is not part of a
-    long run that agrees within that limit. None disables the checks. Records in such a run, or at a live
-    partition's current end, are yielded without waiting for later ones. A stream without event times gets 0
-    everywhere and keeps its order, or that of its shuffle. A SourceError is raised after the records read before it.
+    A time is implausible if it is more than `max_jump_us` ahead of most nearby records. It is trusted, however, if
+    a long series of consecutive records agrees with it within that limit.
+
+    The check reads ahead, except within such a series and at a live partition's current end. If reading raises
+    SourceError, the records before the error are yielded first.
 
     read: Yields the partition's chunks from an offset, which may precede `begin` to provide context.
-    skim: Completes skimmed chunks with an unreadable time, so that a rejected record has all its columns.
+    spec: How to read the times. With an OffsetClock, all times are 0, and the records keep the source's order.
+    max_jump_us: None disables the check.
+    skim: Parses the remaining columns of a partly parsed chunk, so that a rejected record is reported in full.
     """
     if isinstance(spec, OffsetClock):
         for chunk in read(begin):
@@ -193,7 +201,10 @@ def iter_timed_chunks(
 def _flag_implausible_times(
     around: I64, first: int, count: int, max_jump_us: int, context: TimeContext
 ) -> I64:
-    """Return the event times of `count` records from index `first`; implausible times become negative."""
+    """Return the event times of `count` records from index `first`, with negative values for implausible ones.
+
+    around: The offsets, times and delay groups (see Read) of these records and their neighbors, int64[3, n].
+    """
     own = slice(first, first + count)
     offsets, times, has_waited = around
     corrected = np.empty_like(times)
@@ -201,8 +212,8 @@ def _flag_implausible_times(
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
-    # Leave out the records of deferred labels. Their times are a whole window old, so their neighbors would seem too
-    # far ahead.
+    # Leave out the records of deferred labels, such as purchases. They are written a whole label window after their
+    # event time, so their neighbors would seem too far ahead.
     is_judged, absurd = has_waited <= 1, np.zeros(count, np.bool_)
     absurd[is_judged[own]] = implausible_time_mask(
         around[:2, is_judged], int(is_judged[:first].sum()), int(is_judged[own].sum()), max_jump_us
@@ -214,7 +225,7 @@ def _flag_implausible_times(
 def _has_stray_future_times(around: I64, context: TimeContext, *, is_live: bool) -> bool:
     """Return whether a very short partition has event times in the future that should not be trusted.
 
-    They are trusted if the whole source starts in the future, as a simulation may.
+    Such times are trusted if the whole source starts in the future, as a simulation may.
     """
     offsets, times, _ = around
     latest_us = context.now_us() + LEAST_JUMP_US
@@ -239,7 +250,8 @@ def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int)
     begins = np.searchsorted(offsets, ends)
     follow = np.searchsorted(offsets, ends + _STEP * _WITNESSES) - begins
     is_near_end = (follow < _WITNESSES)[steps]
-    # As a quick test, compare each time with the lowest later time, or near the end with the lowest of all times.
+    # First find suspects cheaply: times far ahead of the smallest time that follows. Near the end, where few records
+    # follow, use the smallest of all times.
     lowest = np.minimum.accumulate(times[::-1])[::-1][own]
     lowest[is_near_end] = times.min()
     absurd: Bool = times[own] - lowest > max_jump_us
@@ -321,7 +333,10 @@ def _extract_times(
     first_times: Callable[[], I64] | None = None,
     skim: Skim | None = None,
 ) -> Read:
-    """Return the rows with a readable time. Time units are checked only if `first_times` is given."""
+    """Reject a chunk's rows with an unreadable time. Return the chunk, and its rows' offsets, times and delay groups.
+
+    With `first_times`, also reject times in the wrong unit, such as milliseconds instead of seconds.
+    """
     if chunk.is_idle_marker:
         return chunk, np.empty((3, 0), np.int64)
     rows = InputRows(chunk.columns, np.empty(0, np.int64))
@@ -336,7 +351,7 @@ def _extract_times(
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
     kinds = is_kind(tally_kinds(chunk.columns), Kind.JOINED).astype(np.int64)
     if has_final_labels(chunk.columns):
-        # Each label's records lag by its own window.
+        # Each deferred label has its own delay, so give its records their own group number.
         for label in map(str, chunk.columns[FINAL_LABEL].unique().drop_null()):
             kinds = np.where(
                 final_label_mask(chunk.columns, label), zlib.crc32(label.encode()), kinds

@@ -42,10 +42,11 @@ KEY_BITS = 44
 _MAX_RECORD_CHARS = 1_000
 
 
-# The column in which a joiner marks the kind of each record, and the marks that it stores.
+# The column in which a joiner marks the kind of each record, and its values. _KINDS_BY_MARK gives their meanings.
 COUNTER = "tally"
 NOT, SHOWN, ACTED, OUTSIDE = "not", "shown", "acted", "outside"
-# A LABELED record follows its example when a deferred label is final. The column FINAL_LABEL names that label.
+# A LABELED record has the final value of a label that arrives after its example, such as a purchase. The column
+# FINAL_LABEL names that label.
 LABELED, FINAL_LABEL = "labeled", logged.FINAL_LABEL
 _KINDS_BY_MARK = {
     NOT: Kind.JOINED,
@@ -54,12 +55,12 @@ _KINDS_BY_MARK = {
     OUTSIDE: Kind.OUTSIDE,
     LABELED: Kind.FINAL_LABEL,
 }
-# The column of an ACTED record with the time from the impression to the action.
+# In an action's record, the column that holds the time from the impression to the action.
 ACTION_DELAY = "tally_delay_us"
 # The prefix of the columns that Trilith adds to records for its own use.
 INTERNAL = "@trilith:"
 _LINE = INTERNAL + "line:"
-# The maximum length of a chunk that skips offsets without records.
+# The maximum number of offsets that one empty chunk covers when lost records are skipped.
 _LOST_AT_ONCE = 65_536
 _NO_COLUMNS = pa.RecordBatch.from_pydict({"nothing": pa.nulls(0)})
 # The event time of a record whose own time is implausible. See ingest.stream.event_times.
@@ -79,7 +80,7 @@ class RejectedRecord:
     """A record that cannot be used for training, with its position, the reason and its text.
 
     `reason` is one of a few fixed strings, so that reasons can be counted. `value` is the offending value.
-    `in_file` is the record's number in its file, if that is shuffled.
+    If the file is read in shuffled order, `in_file` is the record's original number in the file.
     """
 
     partition: str
@@ -100,8 +101,9 @@ class EventChunk:
     skipped: The number of records that were dropped on purpose (worker.stream.skip_ranges).
     is_silent: For an empty chunk, whether the partition's server did not respond and may have more records.
     written_us: Each row's append time by the server's clock, int64[n], if it was requested and is known.
-    order: If the partition is sorted, the position before sorting of each of its records, by offset.
-    keys: If it is shuffled, each record's ascending random key of KEY_BITS bits, by which partitions are merged.
+    order: For a sorted partition, order[offset] is the position that the record had before sorting.
+    keys: For a shuffled partition, each record's random sort key of KEY_BITS bits, ascending. Workers merge
+        partitions in the order of these keys.
     """
 
     span: Span
@@ -192,7 +194,7 @@ def read_with_context(
 ) -> Iterator[EventChunk]:
     """Yield a partition's chunks from `context` records before `begin`, or fewer if retention deleted them.
 
-    Deleted records before `begin` leave a gap, and are no error.
+    Deleted records before `begin` are skipped without an error.
     """
     at = max(0, begin - context)
     while True:
@@ -217,7 +219,7 @@ class Source(ABC):
     A subclass implements partitions() and read(). The defaults of the other methods suit finite, fixed data.
 
     is_live: Whether read() waits for new records instead of ending. New partitions may also appear.
-    may_grow: Whether the source is a stream, such as an event log, that receives records even if it is not live.
+    may_grow: Whether producers may still append records, as to an event log, even if read() does not wait for them.
     has_retention: Whether the source deletes old records. See retain_from().
     needs_saved_names: Whether partition names depend on when the source was opened. See keep_starts().
     """
@@ -256,9 +258,9 @@ class Source(ABC):
         return []
 
     def keep_starts(self, names: Collection[str]) -> None:
-        """Reuse the names, and thus the first offsets, of all partitions that an earlier run listed.
+        """Reuse the partition names that an earlier run saved, each of which contains the offset where reading began.
 
-        Any other partition has been added since then, and is read from its beginning.
+        A partition that is not in `names` was added after that run, and is read from its beginning.
         """
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
@@ -282,7 +284,7 @@ class Source(ABC):
         return None
 
     def drifting_columns(self) -> Sequence[str]:
-        """Return the columns that change from the first records to the last, if those are shuffled."""
+        """Return the columns whose values drift between the first and last records, if shuffling hides that drift."""
         return ()
 
     def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
@@ -371,7 +373,7 @@ class WrappedSource(Source):
         return (chunk.with_partition_name(partition) for chunk in chunks)
 
     def _offsets_in(self, source: Source, offsets: Mapping[str, int]) -> dict[str, int]:
-        """Return the offsets of the partitions that `source` holds, under its names for them."""
+        """Return the entries of `offsets` that belong to the wrapped `source`, keyed by that source's partition names."""
         located = ((*self._locate(partition), offset) for partition, offset in offsets.items())
         return {name: offset for owner, name, offset in located if owner is source}
 
@@ -432,7 +434,11 @@ def reject_rows(
 
 
 def line_column_name(delimiter: str, quote: str | None, ids: Mapping[str, int]) -> str:
-    """Return the name of a column of lines, from which row_text() restores the fields at the positions `ids`."""
+    """Return the name for an internal column that holds each record's original line of text.
+
+    The name encodes the line's format, so that row_text() can recover the original ID strings from the line.
+    ids: Maps each ID column's name to its field number in the line.
+    """
     return _LINE + json.dumps([delimiter, quote or "", ids])
 
 
@@ -464,20 +470,23 @@ def tally_kinds(columns: pa.RecordBatch) -> U8:
 
 
 def has_final_labels(columns: pa.RecordBatch) -> bool:
-    """Return whether the records may include LABELED ones."""
+    """Return whether the batch has the column that marks the final values of late labels, such as purchases."""
     at = columns.schema.get_field_index(FINAL_LABEL)
     return at >= 0 and pt.is_string(columns.column(at).type)
 
 
 def final_label_mask(columns: pa.RecordBatch, label: str) -> Bool:
-    """Return a mask of the LABELED records that have the final value of a label."""
+    """Return a mask of the records that deliver the final value of `label` after their example."""
     if not has_final_labels(columns):
         return np.zeros(columns.num_rows, np.bool_)
     return np.asarray(pc.is_in(columns[FINAL_LABEL], pa.array([label])))
 
 
 def count_records(read: Callable[[int], Iterator[EventChunk]], default: int = BEYOND) -> int:
-    """Count records by reading from an offset beyond their end. Return `default` if that finds no end."""
+    """Count a partition's records by reading past its end, which raises a CutShortError with the count.
+
+    Return `default` if no such error is raised, as for an endless stream.
+    """
     try:
         next(read(BEYOND), None)
     except CutShortError as error:

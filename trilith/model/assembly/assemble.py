@@ -74,7 +74,7 @@ class ExampleSpec:
     named: The features whose original ID strings are stored.
     checks: Checks on raw columns. Rows that fail a check are excluded from training.
     served: Reads the predictions that were served, if the examples have them.
-    impressions: Reads Batch.impressions, if the job has selection rules.
+    impressions: Reads each record's position and click, if the job has rules for selecting the items of a slate.
     """
 
     features: FeatureSpec
@@ -116,7 +116,7 @@ class ExampleSpec:
 
     @property
     def _required_column_uses(self) -> list[str]:
-        """The required raw columns, once for all features together and once for each other use."""
+        """The required raw columns, with a name repeated for each use. All features together count as one use."""
         if self.explode is None:
             named = [*self.features.columns, *self.label.columns]
             named += [] if self.weight is None else [self.weight.column]
@@ -179,7 +179,8 @@ class ExampleSpec:
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
         rejections, spec = {**extracted.rejections}, self.features
         if rejections and spec.computed and has_events and (rule := self.unskipped_rule):
-            # A listing lacks the inputs of other features, whose functions may raise.
+            # A record that only lists an item lacks the inputs of other features, so their computed columns may fail.
+            # Reject such a record only for errors in the item's ID and attributes.
             own = (f for f in spec.features if spec.recommended in (f.name, f.attribute_of))
             is_update = rule.matches(raw)
             rejections = {at: found for at, found in rejections.items() if not is_update[at]}
@@ -213,7 +214,10 @@ class ExampleSpec:
 
     @property
     def unskipped_rule(self) -> UpdateRule | None:
-        """The test for catalog updates in any kind of model. A rollback never skips these records."""
+        """The test for the catalog updates that are still applied when a rollback skips a range of the stream.
+
+        Unlike catalog_update_rule, it also matches a recommender's listings, which are otherwise read as events.
+        """
         return self._update_rule(self.label.label_columns, self.features.recommended)
 
     def _update_rule(self, labels: Sequence[str], item: str | None) -> UpdateRule | None:
@@ -269,7 +273,10 @@ class ExampleSpec:
     def _mark_cleared_lists(
         self, columns: Mapping[str, FidColumn], rows: InputRows, is_update: Bool
     ) -> Mapping[str, FidColumn]:
-        """Mark the empty lists of catalog updates, which clear an attribute (model.features.attribute_lists)."""
+        """Return `columns` with the missing-value ID in place of each empty list in a catalog update.
+
+        That ID clears the stored attribute (model.features.attribute_lists).
+        """
         found = dict(columns)
         for feature in self.features.features:
             if isinstance(feature, MultiValued) and feature.attribute_of and is_update.any():

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.model.features import Feature
     from trilith.model.features.rows import InputRows
 
-# The column in which an update lists the columns that it clears, separated by tabs.
+# In a catalog update, this column names the attribute columns whose stored values are cleared, separated by tabs.
 CLEARED = "@cleared"
 # In a job with drawn negatives, the column that says whether a record is an update (true) or a click (false).
 MARK = "@update"
@@ -65,13 +65,13 @@ class _OwnerColumns(NamedTuple):
 class UpdateRule:
     """The test for a catalog update, which has an ID and some of its attributes, but no label or other feature.
 
-    A recommended item needs no attribute.
+    For the feature whose items are recommended, an ID without any attribute is an update too.
 
     An example whose label is missing by mistake has other features, such as a user, so it is still rejected.
 
     reads_marks: Whether a value in the column MARK overrides the test. Jobs with drawn negatives need this,
         because their clicks have no label, so a click without a user looks like an update.
-    labels: The label columns, in which no matching record has a value.
+    labels: The label columns. If one of them has a value in every record, matches() skips all other checks.
     """
 
     owners: tuple[_OwnerColumns, ...]
@@ -110,15 +110,18 @@ class UpdateRule:
             if attributes:
                 owners.append(_OwnerColumns(ids, attributes, others.union(labels)))
             if owner.name == recommended:
-                # An item ID alone is an update, unless the record has a column of an impression, as an anonymous user's
-                # does.
+                # An item ID alone is an update. A record that also has a request ID or position is not, because it is
+                # an impression for an anonymous user.
                 owners.append(_OwnerColumns(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
         return cls(tuple(owners), missing, labels=tuple(labels)) if owners else None
 
     def with_feed_events(
         self, item: str, users: Iterable[str], others: Iterable[str]
     ) -> UpdateRule:
-        """Return a rule that also matches a feed's outside events: an item and a user, but none of `others`."""
+        """Return a rule that also matches a feed's user events that belong to no impression.
+
+        Such an event has a value in the column `item` and in one of `users`, but in none of the columns `others`.
+        """
         events = _OwnerColumns(frozenset([item]), frozenset(users), frozenset(others))
         return replace(self, owners=(*self.owners, events), labels=())
 

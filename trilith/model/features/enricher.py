@@ -41,7 +41,7 @@ class Keys(NamedTuple):
 class Enriched(NamedTuple):
     """A batch's changes to the table behind a stateful feature, such as a history or a count.
 
-    rows: The rows of `fids` after the updates, or before them if applying an update twice is harmless.
+    rows: The rows of `fids` after the updates. If applying an update twice is harmless, they may be the old rows.
     updates: The change to each row. A row or update counts as empty if its first 32-bit word is 0.
     event_ts_us: The shards' event-time clock advances at least to this time.
     """
@@ -71,12 +71,12 @@ class Examples:
     now_us: In serving, the event time at which state is read.
     views: A mask of the impressions, as opposed to later user actions. None means all examples.
     stores: A mask of the examples whose attributes are stored. None means all examples.
-    outside: A mask of the records that belong to no impression, such as a feed's outside events.
-    numbers: The values of FeatureSpec.averaged_columns, if there are any.
+    outside: A mask of the records that belong to no impression, such as a purchase that a feed did not cause.
+    numbers: The values of the numeric columns whose per-ID averages are tracked, if there are any.
     needs_inputs: False if the batch only updates state and is not used for training.
-    is_scratch: Whether `batch.dense` may be overwritten, and is uninitialized where enrichers write.
+    is_scratch: Whether enrichers may write to `batch.dense` without copying it. Their columns are then uninitialized.
     variables: The model's dense variables, if an enricher `needs_dense_variables`.
-    awaits_labels: Whether each numeric label arrives in a row of its own, and is NaN in all other rows.
+    awaits_labels: Whether numeric labels arrive later, in separate records. Until then, a record's label is NaN.
     """
 
     batch: Batch
@@ -102,12 +102,12 @@ class Examples:
     def for_training(cls, batch: Batch, groups: I64 | U64, **options: Any) -> Examples:
         """Wrap a training batch that is in stream order. `groups` identifies the slate of each example."""
         slates, ticks = np.empty(batch.size + 1, np.int64), np.empty(batch.size, np.int64)
-        # One kernel, because NumPy would release the GIL at each step and wait to get it back.
+        # Use one kernel call, because a series of NumPy calls would release the GIL and wait for it after each one.
         count = slate_offsets(groups.view(np.uint64), batch.event_ts_us, slates, ticks)
         return cls(batch, slates=slates[:count], ticks=ticks, **options)
 
     def mask_to_store(self, given: Bool) -> Bool:
-        """Narrow a mask of the examples that have an attribute to those whose value is stored."""
+        """Return the mask of the examples whose attribute value should be stored, given those that have a value."""
         return given if self.stores is None else given & self.stores
 
     def writable_dense(self) -> F32:
@@ -162,7 +162,7 @@ class Enricher(ABC):
 
     @property
     def salted_keys(self) -> Sequence[tuple[str, np.uint64]]:
-        """All keys that this enricher may pass to Examples.keys(), so that an ID's rows can be deleted."""
+        """The (feature name, salt) pairs from which this enricher derives row keys. Deleting an ID's rows needs them."""
         return ()
 
     @property

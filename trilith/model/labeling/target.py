@@ -19,7 +19,7 @@ class Target:
 
     __slots__ = ()
 
-    # Whether records without a label are a recommender's events and listings.
+    # Whether records without a label are valid, as in a recommender. They are user events, or add items to the catalog.
     has_events: ClassVar[bool] = False
 
     @property
@@ -43,15 +43,15 @@ class Target:
         return self.columns
 
     def required_slate_columns(self, columns: Sequence[str]) -> Sequence[str]:
-        """Return those of the slates' columns that every record must have."""
+        """Given the columns that identify a slate, return those that every record must have."""
         return columns
 
     def hashable_columns(self, columns: Sequence[str]) -> Sequence[str]:
-        """Return those of the features' columns that a reader may replace with their hashes."""
+        """Given the features' columns, return those whose values a file reader may replace with hashes."""
         return columns
 
     def update_key(self, item: str | None) -> str | None:
-        """Return the feature whose ID alone makes a record a catalog update."""
+        """Return the item feature if a record with only an item ID is a catalog update, or else None."""
         return item
 
     def clicks(self, rows: InputRows) -> F32 | np.float32:
@@ -59,7 +59,7 @@ class Target:
         return np.float32(0)
 
     def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
-        """Return Batch.weights. A subclass may also apply the weights to `labels`, in place."""
+        """Return each record's training weight. A subclass may also apply the weights to `labels`, in place."""
         return weight.extract(rows)
 
     def classify(self, kinds: U8 | None, labels: F32, clicks: F32 | np.float32) -> U8 | None:

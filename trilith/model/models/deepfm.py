@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
 
 _OUT = "mlp.out.weight"
-# Bounds the cache of field orders. Clients usually use one order, but nothing enforces that.
+# The maximum number of feature orders whose MLP input mapping is cached. Requests usually all have the same order.
 _MOST_ORDERS = 64
 
 
@@ -140,7 +140,8 @@ class DeepFm:
     def _backward_mlp(self, dlogits: F32, inputs: Inputs, h: F32) -> tuple[dict[str, F32], F32]:
         """Return the gradients of the MLP's variables and of its input, all averaged over examples.
 
-        Row gradients must be sums, but it is cheaper to scale those back up afterward.
+        Embedding gradients must be sums over examples, so the caller multiplies them by the batch size. That is
+        cheaper than dividing the MLP's gradients.
         """
         means: F32 = dlogits / np.float32(max(len(dlogits), 1))
         grads: dict[str, F32] = {_OUT: means @ h}

@@ -49,9 +49,12 @@ class ModelOptions:
     A subclass's fields are its options, followed by the Literal `kind`. Its docstring appears in the job-file
     reference. List new subclasses in trilith.model.models.registry. These flags describe the model:
 
-    by_example, has_layers: It can train per example; it has dense layers that always train per batch.
-    has_heads, pools: It supports several labels; it supports attention pooling and vector projections.
-    needs_ids, is_linear: It needs a categorical feature; each ID has only one weight, initially zero.
+    by_example: It can update its weights after each example, instead of once per batch.
+    has_layers: It has dense layers, which are always updated once per batch.
+    has_heads: It supports several labels.
+    pools: It supports attention pooling and vector projections.
+    needs_ids: It needs at least one categorical feature.
+    is_linear: Each ID has only one weight, initially zero.
     mixes_dims: Its tables may differ in embedding size.
     """
 
@@ -114,7 +117,11 @@ class ModelOptions:
         return self
 
     def has_raw_logits(self, folder: Path, *, stored: bool | None) -> bool:
-        """Return whether the core's logits are used unchanged. `stored` is the answer for a trained model, if any."""
+        """Return whether the model's logits are used as they are, without an initial bias or calibration.
+
+        folder: The directory of user-defined model code.
+        stored: Whether the checkpoint's model was trained that way, or None for a new model.
+        """
         del folder, stored
         return False
 

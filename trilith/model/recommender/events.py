@@ -27,11 +27,13 @@ _LARGEST_WEIGHT = 100  # as in model.weights
 
 @dataclass(frozen=True, slots=True)
 class EventWeights(LabelSpec):
-    """The weights of events. A record without a user or guest lists an item in the catalog, and has the weight 0.
+    """A reader of each record's weight, on which a recommender trains instead of a label.
+
+    A record without a user or guest only adds its item to the catalog, and has the weight 0.
 
     column, user, guest: The columns of the item, of the user and of the guest, if any.
     event, weights: The column with the event's type, if any, and the weight of each type.
-    click: A feed's label. A record that has one is an impression, whose weight is its label.
+    click: A feed's click label. A record with this label is an impression, and the label's value is its weight.
     """
 
     user: str = ""
@@ -63,7 +65,7 @@ class EventWeights(LabelSpec):
         return ()
 
     def update_key(self, item: str | None) -> None:
-        del item  # the updates of items are read as events
+        del item  # a recommender reads an item's catalog update as an event of weight 0
 
     def classify(self, kinds: U8 | None, labels: F32, clicks: F32 | np.float32) -> U8:
         others = np.where(labels == 0, np.uint8(Kind.LISTING), np.uint8(Kind.EVENT))
@@ -102,8 +104,10 @@ class EventWeights(LabelSpec):
         return found
 
     def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
-        """Multiply the events' `labels` by the weight column, in place. Return the impressions' weights, with 0 for
-        events.
+        """Apply the job's weight column, and return each record's training weight.
+
+        An impression's training weight is its value in that column. For a user event, the value multiplies the
+        entry in `labels` instead, in place, and the returned weight is 0.
         """
         is_event = np.isnan(self.clicks(rows))
         weights = weight.extract(aside := rows.isolated_view())

@@ -1,9 +1,12 @@
-"""The impressions and clicks of each user, which the selection rules of all models read (docs/design/retrieval.md#feed).
+"""State tables of views and clicks, which the rules for selecting a slate read (docs/design/retrieval.md#feed).
 
-@views       the latest distinct items that a user was shown, in the layout of @users
-@outcomes    an item's decayed views and then its decayed clicks, each in the layout of @items
-@arrivals    all items in the order of their arrival, in small pages, so that no request scans the catalog
-@clicked     one row for each pair of a user and a clicked item, unless the model has @seen
+@views       the latest distinct items that a user was shown
+@outcomes    an item's view counts and then its click counts, which decay over time
+@arrivals    all items, numbered in order of first appearance and stored in small pages, so that a request can
+             sample new items without scanning the catalog
+@clicked     one row for each pair of a user and a clicked item. A feed uses its table @seen instead.
+
+@views has the row layout of @users, and each half of an @outcomes row that of @items (model.recommender.tables).
 """
 
 from __future__ import annotations
@@ -50,12 +53,12 @@ _US = 1_000_000
 _VIEWED_ITEMS = 128
 # The TTL of a user's views, unless the user's feature has one.
 _VIEWS_TTL_S = 365 * 86_400
-# By default, a new item is on trial for the views in which an average item gets _TRIAL_CLICKS clicks, but for at most
-# _MOST_TRIAL_VIEWS views.
+# A new item is on trial, which means that it is explored, until it has had enough views. By default, that is the
+# number of views in which an average item gets _TRIAL_CLICKS clicks, but at most _MOST_TRIAL_VIEWS.
 _TRIAL_CLICKS, _MOST_TRIAL_VIEWS = 0.3, 10
 _PART = COUNTS + len(HALF_LIVES_S)
-# A page covers this many arrival numbers. It has space for twice as many items, because workers that read the
-# counter at the same time give their items the same numbers.
+# Each page (row) of @arrivals covers this many consecutive item numbers. It has space for twice as many items, because
+# workers that number new items at the same time may use the same numbers.
 PAGE_ITEMS = 16
 # A request samples one page of @arrivals per exponent. The page's age, from 0 (newest) to 1 (oldest), is a uniform
 # random number raised to that exponent, which favors new items.
@@ -78,9 +81,10 @@ class AddOutcomes(EntryRule):
 
 
 class Shown(NamedTuple):
-    """The records of a batch, as the exposure counts them. A record with no view or click only lists its item.
+    """The views and clicks in a batch, with one entry per record. A record with neither only registers its item.
 
-    users, items: Feature IDs. A user may be anonymous. views: The weight of each record's view, or 0.
+    users, items: Feature IDs. A user may be anonymous.
+    views: The weight of each record's view, or 0 if it has none.
     """
 
     users: U64
@@ -90,12 +94,12 @@ class Shown(NamedTuple):
     clicks: F32
 
     def to_update_entries(self) -> F32:
-        """Return the entries for AddOutcomes."""
+        """Return each record's (time in seconds, views, clicks), packed as the merge rule AddOutcomes expects."""
         return np.column_stack([self.event_ts_us / _US, self.views, self.clicks]).view(np.float32)
 
 
 class Outcomes(NamedTuple):
-    """Rows of the @outcomes table, as float64[n, 2, any]."""
+    """The decayed counts of n items, float64[n, 2, any]. The second axis separates views (0) from clicks (1)."""
 
     rows: F64
 
@@ -116,7 +120,7 @@ class Outcomes(NamedTuple):
 
     @property
     def overall_ctr(self) -> float:
-        """The smoothed clicks per view of the last row, which must be that of all items."""
+        """The smoothed click rate over all items. The last row must hold their totals."""
         return (self.rows.item(-1, 1, -1) + 1) / (self.rows.item(-1, 0, -1) + 100)
 
     @property
@@ -126,10 +130,12 @@ class Outcomes(NamedTuple):
 
 
 class ExposureUpdates(NamedTuple):
-    """The result of counting a batch.
+    """The result of counting a batch's views and clicks.
 
-    items, outcomes: Its distinct items, and their new outcomes, followed by those of all items.
-    arrivals: The next free arrival number after the batch.
+    updates: The changes to push, by state table.
+    items: The batch's distinct items.
+    outcomes: The updated counts of each of `items`, followed by one row with the totals of all items.
+    arrivals: The number that the next new item gets in the @arrivals table.
     """
 
     updates: dict[str, StateUpdate]
@@ -145,9 +151,10 @@ def position_bias_weights(positions: F32 | I64) -> F32:
 
 @dataclass(frozen=True)
 class Exposure:
-    """The state behind a job's selection rules.
+    """Reads and updates the view and click counts that a job uses to select the items of a slate.
 
-    user_slots: The slots of the features that identify users and guests, if any. keeps_clicks: Whether to have @clicked.
+    user_slots: The slots of the features that identify users and guests, if any.
+    keeps_clicks: Whether to store which items each user has clicked, in the table @clicked.
     """
 
     rules: SelectionRules
@@ -157,7 +164,7 @@ class Exposure:
 
     @classmethod
     def from_spec(cls, spec: FeatureSpec) -> Exposure | None:
-        """Return the exposure of a model with embeddings, or None if its job has no selection rules."""
+        """Create the Exposure of a supervised model, or return None if its job has no selection rules."""
         if (rules := spec.selection) is None:
             return None
         slots = {feature.name: feature.slot for feature in spec.fid_features}
@@ -166,7 +173,7 @@ class Exposure:
 
     @classmethod
     def from_feed_state(cls, state: RecommenderState) -> Exposure | None:
-        """Return the exposure of a recommender, or None if it has no label."""
+        """Create the Exposure of a feed. Return None for a plain recommender, which sees no impressions."""
         if state.selection is None:
             return None
         users = (
@@ -175,7 +182,7 @@ class Exposure:
         return cls(state.selection, state.item_slot, users, keeps_clicks=False)
 
     def user_ttls_s(self, ttl_s: Mapping[int, int | None]) -> dict[int, int]:
-        """Return the TTL of the rows of users and guests, given that of each slot."""
+        """Return the TTL in seconds of the view histories, by user slot. `ttl_s` has each feature's TTL, by slot."""
         return {slot: ttl_s[slot] or _VIEWS_TTL_S for slot in self.user_slots}
 
     def table_specs(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
@@ -197,9 +204,10 @@ class Exposure:
 
     @cached_property
     def global_counter_keys(self) -> U64:
-        """The keys of two rows of @outcomes: the totals of all items, and the counter of arrivals.
+        """The keys of two special rows of @outcomes: the totals of all items, and the counter that numbers new items.
 
-        The counter's views are the next free arrival number, and its clicks are the numbers that were skipped.
+        The counter reuses the row layout. Its `views` field holds the next free number, and its `clicks` field
+        holds how many numbers were left unused.
         """
         return self.keys(_TOTALS_SALT, np.arange(2))
 
@@ -219,17 +227,17 @@ class Exposure:
     def count_impressions(
         self, shown: Shown, pull: Pull, earlier: int = 0, share: float = 1.0
     ) -> ExposureUpdates:
-        """Count a batch that is not empty.
+        """Count the views and clicks of a nonempty batch, and number its new items. Return the updates to push.
 
-        earlier: The lowest arrival number that its new items may get.
+        earlier: The lowest number that a new item may get in the @arrivals table.
         share: This worker's share of the job's partitions. The other workers may number items at the same time.
         """
         items, first, places = np.unique(shown.items, return_index=True, return_inverse=True)
         rows = pull({OUTCOMES: np.append(items, self.global_counter_keys)})[OUTCOMES]
         outcomes, entries = Outcomes.from_rows(rows), shown.to_update_entries()
         times_s = shown.event_ts_us[first] / _US
-        # A batch that is repeated after a failure may already be applied on the item's shard. The item is then still
-        # new, and its first time is this batch's time.
+        # After a failure, a batch may be repeated although the item's shard has already applied it. So an item also
+        # counts as new if its stored first time equals its time in this batch.
         is_new = (outcomes.first_seen_s[:-2] < 0) | (outcomes.rows[:-2, 0, FIRST] == times_s + 1)
         new = np.flatnonzero(is_new & ~is_anonymous(items))
         new = new[np.argsort(first[new])]
@@ -263,7 +271,11 @@ class Exposure:
         return updates
 
     def sample_new_items(self, seeds: U64, count: int, pull: Pull) -> I64:
-        """Return a sample of the `count` arrivals for each seed, as identities or -1. It favors new items."""
+        """Return one row of sampled items per seed, favoring new items.
+
+        count: The next free item number in the @arrivals table.
+        Each item is the low 48 bits of its feature ID, and -1 pads the rows.
+        """
         return self._read_pages(self.sampled_page_keys(seeds, count), pull).reshape(len(seeds), -1)
 
     def sampled_page_keys(self, seeds: U64, count: int) -> U64:
@@ -277,7 +289,10 @@ class Exposure:
         return self._new_item_block_keys(np.array(keys))
 
     def arrivals_at_ages(self, ages: F64, count: int, pull: Pull) -> I64:
-        """Return the identities in some pages of the `count` arrivals. An age is 0 for the newest, and 1 for the oldest."""
+        """Return the items in one page of @arrivals per age, as the low 48 bits of their feature IDs.
+
+        ages: From 0 for the newest page to 1 for the oldest. count: The next free item number in @arrivals.
+        """
         last = max(count - 1, 0) // PAGE_ITEMS
         pages = np.unique((last * (1 - ages)).astype(np.int64))
         items = self._read_pages(self._new_item_block_keys(pages), pull)
@@ -291,7 +306,10 @@ class Exposure:
         return (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64)
 
     def user_views_and_clicks(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
-        """Return the weight of one user's views of each item without a click, and a mask of the clicked items."""
+        """Return two arrays that describe one user's history with each of `items`.
+
+        The first has the weighted number of views, or 0 if the user clicked the item. The second marks clicked items.
+        """
         pulled = pull({VIEWS: user, CLICKED: self.clicked_keys(user, items)})
         viewed, is_clicked = (
             Requests.from_rows(user, np.zeros(1), pulled[VIEWS]),
@@ -303,21 +321,25 @@ class Exposure:
         return ignored, is_clicked
 
     def trial_views(self, overall_ctr: float) -> float:
-        """Return the views after which an item's trial ends."""
+        """Return the number of views after which a new item is no longer explored."""
         default = min(max(_TRIAL_CLICKS / overall_ctr, 1), _MOST_TRIAL_VIEWS)
         return float(self.rules.trial_views or default)
 
     def exploration_mask(self, outcomes: Outcomes) -> Bool:
-        """Return a mask of the items on trial. The last row must be that of all items, and is left out."""
+        """Return a mask of the items that are still explored, because they have few views and no click.
+
+        The last row of `outcomes` must hold the totals of all items. The mask has no entry for that row.
+        """
         views = self.trial_views(outcomes.overall_ctr)
         found: Bool = (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
         return found
 
 
 def _arrival_spacing(items: int, share: float) -> int:
-    """Return the spacing of the arrival numbers of a batch's new items, which leaves space for other workers' items.
+    """Return the step between the numbers of a batch's new items. The gaps leave space for other workers' items.
 
-    A few items need no gaps, because they fit into that share of a page's spare half.
+    share: This worker's share of the job's partitions. Each page has PAGE_ITEMS spare places, so no gaps are needed
+        if the items fit into this worker's share of those places.
     """
     if items <= PAGE_ITEMS * share:
         return 1
@@ -325,5 +347,5 @@ def _arrival_spacing(items: int, share: float) -> int:
 
 
 def item_arrival_count(row: F32) -> int:
-    """Return the next free arrival number, given the second row of Exposure.global_counter_keys."""
+    """Return the number that the next new item gets, given the counter's row (see Exposure.global_counter_keys)."""
     return int(as_float64(row)[0, _PART - 1])

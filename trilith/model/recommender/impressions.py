@@ -22,8 +22,10 @@ _LARGEST_POSITION = 1e6
 
 @dataclass(frozen=True, slots=True)
 class ImpressionReader:
-    """The reader of Batch.impressions. `inputs` names the inputs of a feed's click model, and `labels` its other
-    labels.
+    """A reader of each record's position, click and other impression data, for Batch.impressions.
+
+    inputs: The names of the inputs of a feed's click model, whose values were logged at serving time.
+    labels: A feed's labels other than the click, such as a purchase.
     """
 
     inputs: tuple[str, ...] = ()
@@ -43,7 +45,7 @@ class ImpressionReader:
         )
 
     def blank_values(self, size: int) -> Impressions:
-        """Return the values of records that are no impressions."""
+        """Return impression data that is all NaN, for `size` records that are not impressions."""
         width = 2 + len(self.inputs) + len(self.labels)
         return Impressions(np.full((size, width), np.nan, np.float32), len(self.labels))
 
@@ -67,7 +69,7 @@ class ImpressionReader:
         return found
 
     def _read_unpacked_inputs(self, rows: InputRows, out: F32) -> None:
-        """Copy the inputs that have a column each, as in a Kafka topic, and reject invalid rows."""
+        """Copy the model inputs into `out` if each was logged in its own column, as in Kafka. Reject invalid rows."""
         for name, column in zip(self.inputs, out.T, strict=True):
             if rows.has_typed_column(name):
                 numbers = rows.numeric_column("feed", name)

@@ -21,8 +21,11 @@ _WEIGHTS = decode_weights(np.arange(merges.BYTE + 1))
 class FeedRequests(NamedTuple):
     """The additional state that a feed's candidate sources need for r requests.
 
-    views: The users' rows of the @views table. contexts: Feature IDs, uint64[r, any]. seeds: uint64[r].
-    promising: The identities in the @promising table, best first. arrivals: The next free arrival number.
+    views: The items that each user was recently shown, as rows of the @views table.
+    contexts: The feature IDs of each request's context, uint64[r, any].
+    seeds: Each request's seed for random sampling, uint64[r].
+    promising: The items with the highest click rates, best first, as the low 48 bits of their feature IDs.
+    arrivals: The number that the next new item gets. It bounds the range from which new items are sampled.
     """
 
     views: F32
@@ -37,10 +40,12 @@ class Requests:
     """The users of r requests, with their latest h distinct items, newest first.
 
     users: Their feature IDs, uint64[r]. now_s: The time of each request, float64[r].
-    items: Identities, int64[r, h], padded with -1. times_s, counts and weights have the same shape.
-    events: The number of all events of each user, which may have more items than the history holds.
+    items: The low 48 bits of the items' feature IDs, int64[r, h], padded with -1. times_s, counts and weights
+        have the same shape.
+    events: Each user's total number of events, including those whose items no longer fit into the history.
     forgotten: The number of those events whose items have left the history.
-    feed: Set in a feed. version: The model version that the requests read, if they are served.
+    feed: The additional state that a feed needs, or None for a plain recommender.
+    version: In serving, the model version that the requests read. It identifies cached results.
     """
 
     users: U64
@@ -74,9 +79,10 @@ class Requests:
         return len(self.users)
 
     def excluded_items(self, *, repeats: bool) -> I64:
-        """Return the history's items that are not recommended, with -1 for the others.
+        """Return the items of each user's history that must not be recommended, with -1 in place of the others.
 
-        If users repeat items, these are only the latest item and those with the request's own time.
+        repeats: Whether an item may be recommended again. If so, only the user's latest item and items from the
+            same second as the request, or later, are excluded. Otherwise the whole history is.
         """
         if not repeats:
             return self.items

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 class PositionBias(OffsetStage):
-    """Lowers the click's logit by the position of an impression. A request is scored for the first position."""
+    """Adds the log of the chance that a user notices an impression's position to the click logit.
+
+    In serving, every item is scored as if it were shown first, so nothing is added.
+    """
 
     name = "position bias"
 

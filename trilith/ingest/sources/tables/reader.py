@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
     from trilith.model.assembly.event_time import EventTimeSpec
 
-# Marks the rows to skip. No table has a column of this name.
+# The name of a temporary column that marks the rows to skip. The NUL character avoids a clash with real columns.
 _SKIPPED = "\0skipped"
 # SageMaker's offline store adds these columns to every table. A row with is_deleted is a tombstone.
 _IS_DELETED = "is_deleted"
@@ -55,7 +55,7 @@ class LakeTableReader(Reader):
     def __init__(self, table: LakeTable, select: Sequence[str], opener: Opener) -> None:
         self._names = table.schema.names
         self._select = list(select)
-        # A job that reads is_deleted also trains on deleted rows.
+        # Skip SageMaker's deleted rows, unless the job itself reads the column is_deleted.
         is_marked = _OF_SAGEMAKER.issubset(self._names) and _IS_DELETED not in select
         self._flag_columns = [_IS_DELETED] if is_marked else []
         self._reader = ColumnarReader(

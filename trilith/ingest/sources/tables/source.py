@@ -67,7 +67,7 @@ class TableSource(Source):
         self._event_time = event_time
         self._reopen = reopen
         self._lock = threading.RLock()
-        # The known partition name of each file.
+        # Maps a file's name in the table to the partition name that earlier reads used for it.
         self._names: dict[str, str] = {}
         self._unfinished: list[str] = []
         self._notes: list[str] = []
@@ -152,7 +152,7 @@ class TableSource(Source):
         self._removed_partitions = {
             name for name in learned if self._live_file_name(name) not in self._live_files
         }
-        # The name in `learned` of each file.
+        # Maps a file's name in the table to the partition name under which its training progress was saved.
         self._trained_names = {
             file_name: name for name in self._removed_partitions for file_name in _file_names(name)
         }
@@ -173,7 +173,7 @@ class TableSource(Source):
         return next((name for name in names if name in self._live_files), names[0])
 
     def _resolve_file(self, partition: str, begin: int) -> tuple[TableFile, int | None]:
-        """Find the file of a partition, and the commit that removed it, if any."""
+        """Return a partition's file, and the index of the commit that removed the file from the table, or None."""
         for is_current in (False, True):
             if (file := self._live_files.get(self._live_file_name(partition))) is not None:
                 return file, None
@@ -219,7 +219,11 @@ class TableSource(Source):
         return sorted(found)
 
     def _handle_lost_lineage(self, newest_us: int) -> None:
-        """Skip already-trained rows by event time, or warn, if a rewritten file's originals are deleted."""
+        """Handle rewritten files whose original files were deleted, so that their rows cannot be compared.
+
+        Skip the rows up to the event time `newest_us` if their number equals the number of rows that were trained
+        on. Otherwise, warn that rows may be trained on twice.
+        """
         history = self._rewrites.history
         lost = {
             name
@@ -264,7 +268,8 @@ class TableSource(Source):
 def _file_names(partition: str) -> Sequence[str]:
     """List the names that a partition's file can have in the table.
 
-    The folder may have been read as plain files, from its subfolder `data`, or before it was copied.
+    There are several, because an earlier run may have named the file differently. It may have read the table's
+    folder or its subfolder `data` as plain files, or read the table at another location.
     """
     name = parse_partition_name(FilePart.from_name(_AFTER.sub("", partition)).file)[0]
     within = name.rpartition(f"/{ICEBERG_DATA}/")[2]
