@@ -131,9 +131,9 @@ _MOVED = {
     for (old, new), modules in _TABLE.items()
     for names in (module.split(">") for module in modules.split())
 }
-# This path is documented, so it is not deprecated.
+# These old module names are part of the documented API, so they stay in place and are not redirected.
 _KEPT = ("trilith.worker.events_service", "trilith.worker.events_service.client")
-# Pickled models and embeddings name the first three modules, and the last is documented, so they cause no warning.
+# Importing these old names causes no warning. Existing pickles refer to the first three, and the last is documented.
 _SILENT = (
     "trilith.tools.inline",
     "trilith.tools.inline.saving",

@@ -67,7 +67,7 @@ class FileData:
             earlier=earlier,
             are_texts=file_format is None or not file_format.has_types,
         )
-        # Some formats imply the time.
+        # Some formats have a fixed time column, which the model must keep when it later reads other data.
         time = model_definition(self._load_job(keys)).get("event_time")
         keys = keys if time is None else {**keys, "event_time": time}
         return with_metrics_window(keys, self._folder, first, first.num_rows)
@@ -88,7 +88,7 @@ class FileData:
     def open_for_prediction(
         self, examples: ExampleSpec, now_us: int, trained_until_us: int
     ) -> tuple[ExampleReader, Iterator[EventChunk]]:
-        """Return the records of one file for prediction, in their own order."""
+        """Return a reader that turns records into examples, and the records of one file, in file order."""
         file = JobDataFile(self._load_job(self._keys), self._section["path"])
         reader = ExampleReader(
             examples, file.columns(), now_us, trained_until_us, has=file.has_column

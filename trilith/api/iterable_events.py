@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 # The maximum number of records per write. A live iterable is written one record at a time.
 _AT_ONCE = 1_000
-# Syncing can be lazy, because the iterable's records were not durable in the first place.
+# The interval between flushes to disk. It can be long, because the iterable's records were not durable either.
 _SYNC_EVERY_S = 1.0
 
 
@@ -50,7 +50,7 @@ class IterableEvents:
             self._log.append(fill_missing_times(batch, self._clock.now_us()))
 
     def with_stable_name(self, source: Source) -> Source:
-        """Return the finished log's source under a name that is the same whenever the records are."""
+        """Name the finished log's partition after a hash of its records, so that equal records get the same name."""
         return _RenamedSource(source, f"events-{self._digest.hexdigest()}")
 
     def write_in_background(self) -> None:

@@ -64,7 +64,7 @@ def job_from_keys(keys: Keys, folder: Path, name: str = "Model") -> LoadedJob:
 
 
 def require_keys(keys: Keys, use: str, error: type[Exception] = SpecError) -> None:
-    """Raise `error` if the compatibility table rejects this use of a Model."""
+    """Raise `error` if any of the job keys is incompatible with `use`, such as "Model" or "pair counts"."""
     require_compatible(Document("Model", Path(), keys, {}), use, error)
 
 
@@ -132,9 +132,7 @@ def check_keys(keys: Keys, folder: Path) -> None:
 
 
 def with_default_pair_counts(keys: Keys) -> Keys:
-    """Return the keys with `pairs: auto` added if the other settings allow it. This is for a model without an explicit
-    kind.
-    """
+    """Return the keys with `pairs: auto` added if the other settings allow it. Use this only for the default model kind."""
     # Weighted rows are often aggregates, with one row for clicks and one for non-clicks, so pair counts would leak the
     # label. A model that starts from another one uses that model's pairs.
     if "pairs" in keys or any(map(keys.get, ("weight", "base", "init_from"))):
@@ -147,7 +145,7 @@ def with_default_pair_counts(keys: Keys) -> Keys:
 
 
 def with_in_memory_source(keys: Keys) -> Keys:
-    """Return the keys with the source of a model's definition, and without the settings for reading files."""
+    """Return the keys with a placeholder source, so that they can be validated without any data files."""
     kept = {
         key: value
         for key, value in keys["source"].items()

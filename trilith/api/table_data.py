@@ -48,23 +48,24 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.tools.scoring.records import ExampleReader
 
-# The evenly spaced slices from which a column's kind is inferred, if its type does not tell.
+# If a column's type does not show its feature kind, the kind is inferred from this many evenly spaced slices of rows.
 _SLICES, _SLICE_ROWS = 20, 1_000
-# The candidate metrics windows, in seconds. The shortest one that covers the data in at most _MOST_WINDOWS is used.
+# The possible lengths of a metrics window, in seconds. The shortest is used that splits the data into at most
+# _MOST_WINDOWS windows.
 _WINDOWS = {"1s": 1, "10s": 10, "1m": 60, "1h": 3_600, "1d": 86_400, "7d": 604_800}
 _MOST_WINDOWS = 500
-# Tables with fewer rows may be equal by chance.
+# Two tables with fewer rows than this may be equal by chance, so equal contents do not prove that the data is repeated.
 FEW_ROWS = 32
 
 
 def stream_offset_count(job: LoadedJob, rows: int) -> int:
-    """Return the number of stream offsets that a table takes, with the negatives that are drawn for it."""
+    """Return the number of stream offsets that a table occupies: one per row, and one per generated negative example."""
     draw = job.settings.negatives and job.settings.negatives.draw
     return rows * (1 + draw.per_record if draw else 1)
 
 
 class TableData:
-    """A table in memory. For training, it is sorted by time. Without a time, `shuffles` selects a random order."""
+    """A table in memory. Training sorts it by event time. A table without times is shuffled if `shuffles` is set."""
 
     shuffles = False
 
@@ -93,7 +94,10 @@ class TableData:
         return resolve_plan(job, source=self._with_negatives(job, first))
 
     def source(self, job: LoadedJob, spec: ModelSpec, suffix: str = "") -> Source:
-        """Return the table as a source. `suffix` tells it apart from equal tables."""
+        """Return the table as a source.
+
+        suffix: Added to the partition name, so that a table equal to an earlier one counts as new data.
+        """
         draw = job.settings.negatives and job.settings.negatives.draw
         names = [*source_columns(spec.examples, spec.train)]
         names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
@@ -117,7 +121,7 @@ class TableData:
     def open_for_prediction(
         self, examples: ExampleSpec, now_us: int, trained_until_us: int
     ) -> tuple[ExampleReader, Iterator[EventChunk]]:
-        """Return the table's rows for prediction, in their own order."""
+        """Return a reader that turns rows into examples, and the table's rows, in their original order."""
         from trilith.tools.scoring.records import ExampleReader
 
         wanted = [*examples.columns, *examples.optional_columns]
@@ -133,14 +137,21 @@ class TableData:
         return reader, MemorySource(table, reader.columns).read("", 0)
 
     def fractional_parts(self, names: Iterable[str]) -> dict[str, float | None]:
-        """Return a record of all columns, with the largest fractional part of the floats among `names`."""
+        """Map each float column among `names` to the largest fractional part of its values, and other columns to None.
+
+        Callers use this to detect fractions in a column that the model treats as IDs.
+        """
         table = self.frame.table(names)
         floats = (field.name for field in table.schema if pa.types.is_floating(field.type))
         found = {name: np.fmax.reduce(np.modf(np.asarray(table[name]))[0] % 1) for name in floats}
         return dict.fromkeys(self.frame.names) | found
 
     def check_label(self, label: EventWeights, unread: set[str]) -> None:
-        """Raise SourceSpecError or warn if one of the `unread` columns may be a feed's missing label."""
+        """Check whether a feed's table has its label column under a wrong name.
+
+        unread: The table's columns that the model does not use. If the label column is missing and one of these has a
+            similar name, raise SourceSpecError. If none is similar and the table has users, only warn.
+        """
         if label.click is not None and unread and not self._has_column(click := label.click.column):
             self._check_columns([click] if did_you_mean(click, unread) else [])
             if self._has_column(label.user) or self._has_column(label.guest or label.user):
@@ -149,7 +160,11 @@ class TableData:
                 )
 
     def _omitted_columns(self, spec: ModelSpec, names: Sequence[str]) -> list[str]:
-        """Return the absent columns that events or a catalog need not have, unless they seem misspelled."""
+        """Return the columns that the table lacks, but that its kind of data does not need. The caller adds them as nulls.
+
+        For example, a catalog needs no user column. A column is not returned if the table has one with a similar name,
+        so that the misspelling is reported.
+        """
         examples, unknown = spec.examples, {*self.frame.names} - {*names}
         label, weight, may = examples.label, examples.weight, _optional_columns(examples)
         if isinstance(label, EventWeights) and self._has_column(label.column):
@@ -253,7 +268,7 @@ def with_metrics_window(
     else:
         return keys
     window = next((name for name, s in _WINDOWS.items() if span_s <= _MOST_WINDOWS * s), "30d")
-    # A short span says little about the data that will follow.
+    # One hour is the default. Do not go below it for real timestamps, because later data may cover a much longer time.
     if window == "1h" or (isinstance(time, EventTimeSpec) and _WINDOWS.get(window, 3_600) < 3_600):
         return keys
     return {**keys, "train": {**train, "metrics": {"window": window, **train.get("metrics", {})}}}
@@ -276,8 +291,9 @@ def required_columns(reader: ExampleReader, examples: ExampleSpec) -> list[str]:
 
 
 def _order_free_partition_name(table: pa.Table) -> str | None:
-    """Return a partition name that does not depend on the row order, or None if the table has lists or few distinct
-    rows.
+    """Return a partition name that is a hash of the table's rows, whatever their order.
+
+    Returns None if the table has nested columns, or so few distinct rows that another table could match by chance.
     """
     hashes = np.zeros(table.num_rows, np.uint64)
     for column in map(to_simplest_type, table_to_batch(table).columns):
@@ -293,7 +309,7 @@ def _order_free_partition_name(table: pa.Table) -> str | None:
 
 
 def _time_order(column: pa.RecordBatch, time: EventTimeSpec) -> Any:
-    """Return the rows in time order, with invalid times last, or an empty array if they are sorted already."""
+    """Return the row indices in time order, with invalid times last, or an empty array if the rows are already sorted."""
     rows = InputRows(column, np.empty(0, np.int64))
     times = time.extract(rows)
     if rows.rejections:

@@ -19,10 +19,11 @@ from trilith.base.units import DURATION_PATTERN, SIZE_PATTERN, parse_duration, p
 
 _S = TypeVar("_S")
 
-# What a key concerns (job.recipe.definition).
-#   model: The key defines the model. The store keeps it in the model's definition, so it must hold no secret.
-#   run: The key says where or how a job runs. The definition omits it, and Model.save() keeps the user's value.
-#   both: The key says how a job runs, and the definition also keeps it for runs of the loaded model.
+# A key's scope decides whether the key is part of the model's definition, which is the subset of the job file that
+# checkpoints store (job.recipe.definition).
+#   model: The key defines the model. It is stored, so it must hold no secret.
+#   run: The key says where or how a job runs. It is not stored, and Model.save() keeps the user's value.
+#   both: The key says how a job runs, but is also stored, so that it applies to runs of the loaded model.
 Scope = Literal["model", "run", "both"]
 
 # Larger values are surely mistakes, and microseconds and bytes must fit in 64 bits.
@@ -127,7 +128,7 @@ def declared_keys(cls: Any) -> dict[str, dataclasses.Field[Any]]:
 
 
 def extend_section(keys: Any, subclass: type[_S]) -> _S:
-    """Convert a section to its subclass with derived settings, which start at their defaults."""
+    """Copy a section's values into an instance of `subclass`. The fields that the subclass adds get their defaults."""
     return subclass(**{field.name: getattr(keys, field.name) for field in dataclasses.fields(keys)})
 
 
@@ -206,7 +207,7 @@ def to_bytes(value: object) -> int:
 
 
 class at_most:  # noqa: N801  # reads as a part of an annotation
-    """An annotation that sets the maximum of a Duration or Size, such as at_most("1h"), and its minimum."""
+    """An annotation that bounds a Duration or Size, such as at_most("1h"). `least` sets the minimum."""
 
     def __init__(self, limit: str, *, least: str = "0s") -> None:
         self._max_text, self._min_text = limit, least
@@ -283,10 +284,10 @@ Duration = Annotated[
     float, _text_validator(to_seconds, DURATION_PATTERN, _LONGEST_S, "30s", "5m", "6h", "7d", 90)
 ]
 
-# A count of things that are numbered consecutively over a job's lifetime.
+# A positive count, such as a number of records, that is small enough for 64-bit offsets.
 Count = Annotated[int, bounded(ge=1, le=1 << 62)]
 
-# Records, seconds or clicks per second of event time.
+# A positive rate per second, such as of records or calls.
 RatePerS = Annotated[float, bounded(ge=1e-6, le=1e9)]
 
 Text = Annotated[str, bounded(min_length=1)]

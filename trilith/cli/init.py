@@ -267,7 +267,8 @@ def init(
             )
         write_output(output, text)
         if online and not draft.is_catalog:
-            # A loop has no examples yet, so check a job that trains on the log alone.
+            # A new closed loop has no examples yet. To get warnings about the data, check a job that trains only
+            # on that data.
             text = job_text.render_job_file(without_catalog(offline), name, output.name)
             job = parse_job(text, file=str(output), folder=output.parent.absolute())
         notes = list(draft.notes) if draft.is_catalog else add_training_warnings(draft, job)

@@ -216,7 +216,10 @@ def _train(
 def _run_to_end(
     run: LocalRun, stop: threading.Event
 ) -> tuple[RunProgress, SourceError | UnusableDataError | UnsavedError | None]:
-    """Train, and return the progress with any source or store error, so results can still be shown."""
+    """Train, and return the progress and the error that ended the run, if any.
+
+    Errors of the data or the store are returned instead of raised, so that the caller can still show the results.
+    """
     from trilith.cluster.errors import UnsavedError
     from trilith.ingest.errors import SourceError, UnusableDataError
 

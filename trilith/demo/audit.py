@@ -30,15 +30,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Audit:
-    """The stream's contents up to a checkpoint, next to the counters in the checkpoint's shard.
+    """A comparison of the logged records up to a checkpoint with the view counters in that checkpoint.
 
-    A push updates these counters together with the embeddings, so a lost or repeated push changes them.
+    A push updates these counters together with the embeddings, so a lost or repeated push shows as a mismatch.
 
-    examples_applied: The shard's count of views, less the logged views that still waited for their labels.
-    views_miscounted: The sum over all items of the difference between counted and logged views.
-    user_arrivals: The index of each user's first example, ascending. users_admitted: The users' embeddings.
-    new_items, new_item_clicks: The items of the live examples that the history lacks, and their share of the
-        live clicks, or None without clicks.
+    examples_logged: The number of examples in the historical data and the live stream.
+    examples_applied: The number of views that the shard counted, minus the views whose labels had not arrived yet.
+        It should equal `examples_logged`.
+    views_miscounted: The absolute difference between counted and logged views, summed over all items. It should be 0.
+    user_arrivals: The index of each user's first example, ascending.
+    users_admitted: The number of user embeddings that were created.
+    new_items: The number of items that occur in live examples, but not in the historical data.
+    new_item_clicks: The share of live clicks that went to those items, or None if there were no clicks.
     """
 
     examples_logged: int
@@ -100,7 +103,10 @@ def _read_history(folder: Path, end: int) -> tuple[I64, I64]:
 
 
 def _read_live(folder: Path, ends: dict[str, int]) -> dict[Kind, I64]:
-    """Return the user, item and click, int64[n, 3], of the examples and views before `ends`."""
+    """Read the live stream up to the offsets in `ends`, and return its labeled examples and its views, by record kind.
+
+    Each array is int64[n, 3], with the columns user, item and click.
+    """
     names = ("user", "item", "click")
     found = {kind: [np.empty((0, len(names)), np.int64)] for kind in (Kind.JOINED, Kind.VIEW)}
     source = LogSource(folder / "events" / "examples", [*names, COUNTER], follow=False)

@@ -1,5 +1,5 @@
 """Train and predict with a ModelSpec in the calling thread, without a coordinator or services (docs/design/library.md#model).
 
 Interface: `engine.Engine`, and `storing`, which restores an engine from a checkpoint and writes it to a store.
-The cluster shares `warm_start` and `checkpoint_store` with it.
+The coordinator also uses the modules `warm_start` and `checkpoint_store`.
 """

@@ -43,13 +43,13 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.stream.preparation import PreparedBatch
 
-# While a source is checked, up to this many records stay in memory. A longer source is read twice.
+# Validating a source before training keeps up to this many records in memory. A longer source is read again to train.
 _KEPT_RECORDS = 1 << 18
 
 
 @dataclass(slots=True)
 class _TrainingInput:
-    """One call of Engine.train()."""
+    """The arguments of the running call of Engine.train(), which the batch loop needs when it opens the stream."""
 
     plan: Plan
     between_batches: Callable[[], None]
@@ -71,7 +71,8 @@ class Engine:
     ) -> None:
         spec = ModelSpec.of(spec)  # a plan would keep its data alive
         if state is not None:
-            # The item feature of the popularity baseline was inferred from the first records.
+            # Restore the feature by which the popularity baseline identifies items. It was inferred from the first
+            # training records, which are no longer available.
             shown = state.metrics.get("spec", {}).get("shown")
             metrics = replace(spec.train.metrics, shown=shown)
             spec = replace(spec, train=replace(spec.train, metrics=metrics))
@@ -83,7 +84,7 @@ class Engine:
         # For each store, the record count of the checkpoint that this engine last loaded or saved.
         self.stored: dict[str, int] = {}
         self.withdrawals = ServedWithdrawals()
-        # The withdrawals as they were last loaded or saved.
+        # The withdrawn items at the last load or save. The next save writes only the changes since then.
         self.stored_withdrawals = self.withdrawals.current
         # The deleted IDs of the store that the model came from. Training skips their records.
         self.deletions = NO_DELETIONS
@@ -111,8 +112,10 @@ class Engine:
     def from_restored_shards(
         cls, spec: ModelSpec, clock: Clock, shards: Sequence[Shard], state: WorkerState | None
     ) -> Self:
-        """Return an engine for restored shards. Drops the workers' fencing tokens, and the stages (history, live) of
-        partitions.
+        """Return an engine for shards that were restored from a checkpoint.
+
+        An engine has no workers and no stages (history, live). This therefore clears the owners of the partitions, and
+        renames the partitions of stages to ordinary ones.
         """
         positions = {
             name if parse_stage_partition(name) is None else name.replace("@", "-", 1): offset
@@ -185,7 +188,7 @@ class Engine:
             self.clear_removal_log()
 
     def purge_deleted_ids(self) -> None:
-        """Remove the deleted users' histories and pairs with items. Only saving needs this."""
+        """Remove the deleted users' histories and user-item rows. This is needed only before the model is saved."""
         if not (pending := self.deletions.pending):
             return
         from trilith.model.deleted_ids import ITEM_TABLES, deleted_fids, purge_steps
@@ -201,12 +204,12 @@ class Engine:
                     shard.remove(names, keys)
 
     def export(self, shard: Shard, now_us: int) -> Block:
-        """Return the whole state of one shard. Its example count is 0, because the ledger's state stores that count."""
+        """Return the whole state of one shard. Its example count is 0, because that count is saved with the metrics."""
         positions = self.tables.checkpoint_positions(shard)
         return replace(shard.export(now_us), positions=positions, examples=0)
 
     def clear_removal_log(self) -> None:
-        """Clear the log of removed rows, which would grow because no model updates are published."""
+        """Clear each table's list of removed rows. Sealing an epoch normally clears it, but an engine never seals one."""
         for shard in self.shards:
             for table in shard.spec.tables:
                 shard.table(table.name).clear_changes()

@@ -21,12 +21,17 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# The versions of the rules for checkpoints without a recipe, and for new stores. A store keeps its version.
+# The version of the rules that choose a model's defaults. LEGACY_VERSION applies to checkpoints without a recipe, and
+# VERSION to new models. A stored model keeps its version, so an upgrade does not change the model.
 LEGACY_VERSION, VERSION = 1, 2
 
 
 class Decision(Struct, Generic[T], frozen=True):
-    """A resolved value, its reason, and the job key that changes it. Without a reason, it is not printed."""
+    """A value that was chosen for a job, with an explanation for the user.
+
+    reason: Why the value was chosen. A decision without a reason is not printed.
+    key: The job key with which the user can change the value.
+    """
 
     value: T
     reason: str = ""
@@ -60,7 +65,12 @@ class SlateRoles(Struct, frozen=True):
 
 
 class StatisticsSet(Struct, frozen=True):
-    """A model's statistics: how many, of which features, and whether each feature gets only a reduced set."""
+    """A summary of a model's statistics, which are the counts and rates per ID that the model gets as inputs.
+
+    count: The number of statistics.
+    roles: The ID features for which statistics are kept.
+    is_reduced: Whether each feature gets only a subset of the usual statistics.
+    """
 
     count: int
     roles: SlateRoles
@@ -73,16 +83,22 @@ class StatisticsSet(Struct, frozen=True):
 class ModelRecipe(Struct, frozen=True):
     """The decisions about a model. A field's default applies to stored recipes that lack the field.
 
+    stacking: Whether a regression on the statistics corrects the model's output.
     initial_bias: The log-odds at which predictions start, or None to follow the mean label.
     pairs: The number of pairs of features whose labels are counted, or None without pair counts.
-    labels: The encoding of each binary label column whose first records showed one (model.labeling.labels).
-    inferred_slates, ignores_order: What the order of the first records showed (job.recipe.row_order).
-    shuffles: Whether sorted files may be shuffled by default. Stores of earlier releases keep the file order.
-    rates_vectors: Whether a feed matches its context with item vectors. An older store's click model has no such inputs.
-    compresses_numbers: Whether a feed takes logarithms of numeric attributes. An older store was trained without them.
+    floor: Whether predictions are shrunk toward the base rate while the model does worse than that baseline.
+    labels: How each binary label column writes its two values, as inferred from the first records.
+    inferred_slates: The rule that groups neighboring records into slates, if the data has no slate ID.
+    ignores_order: Whether a recommender shuffles its records, because they are sorted by item and have no times.
+
+    The remaining flags turn on newer behavior. Models from earlier releases lack them, and so train as before.
+
+    shuffles: Whether sorted files may be shuffled by default.
+    rates_vectors: Whether a feed's click model has inputs that match the request's context with item vectors.
+    compresses_numbers: Whether a feed puts numeric attributes on a log scale.
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
-    settling_layers: Whether the layers of such a DeepFM use AdaGrad instead, because its labels are delayed.
-    batches_if_wide: Whether such a DeepFM trains per batch by default if its examples have many IDs.
+    settling_layers: Whether those narrow layers use AdaGrad instead of Adam, because the labels are delayed.
+    batches_if_wide: Whether a DeepFM with `fast_layers` trains per batch by default if its examples have many IDs.
     """
 
     version: int = VERSION
@@ -126,7 +142,11 @@ class TrainingMode:
 
 @dataclass(frozen=True, slots=True)
 class RecipeInputs:
-    """Everything that a rule may read. `stored` and `base` are the recipes of the checkpoint and the base model."""
+    """The inputs from which a model's recipe is decided.
+
+    stored: The recipe of the checkpoint that the job resumes or starts from, if any.
+    base: The recipe of the base model, if any.
+    """
 
     job: LoadedJob
     errors: ErrorLocations
@@ -138,20 +158,24 @@ class RecipeInputs:
 
     @property
     def version(self) -> int:
-        """The version of the rules that apply. A new model shares its base model's statistics, and so its rules."""
+        """The version of the rules that choose defaults.
+
+        A new model on top of a base model uses the base model's version, because the two share their statistics.
+        """
         return (self.stored or self.base or ModelRecipe()).version
 
     @property
     def sample(self) -> DataSample | None:
-        """The data from which rules may infer decisions. It is None for a closed loop, which must be able to start
-        without data.
+        """The data from which decisions may be inferred.
+
+        It is None for a closed loop without historical data, because such a job starts before any records exist.
         """
         starts_empty = self.job.settings.join and not self.job.settings.stages
         return None if starts_empty and self.version > LEGACY_VERSION else self.data
 
 
 def explained_decisions(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, Any]:
-    """Return the decisions that have a reason, by name, as JSON-compatible values."""
+    """Return the decisions to show to the user, by name, as JSON-compatible values. Those without a reason are omitted."""
     shown = ("updates", "batch_size", "precision") if mode else ()
     of_mode = {name: getattr(mode, name) for name in shown}
     return {

@@ -32,10 +32,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """The description of a model in a checkpoint store, and the names of the weights to reset on resume.
+    """A model in a checkpoint store, and how a job uses it.
 
-    is_loaded: Whether the model is used as it was trained, as by `trilith score`, rather than resumed by its job.
-    is_other: Whether it is another job's model, from which this job starts (init_from).
+    reset: The names of the weights that are reinitialized when the job resumes.
+    is_loaded: Whether the model is only loaded for use, as by `trilith score`, and not resumed by its job.
+    is_other: Whether the model belongs to another job, and this job warm-starts from it (init_from).
     """
 
     description: ModelDescription
@@ -45,7 +46,7 @@ class TrainedModel:
 
 
 class SpecBuilder(Protocol):
-    """The job settings from which a spec was built (job.spec_builder)."""
+    """Rebuilds a spec from the job settings that it came from (job.spec_builder)."""
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
         """Return the spec of a new model, or the spec that suits a stored one. Raises JobFileError."""
@@ -58,10 +59,10 @@ class ModelSpec:
 
     make_model: Creates the layers that compute predictions and gradients. Each thread needs its own.
     recommend: The settings of top-k retrieval, which training needs for its metrics.
-    definition: The job's keys that concern the model, which the store keeps.
-    warnings: The settings that are ignored or limited.
-    make_shards, builder: These build the shards for another shard count, and the spec for a stored model.
-        They are None if the spec does not come from a job file.
+    definition: The part of the job file that defines the model. Checkpoints store it.
+    warnings: Messages for the user about settings that are ignored or limited.
+    make_shards: Builds the shard specs for another number of shards. None if there is no job file.
+    builder: Rebuilds this spec to match a stored model. None if there is no job file.
     """
 
     name: str
@@ -87,14 +88,17 @@ class ModelSpec:
 
     @property
     def needs_local_shard(self) -> bool:
-        """Whether the model demands per-example updates with an optimizer other than Kalman."""
+        """Whether the model needs a single shard in the worker's process.
+
+        Per-example updates need one, unless they use the Kalman optimizer.
+        """
         rules = [table.update_rule_id for table in self.shards[0].tables]
         return self.train.grain == "example" and "kalman" not in rules
 
     def with_stored_model(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
         """Return a copy that uses the recipe, feature order and slots of a stored model. Raises JobFileError.
 
-        sample: The data for the decisions that the stored recipe lacks.
+        sample: The data from which to infer any decisions that the stored recipe lacks.
         """
         if self.builder is None:
             return self
@@ -128,7 +132,8 @@ class ModelSpec:
         from trilith.worker.learner_factory import ModelParts
 
         features, task = self.examples.features, self.task
-        # A recommender or feed computes its top-k metrics while it plans the push, so it needs no sampler.
+        # A recommender or feed computes its top-k metrics as part of training. Only other models need a separate
+        # recommender for these metrics.
         recommend = None if task.plans_pushes else self.recommend
         return ModelParts(
             features.layout,
@@ -149,7 +154,7 @@ class ModelSpec:
     def predictor(
         self, replica: Replica, clock: Clock, weights: WeightSource | None = None
     ) -> Predictor:
-        """Return a predictor that reads its weights from the replica, or else from `weights`."""
+        """Return a predictor that reads from `weights` if given, and otherwise from the replica."""
         from trilith.serving.predict.predictor import Predictor
 
         features = self.examples.features

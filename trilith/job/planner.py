@@ -75,7 +75,7 @@ def resolve_plan(
 
     source: Replaces the job's source.
     events_at: The host:port of an events service to read the streams from, instead of the disk.
-    only_trains: Whether only workers read the source, which may then leave out the strings of IDs.
+    only_trains: Whether the source is used only for training. It may then hash IDs without keeping their strings.
     """
     settings, follow = job.settings, options.get("follow", False)
 
@@ -94,8 +94,8 @@ def resolve_plan(
     sample = DataSample(open_sample)
     config = _build_job_config(job, options, sample=sample, reads_own_source=source is None)
     train = config.train
-    # The reader may hash IDs and drop their strings, except if drawn negatives replace IDs within a record, or if
-    # records wait for labels and a later job may need their strings.
+    # A CSV reader is faster if it hashes IDs without creating strings. But generated negatives need the strings,
+    # because they replace IDs within a record. So do records that wait for labels, which a later job may read.
     parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
     parses_ids &= not (settings.stages or train.delay or getattr(settings.negatives, "draw", None))
     reopen = partial(

@@ -1,4 +1,4 @@
-"""Build a ModelSpec from a job file. Only the recipe reads data, and only from the sample that it is given."""
+"""Build a ModelSpec from a job file. Decisions that depend on the data use only the sample that the caller passes."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ if TYPE_CHECKING:
 
 
 def build_spec(job: LoadedJob, base: ModelSource | None = None) -> ModelSpec:
-    """Return a job's model without its data or deployment, to be fitted to a stored model. Raises JobFileError.
+    """Return a job's model spec without reading its data. Raises JobFileError.
+
+    Call with_stored_model() on the result to match it to a checkpoint.
 
     base: Overrides the job file of the base model.
     """
@@ -69,7 +71,7 @@ def build_spec(job: LoadedJob, base: ModelSource | None = None) -> ModelSpec:
 def adapt_spec_to_stream(
     spec: AnySpec, job: LoadedJob, *, is_live: bool = False, on_cluster: bool = False
 ) -> AnySpec:
-    """Return the spec with the warnings and the label delay that apply to a finite or a live stream."""
+    """Return the spec with the warnings about settings that apply to this run. A live stream also drops the label delay."""
     uses = {
         "--cluster": on_cluster,
         "followed source": is_live,

@@ -81,7 +81,7 @@ def warm_up(plan: JobConfig, duty: ProcessRole = "everything") -> None:
 def warm_up_tasks(plan: JobConfig, duty: ProcessRole) -> list[Callable[[], object]]:
     """Return independent tasks that call the kernels which a role needs, the slowest to compile first.
 
-    A task imports the modules that only it needs, so that a job does not load the parts that it leaves out.
+    Each task imports its own modules, so that a job loads only the code that it uses.
     """
     plan = _without_encoders(plan)
     specs = [replace(spec, model="warm-up") for spec in plan.shards]
@@ -106,7 +106,7 @@ def warm_up_tasks(plan: JobConfig, duty: ProcessRole) -> list[Callable[[], objec
 
 
 def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: ProcessRole) -> None:
-    """Train temporary shards on a few synthetic examples, and publish their rows."""
+    """Train temporary shards on a few synthetic examples, and then export, expire and seal their rows."""
     is_alone = duty in _ALONE
     if not is_alone and len(specs) == 1 and not plan.needs_local_shard:
         specs = specs_by_shard(specs[0], 2)  # a remote shard needs the kernels of several shards
@@ -114,14 +114,14 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
     layout = plan.examples.features.layout
     features, model, train = plan.examples.features, plan.make_model(), plan.train
     parts = replace(plan.parts(), shards=specs, make_recommender=None)
-    # Deduplication adds the enrichment step, whose kernels then compile for any model.
+    # Turn on deduplication, so that the kernels which read and update state are compiled for every model.
     settings = replace(train, unique=UniqueEvents("warm-up", None), waiting=None)
     if features.recommended is not None and plan.examples.catalog_update_rule is not None:
         ensure_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     groups = [shards]
     if train.grain == "example" and len(shards) > 1:
-        # Also warm up the path for remote shards. The learner takes that path if a local shard has already applied the
-        # batches.
+        # Also compile the kernels for remote shards. The learner uses them for local shards too if one shard has
+        # already applied the batch, so advance the first shard past the warm-up batches.
         ahead = [Shard(spec) for spec in specs]
         ahead[0].push(Push((Span("warm-up", 0, 2 * _ROWS),), 0))
         groups = [shards, ahead] if is_alone else [ahead]
@@ -246,10 +246,11 @@ def warm_up_learner(
     counted_numbers: int = 0,
     impressions: ImpressionReader | None = None,
 ) -> None:
-    """Train a learner on a few synthetic examples. Discard the learner afterward.
+    """Train a learner on two synthetic batches, one that creates rows and one that finds them. Discard it afterward.
 
-    The first batch creates rows and the second finds them. `heads` is the label count of a multi-task model,
-    and `counted_numbers` the number of columns whose means are tracked. `impressions` is set if the job has selection rules.
+    heads: The number of labels of a multi-task model, or 0 for a single label.
+    counted_numbers: The number of columns whose means the statistics track.
+    impressions: The reader of impression columns, if the job has selection rules.
     """
     lookups = LookupBuilder(layout.tables)
     for step in range(2):

@@ -1,4 +1,4 @@
-"""Choose slates with an inline engine, from the same requests as a server."""
+"""Choose slates in the calling thread, from the same requests that a server accepts."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class InlineChooser:
         """Return the slate for a request, ignoring extra columns. Raises BadRequestError or RecordsError."""
         predictor = self._engine.predictor
         known = [self._select_known_columns(candidate) for candidate in candidates]
-        # Candidates without any of the model's columns are a mistake, which read_query() reports.
+        # If no candidate has any of the model's columns, pass them on unfiltered, so that read_query() reports the error.
         request = compact_request(
             self._select_known_columns(context), known if any(known) else candidates
         )

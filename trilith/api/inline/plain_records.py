@@ -53,7 +53,7 @@ _identity_of_text = lru_cache(maxsize=1 << 16)(value_identity)
 
 
 class PlainRecords:
-    """The fast path for one engine. Call finish() before anything else reads the shard's offsets or changes it."""
+    """The fast path for one engine. Call finish() before other code changes the shard or reads its offsets."""
 
     def __init__(self, engine: Engine, learner: ExampleLearner, label: LabelSpec) -> None:
         self._features = features = engine.spec.examples.features
@@ -63,8 +63,8 @@ class PlainRecords:
         ]
         deleted = engine.predictor.deleted if engine.deletions.ids else None
         self._deleted = frozenset(deleted.fids.tolist() if deleted else ())
-        # The values of the last record, whose feature IDs are reused if training follows a prediction of the same
-        # record.
+        # The ID values of the previous record. Callers often predict a record and then train on it, so this saves
+        # computing its feature IDs twice.
         self._values = [object()] * len(self._ids)
         self._numbers = [
             *enumerate(feature.columns[0] for feature in features.dense if feature.columns)
@@ -149,7 +149,11 @@ class PlainRecords:
         return self._predict_with_defaults() if found is None else found
 
     def train_one(self, record: Mapping[str, Any], event_ts_us: int) -> tuple[float, float] | None:
-        """Train on a record and return its prediction before and after the floor, or None for the general path."""
+        """Train on a record. Return None, without training, if the record needs the general path.
+
+        Otherwise return the record's prediction before and after the floor, the stage that shrinks the predictions of a
+        poor model toward the base rate.
+        """
         label: Any = record.get(self._label)
         if type(label) not in _NUMBERS or not self._load_record(record):
             return None
@@ -172,7 +176,10 @@ class PlainRecords:
         return found, self._apply_floor(found, label, 1.0) if self._model.floors else found
 
     def _limit_label(self) -> dict[str, F32] | None:
-        """Limit a numeric label, and return the updates of the dense variables, or None if it is skipped."""
+        """Clip the example's numeric label if it is an outlier, and return the updates of the label statistics.
+
+        Returns None if the label is so extreme that the example gets no weight. The general path handles that case.
+        """
         extremes = self._dense[_EXTREMES]
         if is_inlier_label(self._label_cell[0], extremes):
             extremes[0, SEEN] += 1

@@ -1,4 +1,4 @@
-"""Respond to Recommend requests with an inline engine, in the same way as a server but without threads."""
+"""Respond to Recommend requests in the calling thread, in the same way as a server."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 
 class InlineRecommender:
-    """Recommends items with an engine's current model. A feed keeps the inputs in `served`. Not thread-safe."""
+    """Recommends items with an engine's current model. Not thread-safe.
+
+    served: For a feed, stores the model inputs of each recommended item, so that feedback can be trained on later.
+    """
 
     def __init__(self, engine: Engine, serve: ServeSection, served: ServedInputs | None) -> None:
         """Create the recommender. Raises SpecError if the model does not recommend."""

@@ -38,7 +38,8 @@ if TYPE_CHECKING:
 # The stream partition of all single records.
 _PARTITION = "records"
 _SCORED_TOGETHER = 4_096
-# An unscored record has these entries: itself, its time, and its predictions before and after the floor.
+# The number of list entries per record that is not in the metrics yet: the record, its time, and its predictions
+# before and after they are shrunk toward the base rate.
 _ENTRIES = 4
 
 
@@ -87,7 +88,7 @@ class SingleRecords:
         return first
 
     def train_one(self, record: Record) -> None:
-        """Train on a record, which the caller must not change. Raises RecordsError, and then changes nothing."""
+        """Train on a record, which the caller must not modify afterward. If RecordsError is raised, nothing has changed."""
         if self._engine.deletions.ids and self._has_deleted_id(record):
             self._engine.ledger.counters.passed_over += 1
             return
@@ -105,7 +106,7 @@ class SingleRecords:
             self._train_batch(self._micro_batch([record], [event_ts_us]))
 
     def apply_updates(self, records: Sequence[Record]) -> None:
-        """Apply catalog updates at the model's time. Raises RecordsError, and then changes nothing."""
+        """Apply catalog updates at the model's current event time. If RecordsError is raised, nothing has changed."""
         self.flush()
         batch = self._micro_batch(records, [self._event_time({})] * len(records))
         columns = _records_to_columns(records, dict.fromkeys([*self._columns, CLEARED]))
@@ -164,7 +165,10 @@ class SingleRecords:
         return MicroBatch.from_chunk(chunk, np.array(times, np.int64), place)
 
     def _event_time(self, record: Record) -> int:
-        """Return a record's time. Without one, or with one that is too far ahead, return the model's time."""
+        """Return a record's event time, or the latest time trained on if the record's is missing or too far ahead.
+
+        If the model has no time column, the time is derived from the number of records.
+        """
         trained, time = self._shard.trained, self._time
         if time is None:
             return self._clock.start_us + trained.records * self._clock.step_us
@@ -182,7 +186,10 @@ class SingleRecords:
 
 
 def record_time_us(record: Record, time: EventTimeSpec, use: str) -> int:
-    """Return a record's time in microseconds. Raises RecordsError, with `use` as the verb of its message."""
+    """Return a record's event time in microseconds. Raises RecordsError if the time is invalid.
+
+    use: Completes the error message "the record cannot be ...", as "predicted" does.
+    """
     value = record_value(record, time.column)
     found = scalar_time_us(value, time.format) if time.zone is None else None
     if found is None:
@@ -194,7 +201,7 @@ def record_time_us(record: Record, time: EventTimeSpec, use: str) -> int:
 
 
 def record_value(record: Record, column: str) -> Any:
-    """Return a record's value in a column, which may be a member such as "user.id", or None."""
+    """Return a record's value in a column, or None if it has none. A name such as "user.id" can select a nested field."""
     return (
         record.get(column) if column in record or "." not in column else get_member(record, column)
     )

@@ -41,12 +41,15 @@ class _PlaceholderEnvironment(dict[str, str]):
 
 
 def load_standalone_plan(file: Path) -> JobConfig | None:
-    """Return a job file's configuration, or None if that needs a base model's store. Raises JobFileError."""
+    """Return a job file's configuration. Raises JobFileError.
+
+    Returns None if the job builds on a base model, because resolving such a job needs the base model's store.
+    """
     environment = _PlaceholderEnvironment(file)
     job = _validate_job(read_document(file, environment), environment)
     if job.settings.base is not None:
         return None
-    # Of the deployment, only these settings decide which kernels a job needs.
+    # The other deployment settings do not affect which kernels a job needs, so they keep their defaults.
     return JobConfig(
         **vars(build_spec(job)),
         serve=extend_section(job.settings.serve, ServingConfig),

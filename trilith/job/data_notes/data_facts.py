@@ -40,9 +40,10 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import PreparedBatch
 
 SAMPLE_RECORDS = 1_000
-# Sample the first, middle and last partition of each name pattern, for up to _MOST_KINDS patterns.
+# Partitions whose names differ only in digits form a group. Sample the first, middle and last partition of each group,
+# for up to _MOST_KINDS groups.
 _PARTITIONS_OF_A_KIND, _MOST_KINDS = 3, 8
-# The total number of samples, and the minimum per partition.
+# The total number of samples, and the minimum per partition. A sample is SAMPLE_RECORDS consecutive records.
 _SAMPLES, _LEAST_SAMPLES = 12, 3
 # A job with more columns than this takes fewer samples, in proportion.
 _MANY_COLUMNS = 100
@@ -54,7 +55,9 @@ _US = 1_000_000
 class ColumnFacts:
     """Sample statistics of a column that a feature reads.
 
-    `missing` is a share of examples, `least` and `most` are the numeric range, and `distinct` counts IDs.
+    missing: The share of examples without a value.
+    least, most: The smallest and largest value of a numeric feature.
+    distinct: The number of distinct IDs of an ID feature.
     """
 
     feature: str

@@ -26,9 +26,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class DataPreview:
-    """A job and a sample of its data: `heads` holds the first records of up to three partitions.
+    """A job and a sample of its data, which the checks for data warnings inspect.
 
-    source: Allows reading more records. If None, only `heads` is available.
+    heads: The first records of up to three partitions.
+    source: The source from which checks can read more records, or None if only `heads` is available.
     workers: The number of workers that read the data.
     """
 
@@ -45,8 +46,8 @@ class DataPreview:
 
     def _extend(self, head: EventChunk) -> EventChunk:
         section = self.job.settings.source
-        # Read more only from unsorted files. A sorted file's preview is already a full chunk, and a live source may
-        # block.
+        # Read a whole chunk only from plain files. With order_by, the preview already is a whole chunk, and reading a
+        # live source could block.
         is_plain = isinstance(section, FilesSource) and not (section.order_by or section.follow)
         if not is_plain or self.source is None:
             return head
@@ -54,7 +55,7 @@ class DataPreview:
 
 
 def first_chunk(chunks: Iterable[EventChunk]) -> EventChunk | None:
-    """Return a stream's first chunk, and close the stream. Training reports any read error."""
+    """Return a stream's first chunk, and close the stream. Return None after a read error, which training will report."""
     try:
         return next(iter(chunks), None)
     except SourceError:

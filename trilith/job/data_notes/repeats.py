@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # Common names of event ID columns, in lowercase and without punctuation.
 _NAMES = frozenset({"messageid", "eventid", "eventuuid", "insertid", "deliveryid", "recordid"})
-# These names identify an event only together with its time.
+# These generic names count as event IDs only if the records have timestamps.
 _GENERAL = frozenset({"id", "uuid"})
 _NO_SLOT = np.uint64(0)
 
@@ -39,7 +39,7 @@ def check_duplicate_events(preview: DataPreview) -> Iterator[str]:
     from trilith.ingest.sources.file_source import FileSource
     from trilith.job.opening.formats import ReadOptions, make_reader
 
-    # A table's transaction log already prevents duplicate files.
+    # Check only plain files. The transaction log of a Delta or Iceberg table already prevents duplicate files.
     if not isinstance(preview.source, FileSource) or not preview.source.files:
         return
     is_timed = not isinstance(preview.examples.event_time, OffsetClock)
@@ -62,7 +62,10 @@ def check_duplicate_events(preview: DataPreview) -> Iterator[str]:
 
 
 def _count_duplicate_ids(head: EventChunk, name: str) -> int:
-    """Count the records that repeat an earlier value of column `name`. Return 0 if it is not an event ID."""
+    """Count the records that repeat an earlier value of column `name`.
+
+    Returns 0 if the column is not an event ID, because most values repeat or records with the same value differ.
+    """
     column, _ = to_identifiers(head.columns.column(name))
     fids = column_fids(_NO_SLOT, column)
     distinct, first, numbers = np.unique(fids, return_index=True, return_inverse=True)

@@ -1,4 +1,4 @@
-"""Open a job's catalog, or a new export of it."""
+"""Open a job's catalog of items, or a file with a newer version of that catalog."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 def open_catalog(
     job: LoadedJob, section: SourceSection, errors: ErrorLocations, events_at: str | None = None
 ) -> tuple[Source, ItemRows]:
-    """Return the raw rows of a list of items, and the job's rules for them. Raises as open_source()."""
+    """Open a catalog. Raises the same errors as open_source().
+
+    Returns the source of its raw rows, and the rules that turn those rows into items.
+    """
     spec = build_feature_spec(job, assign_slots(job.settings.features, None), errors)
     if spec.recommended is None:
         errors.reject(("serve",), "the job recommends no items; set serve.recommend")
@@ -62,7 +65,10 @@ def open_catalog(
 
 
 def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJob) -> ShopExport:
-    """Return the rules of the named export, with those of the other keys. Raises JobFileError."""
+    """Return the rules for reading a shop system's export file. Raises JobFileError.
+
+    They are the built-in rules that `keys.export` names, extended or overridden by the other keys.
+    """
     errors, place = ErrorLocations(job.document), ("stages", "catalog_rows")
     export = shop_exports().get(keys.export) if keys.export else ShopExport()
     if export is None:
@@ -87,7 +93,10 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
 
 
 def count_catalog(job: LoadedJob) -> dict[str, Any] | None:
-    """Read a job's catalog, if it has one, and return its export and counts. Raises as open_source()."""
+    """Read a job's catalog, and return the name of its export format and its counts of rows and items.
+
+    Returns None if the job has no catalog. Raises the same errors as open_source().
+    """
     stages = job.settings.stages
     if stages is None or (section := stages.history if stages.catalog else stages.items) is None:
         return None
@@ -99,10 +108,12 @@ def count_catalog(job: LoadedJob) -> dict[str, Any] | None:
 
 
 def read_catalog(job: LoadedJob, path: Path, *, may_skip: bool = True) -> Iterator[pa.RecordBatch]:
-    """Yield the raw item and attribute columns of an export, with one row for each item.
+    """Yield the raw item and attribute columns of a catalog file, with one row for each item.
 
-    Attributes that the file lacks are omitted. Invalid values become null, and with `may_skip`, malformed rows are
-    skipped, both with a logged warning. Raises JobFileError if the item's column is missing, RecordsError or SourceError.
+    Attributes that the file lacks are omitted. Invalid values become null, with a logged warning.
+
+    may_skip: Whether to skip malformed rows with a warning, instead of raising RecordsError.
+    Raises JobFileError if the item's column is missing, and SourceError if the file cannot be read.
     """
     source, rows = open_catalog(job, _export_section(job, path), ErrorLocations(job.document))
     chunks = [chunk for name in source.partitions() for chunk in source.read(name, 0)]
@@ -120,7 +131,10 @@ def read_catalog(job: LoadedJob, path: Path, *, may_skip: bool = True) -> Iterat
 
 
 def _export_section(job: LoadedJob, path: Path) -> Any:
-    """Return the source section of the job's catalog with another path, unless the formats differ."""
+    """Return the source section for a catalog file.
+
+    A file in the format of the job's own catalog is read with the same settings. Any other gets its format's defaults.
+    """
     stages, file = job.settings.stages, DataFileFinder(str(path))()[0]
     own: Any = stages and (stages.history if stages.catalog else stages.items)
     kind = detect_format(file) or ("jsonl" if ".json" in file.suffixes else None)

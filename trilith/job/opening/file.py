@@ -48,7 +48,7 @@ def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
 
 
 def detect_format(file: DataFile) -> str | None:
-    """Return the format that a file's first bytes show, or else the format of its extension, or None."""
+    """Detect a file's format from its first bytes, or else from its extension. Return None if it is unknown."""
     return format_by_signature(file) or format_by_suffix(file)
 
 
@@ -76,7 +76,7 @@ def _section_adapter() -> TypeAdapter[Any]:
 
 
 def _with_multiline_values(section: Any) -> Any:
-    """Let quoted values span several lines, which is safe if reading never resumes in the middle of a file."""
+    """Let quoted values span several lines. This is safe here, because these files are always read from the beginning."""
     if isinstance(section, CsvSource | TsvSource) and len(section.delimiter) == 1 and section.quote:
         return section.model_copy(update={"newlines_in_values": True})
     return section
@@ -90,7 +90,7 @@ def _unknown_format_error(file: DataFile) -> SourceSpecError:
 
 
 class JobDataFile:
-    """One file of records, in the format of the job's source or in the format of its extension."""
+    """One file of records, such as the input of `trilith score`. It is read with the job's source settings if they fit."""
 
     def __init__(self, job: LoadedJob, path: str, kind: str | None = None) -> None:
         """Open a path or URL. `kind` is one of FORMATS, or None to infer it from the name and the job.

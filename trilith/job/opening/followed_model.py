@@ -45,10 +45,14 @@ def describe_followed_model(
 ) -> FollowedModel:
     """Describe another job's newest checkpoint, so that the job `host` can serve it as a challenger.
 
-    The challenger's job file is untrusted, and must not read the host's secrets or run arbitrary code. Its
-    environment variables count as unset, and its computed columns are rejected. Its modules and encoders must
-    be listed by the host, and load from the host's folder. A job file with the store `host_store` describes
-    the host's own model with another value.
+    The challenger's job file is untrusted, and must not read the host's secrets or run arbitrary code:
+
+    - Its environment variables count as unset.
+    - Its computed columns are rejected.
+    - Its modules and encoders must be listed by the host, and are loaded from the host's folder.
+
+    host_store: The URL of the host's store. A challenger with the same store reuses the host's model, and only
+        weights the predicted labels differently (serve.value).
 
     Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
@@ -64,8 +68,8 @@ def describe_followed_model(
                 job.name,
             )
     if host is not None and store is not None and store.url == host_store:
-        # The challenger is the host's own model with another value formula. Compare the two models only when it is
-        # added. Later it supplies only the labels' weights, so that edits of the host's job file cannot invalidate it.
+        # The challenger is the host's own model with different label weights. Check that the two job files match
+        # only when the challenger is first added, so that later edits of the host's file cannot invalidate it.
         if not source.added:
             _check_same_model(job, host, store.url)
         settings = job.settings.model_copy(update={"labels": host.settings.labels})
@@ -128,7 +132,7 @@ def _check_same_model(job: LoadedJob, host: LoadedJob, store: str) -> None:
 
 
 def _serving_keys(job: LoadedJob) -> dict[str, Any]:
-    """Return the keys of a job that decide how its model responds, except the value."""
+    """Return the job keys that affect a model's responses, except the label weights (serve.value)."""
     keys = model_definition(job)
     selection = (keys.get("serve", {}).get("recommend") or {}).get("selection")
     model = {name: value for name, value in keys.items() if name in MODEL_KEYS}

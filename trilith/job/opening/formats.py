@@ -22,9 +22,9 @@ class ReadOptions:
 
     columns: The columns to read, or None for all.
     numbers: The columns to parse as numbers.
-    known: Extra column names that help to recognize the header.
-    are_final: Whether to read a last line that has no newline.
-    ids: The columns that need not be strings.
+    known: Names of other columns that the file may have. They help to recognize the header line.
+    are_final: Whether the files are complete, so that a last line without a newline is a whole record.
+    ids: The columns that the reader may hash directly to feature IDs, without creating strings.
     """
 
     columns: Sequence[str] | None = None
@@ -136,7 +136,7 @@ def _starts_with(*prefixes: bytes) -> Callable[[bytes], bool]:
     return lambda head: head.startswith(prefixes)
 
 
-# By the value of source.format. Each format also has a section in job.schema.sources.
+# The formats, keyed by the value of source.format. Each also has a section class in job.schema.sources.
 FILE_FORMATS = {
     "csv": FileFormat(_delimited, (".csv",), has_types=False),
     "tsv": FileFormat(_delimited, (".tsv",), has_types=False),

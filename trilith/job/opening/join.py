@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 # The name of the joiner's state folder. It starts with a dot, so it cannot collide with a stream's name.
 JOINER_STATE = ".joined"
-# Each commit syncs to disk, so a very short sync interval must not make commits more frequent than this.
+# The shortest default interval between a joiner's commits. Each commit flushes to disk, so more would be expensive.
 _LEAST_COMMIT_S = 0.05
 
 
@@ -102,7 +102,12 @@ def is_awaiting_first_events(job: LoadedJob) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _JoinerPartSettings:
-    """The settings of one of `parts` parallel joiners, which write `partitions` partitions in total."""
+    """The settings of one of several parallel joiners.
+
+    number, parts: This joiner's 0-based index, and the number of joiners.
+    partitions: The number of output partitions of all joiners together.
+    folder, saved: This joiner's state folder, and the state that an earlier run left there, if any.
+    """
 
     number: int
     parts: int
@@ -146,7 +151,7 @@ def open_join(
     """Open a joiner's streams. Raises JobFileError, SourceError, SinkError, JoinSpecError or JoinStoreError.
 
     part: The 0-based index of this joiner among `parts`.
-    follow: Wait for new records. Otherwise all windows close at the end of the streams.
+    follow: Wait for new records. Otherwise all label windows close at the end of the streams.
     workers, store_url: The number of training workers and the checkpoint store, or None for the job file's.
     """
     from trilith.ingest.joiner.process import JoinPlan, joiner_consumer_name
@@ -182,8 +187,8 @@ def open_join(
     url = store_url or (settings.store and url_or_path(settings.store.url, job.document.folder))
     commit_every_s, await_s = section.commit_every, 0.0
     if commit_every_s is None:
-        # Busy servers write twice per gather_s. Commit a little more often than that, and wait a little longer than
-        # gather_s for impressions, because a server's batch may be early or late.
+        # Servers buffer impressions for up to gather_s seconds, and for half as long if they are busy. Commit a little
+        # more often than a busy server writes. Wait a little longer than gather_s, because a write may be late.
         commit_every_s = max(0.4 * settings.serve.gather_s, _LEAST_COMMIT_S)
         await_s = max(1.2 * settings.serve.gather_s, commit_every_s)
     with opened(job, section, errors, own) as streams:
@@ -213,14 +218,14 @@ def open_join(
 
 
 def _partition_column(job: LoadedJob) -> str:
-    """Return the column that keeps a slate's examples together, and in a feed all those of a user."""
+    """Return the column by which examples are partitioned: the user in a feed, and otherwise the slate's ID."""
     if (label := task_of(job).outside_events) is not None:
         return label.user
     return job.settings.slate_column or REQUEST
 
 
 def _logged_event_time(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | None:
-    """Return the job's event time if its servers log it as a timestamp in a column of its own."""
+    """Return the job's event time settings if its servers log the time in an extra column, or else None."""
     section = impression_settings(job)
     if section is None or section.time_column in (None, TIME):
         return None
@@ -245,7 +250,8 @@ def _open_log_streams(
         LogStreams(folder, SystemClock()) as streams,
         LogStreams(folder / section.examples, SystemClock()) as numbered,
     ):
-        # A single joiner's first partition is the stream's own log, so adding workers moves no data.
+        # A single joiner writes partition 0 to the stream's own folder, and other partitions to subfolders. Existing
+        # data thus stays in place if more workers need more partitions.
         yield _JoinerStreams(
             source(folder / section.impressions),
             source(folder / section.actions),
@@ -311,8 +317,8 @@ def _open_kafka_streams(
         logger.warning("%s", shortage)
     with ThreadPoolExecutor() as threads:
         sinks = [first, *threads.map(sink, part.output_partitions(first.topic_partitions)[1:])]
-        # If this joiner has written nothing yet, reject a topic that another joiner writes. If both have written to it,
-        # which earlier releases allowed, the claim below decides between them.
+        # A joiner that has written nothing yet must not start on a topic that another joiner writes. Earlier releases
+        # let two joiners write to one topic. In that case, JoinerClaim below decides which one continues.
         if not any(own.last_sequence for own in sinks):
             names = {joiner_consumer_name(n, part.parts) for n in range(part.parts)}
             for other in threads.map(first.newest_producer, range(first.topic_partitions)):
@@ -340,7 +346,7 @@ def _open_kafka_streams(
 def _check_state_is_current(
     sinks: Sequence[KafkaSink], part: _JoinerPartSettings, topic: str
 ) -> None:
-    """Raise JoinStoreError if the topic has examples of this part that were written from another folder."""
+    """Raise JoinStoreError if the topic is ahead of this joiner's state, because it last ran with another state folder."""
     from trilith.ingest.joiner.store import JoinState, has_pending_examples
 
     state = part.saved or JoinState()

@@ -70,7 +70,7 @@ def resolve_training(job: LoadedJob, errors: ErrorLocations) -> TrainingSettings
             extend_section(train.metrics, MetricsSpec),
             impressions=has_ranking_metrics(job),
             impression_column=job.settings.slate_column,
-            # Durations are meaningless if time is only the record order.
+            # The comparison with a frozen copy of the model needs real timestamps and at least one binary label.
             frozen_s=train.metrics.frozen_s
             if timed and not all(numbers for _, numbers in heads)
             else None,
@@ -149,7 +149,7 @@ def resolve_serve_section(
             http_port=http_port,
             metrics_host=metrics_host,
             metrics_port=metrics_port,
-            # Threads that wait for embeddings leave the CPU free for other predictions.
+            # With serve.parts, a prediction waits for embeddings from other servers, so several can share the CPU.
             parallel_predictions=serve.threads if serve.parts > 1 else 1,
             tracing=job.settings.tracing,
             impressions=impression_settings(job),
@@ -175,7 +175,7 @@ def _check_split_columns(job: LoadedJob, errors: ErrorLocations) -> None:
 
 
 def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
-    """Resolve `serve.impressions`. A job with a history logs that history's time column too."""
+    """Resolve `serve.impressions`. With historical data (stages), impressions also get that data's time column."""
     section, time = job.settings.serve.impressions, job.settings.event_time
     if section is None:
         return None

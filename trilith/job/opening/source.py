@@ -87,7 +87,8 @@ def open_source(
     columns: The required columns. also: Optional columns, which are read if present.
     follow: Wait for new records, unless the job file says otherwise.
     events_at: Read the job's streams through the events service at this host:port, not from disk.
-    ids: The columns of which only the feature IDs are used. shuffle: How to shuffle files.
+    ids: The columns that the reader may hash directly to feature IDs, without creating strings.
+    shuffle: How to shuffle files.
     """
     section = job.settings.source
     order_by = getattr(section, "order_by", None)
@@ -110,7 +111,7 @@ def open_source(
             case KafkaSourceSection():
                 from trilith.job.opening.kafka import open_kafka
 
-                # Kafka messages store each value of a packed column in a separate field.
+                # A packed column holds several statistics in one value, but a Kafka message has a field for each.
                 also = [part for name in also for part in packed_statistic_names(name) or [name]]
                 both = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
@@ -136,7 +137,7 @@ def open_source(
         if section.follow:
             require_compatible(job.document, "followed source")
         keys = _essential_columns(job, wanted, errors)
-        # For a followed source, use the files known at the time of the call.
+        # A followed source finds new files as it runs, so the callback returns its current list.
         reader: Reader = RelatedFilesReader(
             plain, wanted, keys, lambda: files if live is None else live.files
         )
@@ -173,8 +174,8 @@ def _make_job_reader(
     section: Any = job.settings.source
     # With a store, a later run may resume the file, so an unterminated last line is not final.
     are_final = job.settings.store is None and not section.follow
-    # Keep IDs as strings if the file is sorted, which would otherwise hold both the lines and the hashes in memory, or
-    # if a name such as "user.id" may refer to JSON inside another column.
+    # Do not hash IDs while parsing in two cases. Sorting a file would hold both its lines and the hashes in memory.
+    # A name such as "user.id" may refer to JSON inside another column, whose text is then needed.
     if section.order_by or any("." in name for name in columns):
         ids = None
     return make_reader(section, ReadOptions(columns, number_columns(job), known, are_final, ids))
@@ -258,7 +259,10 @@ def _existing_columns(reader: Reader, files: Sequence[DataFile], names: Sequence
 
 
 def _optional_impression_columns(job: LoadedJob) -> list[str]:
-    """Return the optional columns to read from every file. Without its label, an impression is a positive event."""
+    """Return the position and label columns of impressions, which are read even if the sampled files lack them.
+
+    An impression that was read without its label would be mistaken for a positive event.
+    """
     label = job.settings.label
     if task_of(job).selection is None:
         return []
@@ -354,8 +358,11 @@ def _check_columns(
 ) -> None:
     """Raise JobFileError if the job reads a column that no record of a non-empty stream has.
 
-    If the stream comes from logged impressions, feature columns are not checked, because clients may omit
-    features. Attributes may come from the history alone, and a feed's impressions have no type or guest.
+    These columns may be absent:
+
+    - Features, if the stream comes from logged impressions, because clients may omit features.
+    - Attributes, if the job has historical data, which may supply them.
+    - In a feed, the columns that only events or only impressions have.
     """
     settings = job.settings
     columns_of = {

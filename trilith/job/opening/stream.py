@@ -53,16 +53,18 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import PreparedBatch
 
 _US = 1_000_000
-# The fraction of a record that an unused offset counts as in a batch. Kafka messages reserve such offsets
-# (docs/design/sources.md#merging). With `active_workers: all`, the fraction is larger, because the first batches must
-# be small, and the shards measure a model's age in offsets.
+# A Kafka message reserves more offsets than it has rows (docs/design/sources.md#merging). Each unused offset counts as
+# this fraction of a record toward the batch size.
+#
+# The second value applies with `active_workers: all`, which needs small batches while the model is young. The shards
+# measure a model's age in offsets, including unused ones, so the larger fraction keeps those batches small.
 _PADDING, _PADDING_IF_DIVIDED = 1 / 256, 1 / 4
 
 
 def open_stream(
     plan: Plan, clock: Clock, request: StreamRequest, *, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[PreparedBatch]]]:
-    """Yield each remaining pass over the data as (pass number, training batches). See iter_passes() for `unread`."""
+    """Yield each remaining pass over the data as (pass number, training batches). `unread` collects read errors."""
     if unread is not None:
         unread.clear()
     _, stage = source_for_partitions(plan.source, request.partitions)
@@ -101,15 +103,17 @@ def iter_passes(
     source, stage = source_for_partitions(plan.source, partitions)
     source.match_partitions(partitions)
     existing = source.partitions()
-    # The shards may have different positions in a deleted partition. Missing records are counted as lost.
+    # Also read partitions that were deleted, because some shards may be behind in them. The reader then counts the
+    # missing records as lost.
     gone = [name for name in partitions if name not in existing]
     partitions = [*(name for name in existing if name in partitions), *gone]
     at = min_positions(states)
     plan.source.resume(positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
         _check_no_pending_labels(plan, partitions, at)
-    # Held-out records (docs/design/sources.md#passes) are trained on last. Their reader must therefore wait until the
-    # other workers have finished their extra passes.
+    # Early stopping holds out the last records of the first pass until the extra passes end
+    # (docs/design/sources.md#passes). If a later pass is ahead of the first, those records are still unread. Their
+    # reader must wait until the other workers have finished their extra passes.
     is_held_out = any(
         at.get(partition_name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions
     )
@@ -144,7 +148,10 @@ def iter_passes(
 
 
 def _make_skim(plan: Plan) -> Skim:
-    """Return a request for only the columns that decide where batches end."""
+    """Return the columns to parse in every batch, including the batches that other workers train on.
+
+    These columns decide where batches end, so all workers need them to cut the stream in the same places.
+    """
     from trilith.ingest.stream.skimming import Skim
 
     clock, explode = plan.examples.event_time, plan.examples.explode
@@ -171,7 +178,7 @@ def _records_in_pass(at: Positions, number: int) -> int:
 
 
 def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
-    """Return a worker's batch size by position."""
+    """Return a function that gives the batch size after a number of records in pass `number`."""
     size_at = batch_size_schedule(plan.train, len(request.states))
     first = _records_in_pass(min_positions(request.states), number)
     divides = plan.train.active_workers == "all"
@@ -179,7 +186,8 @@ def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[i
         return paced
     if not _may_have_count_weights(plan):
         return size_at
-    # If weights count repeats, a run may have stopped within a batch. Shorten the first batch to complete that one.
+    # If a weight is a count of repeated examples, a batch is trained on in parts, so a run may have stopped inside
+    # one. Shorten the first batch so that it ends at the original boundary.
     return lambda place: size_at(place) - (place == first) * (place % size_at(place))
 
 
@@ -204,7 +212,7 @@ def _make_stream_reader(
         padding = _PADDING_IF_DIVIDED if is_divided else _PADDING
         sizes = (sizes or OffsetSizes())._replace(of_skipped=padding)
     make: Callable[..., StreamReader] = StreamReader
-    # Later passes are not scored, and know every label.
+    # Only the first pass delays labels. Later passes do not count in the metrics, and all labels have arrived by then.
     if train.delay is not None and not number:
         from trilith.worker.stream.delayed import DelayedReader
 
@@ -277,7 +285,10 @@ def _may_have_count_weights(plan: Plan) -> bool:
 
 
 def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> Counting:
-    """Return the settings for treating example weights as counts of repeats. A source that may grow is not read twice."""
+    """Return the object that repeats each example as often as its weight says.
+
+    It may read ranges of the source a second time, but only if the source cannot grow.
+    """
     from trilith.worker.stream.counts import Counting
 
     examples, model = plan.examples, Pipeline.from_model(plan.make_model())
@@ -314,7 +325,7 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
 def _reread_span(
     plan: Plan, clock: Clock, request: StreamRequest, span: Span
 ) -> Iterator[PreparedBatch]:
-    """Yield the batches of a range of stream offsets, which are also their places. Raises SourceError."""
+    """Read a range of offsets in one partition again, and yield its batches. Raises SourceError."""
     number = pass_number(span.partition)
     source, _ = source_for_partitions(plan.source, [strip_pass_suffix(span.partition)])
     # Do not wait for records that have been deleted.

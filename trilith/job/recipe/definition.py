@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from trilith.job.model_recipe import ModelRecipe
     from trilith.job.schema.job_file import LoadedJob
 
-# The placeholder source of a definition: a folder of Parquet files. That format supports lists, and implies no label or
-# time column.
+# The path of a definition's placeholder source. The placeholder has the Parquet format, because that format supports
+# lists and implies no label or time column.
 DATA_FOLDER = "data"
-# A definition lists its keys in declaration order, except that each key here comes before the key that it maps to. This
-# is the order of earlier releases, so the same job always stores the same bytes.
+# A definition lists its keys in declaration order, but each `a: b` here moves key a directly before key b. This
+# restores the order of earlier releases, so that the same job always stores the same bytes.
 _STORED_BEFORE = {
     "labels": "negatives",
     "pairs": "train",
@@ -33,7 +33,10 @@ _STORED_BEFORE = {
 
 
 def _declared_scopes(annotation: Any) -> dict[str, Scope]:
-    """Return the scopes that the keys of a section declare, in stored order. The type may be a union."""
+    """Return the scope of each key that declares one, in the order in which a definition stores the keys.
+
+    annotation: A section class, or a union of them.
+    """
     keys = declared_keys(annotation) if isinstance(annotation, type) else {}
     scopes = {name: scope for name in keys if (scope := keys[name].metadata.get("scope"))}
     for member in get_args(annotation):
@@ -48,13 +51,13 @@ def _declared_scopes(annotation: Any) -> dict[str, Scope]:
 _SCOPES = _declared_scopes(JobSettings)
 if _UNSCOPED := JobSettings.model_fields.keys() - _SCOPES.keys():
     raise TypeError(f"declare the scope of these top-level job keys: {sorted(_UNSCOPED)}")
-# The sections whose keys differ in scope, each with the keys that override the section's scope.
+# The sections in which some keys override the section's scope. Each maps those keys to their scopes.
 _MIXED_SECTIONS = {
     name: scopes
     for name, field in JobSettings.model_fields.items()
     if (scopes := _declared_scopes(field.annotation))
 }
-# The top-level keys that define the model with all their contents.
+# The top-level keys that a definition stores whole.
 MODEL_KEYS = [name for name in _SCOPES if _SCOPES[name] != "run" and name not in _MIXED_SECTIONS]
 
 
@@ -63,11 +66,11 @@ def _scope(section: str, name: str) -> Scope:
 
 
 def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str, Any]:
-    """Return the keys of a valid job with the same model, whose source is a folder of Parquet files."""
+    """Return a job's model definition: the keys of a valid job file with the same model and a placeholder source."""
     root, settings, errors = job.document.root, job.settings, ErrorLocations(job.document)
     definition: dict[str, Any] = {"job": job.name}
     definition["source"] = {"format": "parquet", "path": DATA_FOLDER}
-    # The source format and the joiner imply settings, which must now be stated.
+    # The job's source may imply the time and label columns. The placeholder source does not, so state them explicitly.
     time = resolve_event_time(job, errors)
     if isinstance(time, EventTimeSpec):
         definition["event_time"] = {"column": time.column, "unit": time.format}
@@ -92,10 +95,10 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
 
 
 def _stored_keys(section: str, values: object) -> dict[str, Any]:
-    """Return the part of a mixed section that belongs in the definition. A section may be `off`."""
+    """Return the keys of a section that belong in the definition. `values` is not a dict if the section is unset or off."""
     if not isinstance(values, dict):
         return {}
-    # A section that is stored by default keeps the order of the job file.
+    # A `run` section stores only the keys that override its scope, in a fixed order. Other sections keep the file's order.
     names = _MIXED_SECTIONS[section] if _SCOPES[section] == "run" else values
     return {
         name: values[name] for name in names if name in values and _scope(section, name) != "run"
@@ -109,7 +112,7 @@ def runtime_keys(keys: dict[str, Any]) -> dict[str, Any]:
         if name in _MIXED_SECTIONS and isinstance(value, dict):
             if rest := {key: item for key, item in value.items() if _scope(name, key) != "model"}:
                 kept[name] = rest
-        # An empty `serve:` line would replace the model's keys in that section.
+        # Omit a `serve:` without keys. Merged with a definition, it would erase the definition's `serve` keys.
         elif _SCOPES.get(name) != "model" and name != "serve":
             kept[name] = value
     return kept

@@ -42,11 +42,14 @@ def resolve_delay(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
 
 
 def with_delay(train: TrainingSettings, *, is_live: bool) -> TrainingSettings:
-    """Prepare to replay delayed labels. The labels of a live stream have already waited in the joiner."""
+    """Return the training settings for simulating the job's label delay on a finite stream.
+
+    A live stream gets no simulated delay, because its examples have already waited for their labels in the joiner.
+    """
     if train.delay is None or is_live:
         return replace(train, delay=None)
-    # Turn off comparisons with a frozen model. When a label arrives, the frozen weights may be newer than those that
-    # served its example.
+    # Turn off comparisons with a frozen copy of the model. By the time a label arrives, that copy may be newer than
+    # the weights that predicted the example, so the comparison would be unfair.
     metrics = replace(train.metrics, frozen_s=None, checks_frozen=False)
     return replace(train, metrics=metrics, waiting=WaitingFolder())
 
@@ -59,7 +62,7 @@ def check_delay_folder(plan: JobConfig, job: LoadedJob) -> None:
 
 
 def delayed_examples_folder(plan: JobConfig) -> WaitingFolder:
-    """Return the folder for the job's waiting examples: in its store, or else a temporary one."""
+    """Return the folder for examples that wait for their labels. It is in the store if that is local, or else temporary."""
     folder = _delayed_examples_path(plan)
     return WaitingFolder(folder / WAITING) if folder else plan.train.waiting or WaitingFolder()
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.ps.features import Features
 
 _WITHOUT_LISTS = ("csv", "tsv")
-# The keys that a sequence takes from another feature, each with the key that names that feature.
+# The settings that a sequence feature inherits. Each maps to the key that names the feature to inherit it from.
 _INHERITED = dict.fromkeys(("slot", "table", "ttl", "admission", "learning_rate"), "of")
 _INHERITED |= dict.fromkeys(("last", "oldest_first", "padding"), "aligned_with")
 
@@ -149,9 +149,7 @@ def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | N
 def _recommended_feature_name(
     job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
 ) -> str | None:
-    """Return the name of the item feature for top-k retrieval, or None without retrieval. Raises
-    JobFileError.
-    """
+    """Return the name of the item feature for top-k retrieval, or None without retrieval. Raises JobFileError."""
     settings = job.settings
     path = ("serve", "recommend") if settings.serve.recommend else ("candidates",)
     _check_availability_key(job, features, errors)
@@ -182,7 +180,7 @@ def _recommended_feature_name(
 
 
 def resolve_availability(job: LoadedJob, features: FeatureSpec) -> Availability | None:
-    """Return the reader of serve.recommend.available, or None if the job does not set it."""
+    """Return the rule that tells from an item's attribute whether the item is available, or None if the job has none."""
     section = job.settings.serve.recommend
     if section is None or section.available is None:
         return None
@@ -214,7 +212,10 @@ def _check_availability_key(
 
 
 def drawn_negative_settings(job: LoadedJob) -> tuple[int, int] | None:
-    """Return `per_record` and `pool` of negatives.draw, if it draws the items that the job recommends."""
+    """Return (negatives per record, size of the pool to draw them from), as set in negatives.draw.
+
+    Returns None unless the job recommends items and generates its negatives by replacing the item.
+    """
     settings = job.settings
     draw = None if settings.negatives is None else settings.negatives.draw
     if draw is None or (section := settings.serve.recommend) is None:
@@ -225,7 +226,7 @@ def drawn_negative_settings(job: LoadedJob) -> tuple[int, int] | None:
 
 
 def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
-    """Return the test for catalog updates among raw records, or None if the job can have none."""
+    """Return the rule that recognizes catalog updates among raw records, or None if the job can have none."""
     settings = job.settings
     if settings.explode is not None:
         return None
@@ -234,13 +235,17 @@ def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | N
     features = [section.to_feature() for section in settings.features]
     if not draws_negatives(job):
         return UpdateRule.from_features(features, labels, computed, missing, task_of(job).item)
-    # With drawn negatives, an item alone is an anonymous click, unless it is marked as an update.
+    # With generated negatives, clicks have no label. A record with only an item is then an anonymous click, unless
+    # it is marked as an update.
     rule = UpdateRule.from_features(features, labels, computed, missing)
     return rule and replace(rule, reads_marks=drawn_negative_settings(job) is not None)
 
 
 def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
-    """Return the test for the actions that go straight to the examples: catalog updates, and a feed's events."""
+    """Return the rule that recognizes the records which the joiner forwards without matching them to an impression.
+
+    These are catalog updates, and a feed's events that belong to no request.
+    """
     rule, label = catalog_update_rule(job, (REQUEST, ACTION)), task_of(job).outside_events
     if rule is None or label is None:
         return rule
@@ -273,7 +278,8 @@ def features_with_stored_names(job: LoadedJob, features: FeatureSpec) -> tuple[V
     wanted = {
         section.name for section in job.settings.features if getattr(section, "keep_names", False)
     }
-    # Storing an item's name adds it to the catalog. So a sequence of recommended items must not store their names.
+    # Storing an item's original ID adds the item to the catalog. A sequence feature therefore stores original IDs only
+    # if its IDs are not those of the recommended items.
     shared = wanted - {features.recommended}
     wanted |= {feature.name for feature in features.fid_features if feature.target in shared}
     return tuple(
@@ -288,7 +294,10 @@ def draws_negatives(job: LoadedJob) -> bool:
 
 
 def resolve_value(job: LoadedJob) -> ValueFormula | None:
-    """Return the value by which the job ranks items, or None if its first label ranks. Raises JobFileError."""
+    """Return the weighted sum of predicted labels by which the job ranks items (serve.value). Raises JobFileError.
+
+    Returns None if the job ranks by its first label.
+    """
     serve, errors = job.settings.serve, ErrorLocations(job.document)
     weights, path = serve.value, ["serve", "value"]
     if serve.recommend is not None and serve.recommend.value is not None:

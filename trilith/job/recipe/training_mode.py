@@ -30,29 +30,29 @@ if TYPE_CHECKING:
     from trilith.worker.learning.grain import Grain
     from trilith.worker.settings import TrainingSettings
 
-# Examples per push with per-example updates, and examples per mini-batch step otherwise.
+# The default batch sizes. A model that updates after every example uses batches only to group its pushes, so they can
+# be large. A model that takes one gradient step per batch needs small ones.
 _PUSH_EXAMPLES = 1_024
 _STEP_EXAMPLES = 64
-# The batch size of multi-label models. They cannot update per example, and small batches partly make up for that.
+# The batch size of multi-label models. They update only once per batch, so small batches keep their updates frequent.
 _HEADS_EXAMPLES = 32
-# The batch size of a model with layers and statistics. Statistics already describe new IDs, so larger batches lose
-# little quality. The size is _PUSH_EXAMPLES instead if the model also updates per example, on the logistic loss and
-# without slates, because its stacked regression then compensates for even larger batches.
+# The usual batch size of a model with hidden layers and statistics (counts and rates per ID). The statistics tell the
+# model about a new ID before its embedding is trained, so large batches lose little quality.
 _COUNTED_EXAMPLES = 512
-# Each example changes an older model less, so an older model tolerates larger batches. The batches of a model
-# with layers therefore start to double after 2**10 batches, and grow to at most 2**12 examples.
+# The longer a model has trained, the less each example changes it, and the larger its batches can be. The batches of a
+# model with layers therefore start to double after 2**10 batches, and grow to at most 2**12 examples.
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
-# From this many IDs per example, DeepFM learns almost as much from batches as from single examples, in less time.
+# A DeepFM with at least this many IDs per example is "wide". It trains per batch, which is faster than per-example
+# updates and almost as accurate.
 _WIDE_IDS = 128
-# The batches of such a DeepFM start small, because a young model changes quickly, and grow from 32 to 256 examples.
+# The batches of a wide DeepFM grow from 32 to 256 examples. They start small, because a new model changes quickly.
 _WIDE_EXAMPLES, _OF_WIDE = 32, BatchSizeGrowth(10, 3)
 _WIDE = Decision["Grain"]("batch", "the default for a DeepFM with this many IDs", "train.grain")
 # The growth of batches with per-example updates. Two doublings give most of the gain in speed, and larger
 # batches would take more memory while they are prefetched (docs/design/tables.md#row-cache).
 _OF_EXAMPLES = BatchSizeGrowth(16, 2)
-# The growth of batches with pair counts. The counts are up to date for every example, whatever the batch size. But the
-# regression on them is updated once per batch, as layers are, so batches start to grow only after 2**10 batches (2**20
-# examples).
+# The growth of batches for a model with pair counts (label counts per pair of features). The regression on those counts
+# is updated only once per batch, so a new model needs frequent batches. Growth starts after 2**20 examples.
 _OF_PAIRS = BatchSizeGrowth(20, 2)
 _LOCAL_ONLY = "per-example updates need one local shard"
 
@@ -84,8 +84,8 @@ def decide_training_mode(
             first, growth = _WIDE_EXAMPLES, _OF_WIDE
         elif settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
-            # Embeddings that train per example stay up to date within a large batch. That does not help with a label
-            # delay, which predicts the whole batch before training on it.
+            # Large batches do little harm if embeddings are updated after every example. With a label delay, however,
+            # the whole batch is predicted before any of those updates.
             is_fresh = grain.value == "example" and resolve_delay(job, given.errors) is None
             if is_fresh or (settings.statistics and is_grouped):
                 values = features.layout.values_per_example
@@ -121,7 +121,10 @@ def _layer_growth(first: int, values: int, *, is_fast: bool) -> BatchSizeGrowth:
 def _decide_grain(
     given: RecipeInputs, optimizers: Sequence[Optimizer], *, is_wide: bool
 ) -> Decision[Grain]:
-    """Return the grain that suits a model with these row optimizers, wherever its shards are."""
+    """Decide whether a model with these embedding optimizers updates per example or per batch.
+
+    The result "auto" leaves the choice to the deployment, because per-example updates may need one local shard.
+    """
     job = given.job
     settings, defaults, sampling = job.settings, Defaults(job), resolve_negative_sampling(job)
     if settings.train.grain:
@@ -141,7 +144,8 @@ def _decide_grain(
         # The Kalman filter does not treat an example of weight 100 like 100 examples, so it would predict several times
         # too high.
         return Decision("batch", "the negatives are weighted", "negatives.correction")
-    # Larger batches lose quality, and small ones save no time if each must read and update statistics.
+    # A wide DeepFM trains per batch only if its batches are small, because large ones lose quality. With statistics,
+    # small batches would save no time, because each batch must read and update the statistics.
     has_small_batches = (
         settings.train.batch_size or 0
     ) <= _WIDE_EXAMPLES << _OF_WIDE.most_doublings

@@ -14,7 +14,7 @@ class PydanticSection(BaseModel):
     """An immutable section of a job file. Unknown keys are errors."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, defer_build=True)
-    # The key() declarations by attribute name. Pydantic's own fields lack the scope.
+    # The key() declarations by attribute name. They are kept because pydantic's own fields drop each key's `scope`.
     key_fields: ClassVar[dict[str, Field[Any]]] = {}
 
     def __init_subclass__(cls) -> None:

@@ -1,4 +1,4 @@
-"""The top-level keys of a job file. Each is validated alone here, and resolve() checks combinations.
+"""The top-level keys of a job file. Each is validated alone here, and job.planner checks combinations.
 
 Every key has a description and an example, which `trilith job reference`, the manual and editors show.
 """

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class Bandit(Task):
-    """Choose among given items. The pushes are changes to sums, which shards must add unchanged."""
+    """Choose among the candidates of a request.
+
+    The model's weights are running sums. A push holds increments, not gradients, so shards must add it unchanged.
+    """
 
     default_kind = "logistic"
     compensates = False
@@ -37,7 +40,7 @@ class Bandit(Task):
         return Presets(
             stacking=Decision(False, "a bandit model does not support it", "model.kind"),
             floor=NO_FLOOR,
-            # Fix the bias. If it followed the mean label, the sums from earlier examples would become invalid.
+            # Keep the bias constant. The model's running sums depend on the bias, so changing it would invalidate them.
             initial_bias=Decision(0.0),
             row_optimizer=Sgd(learning_rate=1.0),
             decay=0.0,

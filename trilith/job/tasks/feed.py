@@ -1,4 +1,4 @@
-"""The task of a recommender with a label."""
+"""The task of a feed: a recommender that also has a click label."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ class Feed(NextItem):
         return ()  # the loss and the metrics are those of the click
 
     def joined_label(self, label: JoinedLabel) -> JoinedLabel:
-        """Return how the joiner writes a label. With several labels, all but the click are written later, once final."""
+        """Return the joiner's settings for a label.
+
+        The joiner writes the click with the example. It writes each other label in a separate record, once it is final.
+        """
         sections = self.job.settings.labels
         if sections is None or label.name == self._click.column:
             return label

@@ -43,7 +43,7 @@ class NextItem(Task):
 
     @classmethod
     def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
-        """Add the features of the user, item, guest and context, and make all other listed features attributes of the item."""
+        """Add features for the user, item, guest and context. Other features default to attributes of the item."""
         model = {"kind": "recommender", "user": "user", "item": "item", **keys["model"]}
         entries = keys.get("features", [])
         roles = ["user", "item", *(["guest"] if model.get("guest") else [])]
@@ -172,9 +172,11 @@ class NextItem(Task):
 
     @property
     def presets(self) -> Presets:
-        # Larger batches are faster, but train the ranker on fewer requests, so the first 1,024 batches stay small. A
-        # batch also cannot see the state updates of its own events. So a batch grows only if that adds at most 30
-        # seconds of events, which is short compared with the shortest half-life.
+        # Larger batches are faster, but give the ranking model fewer training requests. The first 1,024 batches
+        # therefore stay at 256 events.
+        #
+        # Later batches double up to twice, but only if that adds at most 30 seconds of event time. The events of a
+        # batch do not see each other's updates, so a batch that covered a long time would use stale counts.
         growth = BatchSizeGrowth(18, 2, density=DensityLimit(256, 30_000_000))
         return replace(
             Presets.for_counts("recommender"), slates=NO_SLATES, batch_size=256, growth=growth

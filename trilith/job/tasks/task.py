@@ -37,18 +37,20 @@ if TYPE_CHECKING:
     from trilith.worker.stream.batching import BatchSizeGrowth
 
 Keys = dict[str, Any]
-# The event time of a trilith.Model that has state, but no `time`.
+# The `event_time` section for a trilith.Model that needs times but has no time column. Each record counts as a second.
 IN_ORDER = {"records_per_s": 1}
 
 
 @dataclass(frozen=True, slots=True)
 class Presets:
-    """The settings that a task chooses. None leaves one to the general rules in job.recipe.
+    """The defaults that a task overrides. A field that is None is decided by the general rules in job.recipe.
 
-    grain: How often the model updates, if the task decides it.
-    growth: How `batch_size` grows, unless the job sets a size.
+    slates, stacking, floor, initial_bias: The decisions of the same names in ModelRecipe.
     decay: The decay of default AdaGrad optimizers.
-    fast_layers: Whether a new model may get the recipe's `fast_layers`.
+    growth: How `batch_size` grows during training, unless the job sets a size.
+    grain: Whether the model updates per example or per batch.
+    slate_column: The column that groups records into slates, if the job names none.
+    fast_layers: Whether a new DeepFM may default to narrow layers and Adam.
     """
 
     slates: Decision[Slates | None] | None = None
@@ -66,7 +68,7 @@ class Presets:
 
     @classmethod
     def for_counts(cls, kind: str) -> Presets:
-        """Return the presets of a model without a pipeline, whose pushes the shards add unchanged."""
+        """Return the presets of a model whose weights are counts. With SGD at rate 1, shards apply pushes unscaled."""
         return cls(
             stacking=Decision(False, f"a {kind} model does not support it", "model.kind"),
             floor=NO_FLOOR,
@@ -79,14 +81,16 @@ class Presets:
 
 @dataclass(frozen=True)
 class Task:
-    """Predict the labels of given examples. Other tasks override what differs, and so inherit every new feature.
+    """The supervised task, which predicts the labels of given examples. Other tasks subclass it and override what differs.
 
-    calls: The prediction calls that the model answers, whatever its other settings.
-    default_kind, shuffles_updates, blas_threads: The defaults of the Python API.
+    calls: The prediction RPCs that the model always supports. Other settings can add more.
+    default_kind: The model kind that trilith.Model uses if none is given.
+    shuffles_updates: Whether trilith.Model shuffles by default when it continues training on more data.
+    blas_threads: 1 if the Python API should limit matrix products to one thread, or None for no limit.
     plans_pushes: Whether the steps of a batch compute its whole push, so that no learner computes gradients.
-    compensates: Whether shards may correct stale pushes, which is valid only for gradients.
-    may_stop_early: Whether the loss on held-out records may end the extra passes.
-    is_feed: Whether the job trains on impressions, and also on the events that arrive among them.
+    compensates: Whether a push may be corrected for weights that changed since its pull. Only gradients allow this.
+    may_stop_early: Whether training may skip its remaining passes if the loss on held-out records rises.
+    is_feed: Whether the job is a feed, which trains on its own impressions as well as on users' events.
     """
 
     _job: LoadedJob | None = field(default=None, repr=False)
@@ -104,12 +108,15 @@ class Task:
 
     @classmethod
     def take_arguments(cls, arguments: Keys) -> Keys:
-        """Remove and return the arguments of trilith.Model that list features for complete_keys()."""
+        """Remove and return the task's own feature arguments of trilith.Model, such as a recommender's `context`."""
         return {}
 
     @classmethod
     def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
-        """Add the keys that a trilith.Model may omit. `listed` has the features of take_arguments()."""
+        """Add defaults for the job keys that a trilith.Model may omit.
+
+        listed: The feature entries of each argument that take_arguments() returned.
+        """
         if ((keys.get("serve") or {}).get("recommend") or {}).get("selection") is not None:
             keys.setdefault("event_time", dict(IN_ORDER))
         explode, negatives = keys.get("explode") or {}, keys.get("negatives") or {}
@@ -122,9 +129,7 @@ class Task:
 
     @property
     def job(self) -> LoadedJob:
-        """The job file. A spec that was built in code has none, and calls only the training methods, which do not need
-        it.
-        """
+        """The job file. A task that was created in code has none, and supports only the methods that do not read it."""
         assert self._job is not None  # noqa: S101
         return self._job
 
@@ -146,7 +151,7 @@ class Task:
     # The records.
 
     def target(self) -> LabelSpec | HeadLabels:
-        """Return the reader of what the model trains on. Raises JobFileError."""
+        """Return the object that extracts the training targets from records. Raises JobFileError."""
         return resolve_label(self.job, self.errors)
 
     def heads(self) -> tuple[Head, ...]:
@@ -158,7 +163,7 @@ class Task:
         return tuple(head.name for head in self.heads()) or self.target().columns[:1]
 
     def joined_label(self, label: JoinedLabel) -> JoinedLabel:
-        """Return how the joiner writes a label, given its section of the job."""
+        """Return the joiner's settings for a label, adjusted for this task. `label` has the settings from join.labels."""
         # A conditional amount, such as revenue given a click, is 0 if no action arrives. If it were missing instead,
         # the model would train on purchases alone.
         is_amount = any(
@@ -169,7 +174,7 @@ class Task:
 
     @property
     def user(self) -> str | None:
-        """The feature by which the model keeps each user's events in order."""
+        """The name of the feature that identifies the user, if the task has one."""
         return None
 
     @property
@@ -186,27 +191,27 @@ class Task:
 
     @property
     def selection(self) -> SelectionRules | None:
-        """The selection rules, whose user may still be unknown."""
+        """The rules that decide which items a user may be shown (serve.recommend.selection). Their `user` may be unset."""
         section = self.job.settings.serve.recommend
         return None if section is None else section.selection
 
     @property
     def events(self) -> EventWeights | None:
-        """The reader of events without a label, if the model trains on them."""
+        """The reader of positive events, such as purchases, if the model is a recommender or feed. Otherwise None."""
         return None
 
     @property
     def outside_events(self) -> EventWeights | None:
-        """The reader of events that arrive among the impressions, but belong to none."""
+        """For a feed, the reader of events that belong to no impression, such as a purchase after a search."""
         return None
 
     @property
     def unlisted_events(self) -> EventWeights | None:
-        """The reader of events that must not add their items to the catalog."""
+        """The reader of events if only catalog updates may add items (model.catalog_only). Otherwise None."""
         return None
 
     def impression_reader(self, model: Model) -> ImpressionReader | None:
-        """Return the reader of Batch.impressions, if the job needs them."""
+        """Return the reader of the impression columns that selection rules and feeds use, or None if the job needs none."""
         return None if self.selection is None else ImpressionReader()
 
     def logged_item_column(self) -> str | None:
@@ -214,7 +219,7 @@ class Task:
         return None
 
     def unlogged_features(self) -> tuple[str, ...]:
-        """Return the features whose values logged impressions lack."""
+        """Return the names of the features that servers do not log with an impression."""
         return ()
 
     def omissible_columns(self) -> set[str]:
@@ -228,15 +233,15 @@ class Task:
         return Presets()
 
     def keeps_optimizer(self, stored: str) -> bool:
-        """Return whether a stored table's optimizer becomes the default of the job that opens it."""
+        """Return whether a checkpoint's optimizer, named `stored`, stays in use if the job file sets none."""
         return True
 
     def model_options(self) -> ModelOptions:
-        """Return the model's options, with what they need from the job's other sections."""
+        """Return the options of the `model` section, completed with settings from the job's other sections."""
         return self.job.settings.model
 
     def pipeline(self, spec: PipelineSpec) -> PipelineSpec | None:
-        """Return the task's version of the default stages around the model's core, or None to use the core alone."""
+        """Adapt the default stages around the core model, such as calibration, to this task. Return None for no stages."""
         return spec
 
     def model_factory(
@@ -248,7 +253,10 @@ class Task:
     def state_tables(
         self, features: FeatureSpec, model: Model, ttl_s: Mapping[int, int | None]
     ) -> list[TableSpec]:
-        """Return the task's own tables, given the TTL of each slot."""
+        """Return the extra state tables that this task needs.
+
+        ttl_s: The time after which unused rows expire, by feature slot.
+        """
         if features.selection is None:
             return []
         from trilith.model.recommender.exposure import Exposure
@@ -257,7 +265,10 @@ class Task:
         return [] if exposure is None else exposure.table_specs(ttl_s)
 
     def count_items(self, shards: Sequence[Shard], count_listed: Callable[[], int]) -> int | None:
-        """Return the number of recommendable items on local shards, or None if the retriever knows it."""
+        """Return the number of items that can be recommended, or None to use the count from the top-k search.
+
+        count_listed: Returns the number of items that catalog updates have added.
+        """
         return None
 
     # Training.

@@ -1,4 +1,4 @@
-"""The methods that retrain once per period, on the examples of a replay."""
+"""The periodic retraining methods that a backtest compares with online training."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class BaseRate:
         labels, weights = self._log.labels, self._log.weights
         known = known[~np.isnan(labels[known])]
         counts = np.ones(len(known)) if weights is None else weights[known].astype(np.float64)
-        # A rate starts from one label of 0.5, so that it is never 0 or 1.
+        # For a binary label, add one pseudo-example with the label 0.5, so that the rate is never exactly 0 or 1.
         prior = 0.0 if self._is_regression else 1.0
         self.mean = float((counts @ labels[known] + prior / 2) / (counts.sum() + prior or 1.0))
 
@@ -75,7 +75,7 @@ class BaseRate:
 
 
 class WarmStart:
-    """The job's model, which continues with the labels that arrived since the last retraining."""
+    """Retrains the job's model by keeping its weights and training only on the labels that arrived since the last time."""
 
     name = "warm start"
     is_incremental = True
@@ -92,7 +92,7 @@ class WarmStart:
         self._reset_model()
 
     def retrain(self, known: I64) -> None:
-        # As in any batch job, the order is random. In time order, the model would fit the last minutes.
+        # Shuffle the examples, as a batch job would. In time order, the model would overfit the most recent ones.
         for number in range(self._plan.train.passes):
             self._train(self._random.permutation(known[self._known_count :]), is_repeat=number > 0)
         self._known_count = len(known)
@@ -137,7 +137,7 @@ class WarmStart:
 
 
 class FromScratch(WarmStart):
-    """The job's model, which starts with new weights and trains on all known labels."""
+    """Retrains the job's model from new weights, on all labels that have arrived."""
 
     name = "from scratch"
     is_incremental = False

@@ -27,7 +27,10 @@ T = TypeVar("T")
 
 
 def is_shareable_source(source: Source) -> bool:
-    """Return whether one process can read the source for others: it must be finite, without retention or stages."""
+    """Return whether one process can read the source for others.
+
+    The source must be finite, must not delete old records, and must not switch from historical to live data.
+    """
     return not (source.is_live or source.has_retention or isinstance(source, StagedSource))
 
 

@@ -34,7 +34,10 @@ MOST_AHEAD = 1 << 16
 
 @dataclass(frozen=True, slots=True)
 class SharedTrialStream:
-    """A data stream shared by several trials. With `with_lookups`, batches include their embedding lookups."""
+    """A data stream shared by the models of a comparison.
+
+    with_lookups: Whether to also compute each batch's distinct feature IDs once, instead of once per model.
+    """
 
     plan: Plan
     with_lookups: bool

@@ -46,17 +46,18 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.reader import Reader
     from trilith.ingest.stream.events import EventChunk
 
-    # Yields the chunks of one file from a record on.
+    # Yields the chunks of one file, starting at the given record offset.
     Read = Callable[[int], Iterator[EventChunk]]
 
-# The most values that the sample keeps, and the most that are parsed in order to sample later parts of a text file.
+# Limits on the number of values (records times columns) that the sample keeps, and that are parsed to collect it.
 _KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
 _KEPT_RECORDS, _FILES = 130_000, 12
-# A file is normally sampled in many short runs of records, which represent it even if it is sorted. A file that is too
-# long to parse gets only _LONG_RUNS runs, because reaching each one may need a scan. Text files larger than
-# _SCANNED_BYTES are sampled only from their beginning.
+# A file is normally sampled in many short runs of records, so that the sample is representative even of a sorted file.
+#
+# _LONG_RUNS: The number of runs in a file that is too long to parse whole. It is small, because each may need a scan.
+# _SCANNED_BYTES: Text files that are larger than this in total are sampled only near their beginning.
 _LONG_RUNS, _SCANNED_BYTES = 6, 1 << 30
-# The content of these text formats tells them apart, whatever the name of the file.
+# These formats are told apart by the file's content, whatever its extension.
 _TEXT_FORMATS = ("csv", "tsv", "jsonl")
 
 
@@ -132,7 +133,7 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
 
 
 def _has_most_columns(reader: Reader, file: DataFile, names: Sequence[str]) -> bool:
-    """Return whether a file has most of the columns, unlike a table of attributes beside the log."""
+    """Return whether a file has more than half of `names`. If not, it probably holds other data, such as item attributes."""
     try:
         return len({*reader.columns(file)} & {*names}) > len(names) / 2
     except SourceError:
@@ -140,7 +141,7 @@ def _has_most_columns(reader: Reader, file: DataFile, names: Sequence[str]) -> b
 
 
 def _data_files(path: str) -> list[DataFile]:
-    """List the files of the most common type by size, which leaves out a README beside the data."""
+    """List the files whose extension accounts for the most bytes. This leaves out files such as a README."""
     files = DataFileFinder(path)()
     sizes: Counter[str] = Counter()
     for file in files[:: max(1, len(files) // 100)]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.tools.report.run import Run
     from trilith.worker.metrics.summary import MetricSummary, NumberErrors
 
-# A larger calibration error would mislead an ad auction.
+# The report marks calibration as bad if it differs from 1 by more than this. Such errors would distort bids in an auction.
 _CALIBRATED_WITHIN = 0.1
 _GROUP_HEADINGS = (
     *("examples", "rate", "log loss", "baseline", "norm. entropy", "AUC", "calibration"),

@@ -35,7 +35,12 @@ _NO_ITEM = -1
 
 
 class _Numbering(NamedTuple):
-    """The map from a partition's offsets to record numbers. See EventChunk.order for `order`."""
+    """The information that maps a partition's offsets to record numbers in its input file.
+
+    title: The index of the file among the input files.
+    first: The number of the partition's first record, since a partition may be only part of a file.
+    order: If the partition was sorted, the original position of the record at each offset.
+    """
 
     title: int
     first: int
@@ -74,7 +79,7 @@ class ProgressivePredictions:
         self._pending_rows = 0
 
     def add(self, records: MicroBatch, predictions: F32 | None) -> None:
-        """Collect a batch's predictions and rejected records. `predictions` is None if it was dropped."""
+        """Collect a batch's predictions and rejected records. `predictions` is None if the batch was dropped."""
         numbers, offsets = records.sources()
         items, in_file = records.item_indices(), records.file_records()
         found = [
