@@ -29,13 +29,13 @@ _PRIOR_SHARE, _PRIOR_ITEMS = 0.1, 10
 # A feed explores at full strength if two conditions hold: the dispersion of click rates reaches _FULL_DISPERSION, and
 # the items with the highest click rates average _FULL_CLICKS more clicks after their first click.
 _FULL_DISPERSION, _FULL_CLICKS = 0.3, 10
-# At this many clicks per item, exploration is so cheap that it is worthwhile even if click rates barely differ.
+# If good items get this many clicks each, exploration costs so little that it pays even if click rates barely differ.
 _ABUNDANT_CLICKS = 1_000
-# The estimate of a good item's clicks includes this many future views, because a new feed has shown no item often yet.
+# A new feed has few clicks so far, so the clicks expected from this many future views are added to a good item's clicks.
 _COMING_VIEWS = 100
 # An item counts as young up to this age. It may still become popular, even if it has had few events so far.
 _YOUNG_S = 7 * 86_400
-# The exploration bonus is moved from old items to young ones, whose bonus grows by at most this factor.
+# The largest factor by which _factors_by_arrival() raises the exploration bonus of young items.
 _MOST_RAISE = 1.5
 
 
@@ -94,14 +94,14 @@ class ExplorationPayoff:
         outcomes = Outcomes.from_rows(rows[OUTCOMES])
         if not outcomes.views[-1]:
             return Payoff()
-        # The gain from discovering a good item is the clicks that follow its first click. `promising` lists the items
-        # with the highest click rates, so one without clicks must have expired, and is left out.
+        # The gain from discovering a good item is the clicks after its first click. `promising` lists the items with
+        # the highest click rates. Skip any that show 0 clicks, which means that their counters have expired.
         clicks = outcomes.clicks[: len(promising)]
         later = clicks[clicks > 0] - 1
         items = exposure.arrived_item_count(self._pull)
         earned = max(later.sum() / (len(later) + 1), outcomes.clicks[-1] / (items + 1))
         earned += _COMING_VIEWS * outcomes.overall_ctr
-        # If all events of an item are clicks in this feed, only the feed's exploration can have discovered the item.
+        # An item that has no events besides its clicks in this feed must have been discovered by the feed's exploration.
         is_own_find = as_float64(rows[ITEMS])[:, -1] <= clicks
         own_share = (clicks[is_own_find].sum() + 1) / (clicks.sum() + 1)
         traffic = min(earned / _FULL_CLICKS + own_share, 1)

@@ -67,7 +67,7 @@ class FileData:
             earlier=earlier,
             are_texts=file_format is None or not file_format.has_types,
         )
-        # Some formats have a fixed time column, which the model must keep when it later reads other data.
+        # Some formats imply a time column. Put it in the keys, so that it also applies to later data in other formats.
         time = model_definition(self._load_job(keys)).get("event_time")
         keys = keys if time is None else {**keys, "event_time": time}
         return with_metrics_window(keys, self._folder, first, first.num_rows)

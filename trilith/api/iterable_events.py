@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 # The maximum number of records per write. A live iterable is written one record at a time.
 _AT_ONCE = 1_000
-# The interval between flushes to disk. It can be long, because the iterable's records were not durable either.
+# The interval between flushes to disk. It can be long, because a crash would lose the iterable's records anyway.
 _SYNC_EVERY_S = 1.0
 
 

@@ -126,7 +126,7 @@ def check_keys(keys: Keys, folder: Path) -> None:
     """Validate the keys that do not depend on the data. Raises JobFileError."""
     entries = [feature for feature in keys.get("features", ()) if "kind" in feature]
     features = entries or [{"name": "item", "kind": "categorical"}]
-    # A bandit refers to features, so it is checked once all of them are known.
+    # The `bandit` section refers to features, so skip it while some features have yet to be inferred from the data.
     unknown = {} if entries == keys.get("features") else {"bandit": None}
     job_from_keys(with_in_memory_source({**keys, "features": features, **unknown}), folder)
 

@@ -160,10 +160,10 @@ class TableData:
                 )
 
     def _omitted_columns(self, spec: ModelSpec, names: Sequence[str]) -> list[str]:
-        """Return the columns that the table lacks, but that its kind of data does not need. The caller adds them as nulls.
+        """Return the missing columns that are optional for this kind of table. The caller adds them as nulls.
 
-        For example, a catalog needs no user column. A column is not returned if the table has one with a similar name,
-        so that the misspelling is reported.
+        For example, a catalog needs no user column. If the table has a column with a similar name, the missing column
+        stays required, so that the misspelling is reported.
         """
         examples, unknown = spec.examples, {*self.frame.names} - {*names}
         label, weight, may = examples.label, examples.weight, _optional_columns(examples)
@@ -176,8 +176,8 @@ class TableData:
             if any(map(self._has_column, users)):
                 may |= users
             elif any(map(self._has_column, may)):
-                # If items repeat and a column is unknown, the table is probably a log of events with a misnamed user
-                # column.
+                # Accept a table without users as a catalog, unless its items repeat and it has an unknown column. Such
+                # a table is probably a log of events with a misnamed user column.
                 is_catalog = len(self._read_column(label.column)[0].unique()) == self.frame.rows
                 may |= {*label.columns} if is_catalog or not unknown else set()
         owned = (
@@ -240,7 +240,7 @@ class TableData:
         starts = range(0, rows or 1, max(_SLICE_ROWS, rows // _SLICES))
         table = pa.concat_tables(table.slice(at, _SLICE_ROWS) for at in starts)
         if name in table.column_names and pa.types.is_dictionary(table[name].type):
-            return table[name].combine_chunks()  # a source would decode it
+            return table[name].combine_chunks()  # _read_column() would lose the dictionary type
         return self._read_column(name, table).column(0) if self._has_column(name) else None
 
     def _has_column(self, name: str) -> bool:

@@ -26,7 +26,7 @@ _S = TypeVar("_S")
 #   both: The key says how a job runs, but is also stored, so that it applies to runs of the loaded model.
 Scope = Literal["model", "run", "both"]
 
-# Larger values are surely mistakes, and microseconds and bytes must fit in 64 bits.
+# The limits of a Duration and a Size. They catch mistakes, and keep counts of microseconds and bytes within 64 bits.
 _LONGEST_S = 100 * 365 * 86_400.0
 _LARGEST_BYTES = 1 << 60
 

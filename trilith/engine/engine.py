@@ -1,4 +1,4 @@
-"""A model's shards and metrics in this process, trained by the batch loop of an ordinary worker."""
+"""The engine, which keeps a model in this process and trains it with the same batch loop that workers use."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Engine:
         shards: Sequence[Shard] | None = None,
         state: WorkerState | None = None,
     ) -> None:
-        spec = ModelSpec.of(spec)  # a plan would keep its data alive
+        spec = ModelSpec.of(spec)  # if `spec` is a Plan, drop its source to free the data
         if state is not None:
             # Restore the feature by which the popularity baseline identifies items. It was inferred from the first
             # training records, which are no longer available.
@@ -81,7 +81,7 @@ class Engine:
         self.client = RoutingClient(self.shards)
         self.ids = OriginalIds(spec.examples.features, self.client)
         self.tables = PastTables(self.shards)
-        # For each store, the record count of the checkpoint that this engine last loaded or saved.
+        # By store, the records trained on as of the last load or save. A save uses this to detect training by others.
         self.stored: dict[str, int] = {}
         self.withdrawals = ServedWithdrawals()
         # The withdrawn items at the last load or save. The next save writes only the changes since then.
@@ -114,8 +114,8 @@ class Engine:
     ) -> Self:
         """Return an engine for shards that were restored from a checkpoint.
 
-        An engine has no workers and no stages (history, live). This therefore clears the owners of the partitions, and
-        renames the partitions of stages to ordinary ones.
+        A job's checkpoint records which worker owns each partition, and may mark partition names as historical or live
+        data ("history@...", "live@..."). An engine uses neither, so clear the owners and replace the "@".
         """
         positions = {
             name if parse_stage_partition(name) is None else name.replace("@", "-", 1): offset
@@ -179,7 +179,7 @@ class Engine:
         try:
             self._loop.train(stream, stream.claim_partitions(self.shards, []), after_batch)
             if train.waiting is not None:
-                for name in source.partitions():  # all their labels have arrived
+                for name in source.partitions():  # no example waits for a delayed label any more
                     shutil.rmtree(train.waiting.partition_folder(name), ignore_errors=True)
         finally:
             self._reading = None
@@ -256,7 +256,7 @@ class Engine:
         assert reading is not None  # noqa: S101  # only train() runs the loop
         for number, batches in open_stream(reading.plan, self.clock, *arguments):
             if reading.checks_first and not number:
-                reading.checks_first = False  # early stopping opens the stream again
+                reading.checks_first = False  # check only once: early stopping calls _open() again
                 kept = self._validate_batches(batches, reading.between_batches)
                 again = open_stream(reading.plan, self.clock, *arguments)
                 batches = next(again)[1] if kept is None else iter(kept)
@@ -265,7 +265,7 @@ class Engine:
     def _validate_batches(
         self, batches: Iterable[PreparedBatch], between_batches: Callable[[], None]
     ) -> list[PreparedBatch] | None:
-        """Return all batches, or None if they are too large to keep. Raises an error if the data is unusable."""
+        """Check all batches for unusable data. Return them, or None if they hold more than _KEPT_RECORDS records."""
         kept, records = [], 0
         for batch in self.ledger.validate_batches(batches):
             between_batches()

@@ -71,9 +71,9 @@ class PlainRecords:
         ]
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
         encoding = engine.spec.examples.encodings.get(label.column, USUAL_ENCODING)
-        self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # these need no decoding
+        self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # labels that need no decoding
         self._shard, self._model = engine.shards[0], Pipeline.from_model(engine.spec.make_model())
-        # Views of the dense variables, which are valid until finish().
+        # Views into the shard's dense variables. finish() invalidates these views.
         self._dense: Mapping[str, F32] = {}
         self._variables = list(self._model.dense_shapes())
         self._sample = np.zeros((4, 1), np.float32)
@@ -128,7 +128,7 @@ class PlainRecords:
         )
         if not is_plain or not isinstance(label, LabelSpec) or label.positive_if is not None:
             return None
-        # A model with layers needs whole batches.
+        # Neural network layers train per batch, so a model that has them (`needs_lookups`) cannot use the fast path.
         if type(learner) is not ExampleLearner or learner.needs_lookups:
             return None
         return cls(engine, learner, label)
@@ -215,7 +215,7 @@ class PlainRecords:
         return self._steps
 
     def _load_record(self, record: Mapping[str, Any]) -> bool:
-        """Write a record's feature IDs and numbers into the example. Return False if a value is unusual."""
+        """Write a record's feature IDs and numbers into the example. Return False if a value needs the general path."""
         for at, column, prefix in self._ids:
             if (value := record.get(column)) is self._values[at]:
                 continue
@@ -224,7 +224,7 @@ class PlainRecords:
                 return False
             if self._deleted and prefix | identity in self._deleted:
                 if any(column == name for _, name in self._numbers):
-                    return False  # the general path also replaces the number
+                    return False  # the general path hides the deleted ID in numeric features too
                 identity ^= STRANGER_SALT
             self._fid_cells[at], self._values[at] = prefix | identity, value
         for at, column in self._numbers:

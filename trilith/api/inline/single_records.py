@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 # The stream partition of all single records.
 _PARTITION = "records"
 _SCORED_TOGETHER = 4_096
-# The number of list entries per record that is not in the metrics yet: the record, its time, and its predictions
-# before and after they are shrunk toward the base rate.
+# Each record takes this many entries in the flat list SingleRecords._unscored: the record, its time, its raw
+# prediction, and that prediction after it was shrunk toward the base rate.
 _ENTRIES = 4
 
 
@@ -97,7 +97,7 @@ class SingleRecords:
             prediction = None if self._plain is None else self._plain.train_one(record, event_ts_us)
             if prediction is not None:
                 self._unscored += record, event_ts_us, prediction[0], prediction[1]
-        except KeyboardInterrupt as error:  # deferring Ctrl-C would cost as much as the step
+        except KeyboardInterrupt as error:  # deferred_interrupts() would be as slow as the training
             error.add_note("The model may have trained on this record without counting it.")
             raise
         if prediction is None or len(self._unscored) >= _ENTRIES * _SCORED_TOGETHER:
@@ -158,7 +158,7 @@ class SingleRecords:
     def _micro_batch(
         self, records: Sequence[Record], times: Sequence[int], back: int = 0
     ) -> MicroBatch:
-        """Return records as a part of the stream that begins `back` records before its current end."""
+        """Return the records as a batch. Its first stream offset is the current offset minus `back`."""
         columns = _records_to_columns(records, self._columns)
         chunk = EventChunk.from_rows(_PARTITION, self._offset - back, columns)
         place = self._shard.trained.records - back
@@ -179,7 +179,7 @@ class SingleRecords:
         if not trained.event_ts_us or found - trained.event_ts_us <= self._max_jump_us:
             return found
         if doubted is not None and abs(found - doubted) <= self._max_jump_us:
-            return found  # two records agree, so the stream has a gap
+            return found  # the previous record had a similar time, so the jump is real
         self._doubted_us = found
         self._engine.ledger.counters.retimed += 1
         return trained.event_ts_us
@@ -188,7 +188,7 @@ class SingleRecords:
 def record_time_us(record: Record, time: EventTimeSpec, use: str) -> int:
     """Return a record's event time in microseconds. Raises RecordsError if the time is invalid.
 
-    use: Completes the error message "the record cannot be ...", as "predicted" does.
+    use: The words that complete the error message "the record cannot be ...", such as "predicted".
     """
     value = record_value(record, time.column)
     found = scalar_time_us(value, time.format) if time.zone is None else None

@@ -89,8 +89,8 @@ class JobCatalog:
         producer = SINGLE_USE + xxh3_64_hexdigest(request.json_lines, time_us)
         is_new = streams.stream(self._stream).append(stamped, producer, 1)
         if not is_new and producer in self._applied:
-            # This call is a retry. Do not repeat its changes: with a coarse event_time.format, a later call may have
-            # the same time, and the retry would undo that call.
+            # This call is a retry, so its changes were already applied. Repeating them could undo a later call's
+            # changes, because a coarse event_time.format can give both calls the same timestamp.
             changes = []
         if not (delay := self._apply_ahead_of_training(changes)):
             self._applied.append(producer)

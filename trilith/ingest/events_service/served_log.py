@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 # How long a live read waits for a log's records before it lets the caller go on to other partitions.
 _TIMEOUT_S = 1.0
-# The timeout of a call, and how long to wait for an unreachable service when its data is required.
+# _CALL_TIMEOUT_S limits a single RPC. _AWAY_S is how long to wait for an unreachable service before raising an error.
 _CALL_TIMEOUT_S, _AWAY_S = 5.0, 60.0
 
 
@@ -149,7 +149,7 @@ class ServedLogSource(EventLogSource):
     def _merge_into_chunks(
         self, partition: str, begin: int, received: Sequence[ReceivedRecords]
     ) -> Iterator[EventChunk]:
-        """Yield the received records from position `begin`, merging consecutive records into one chunk."""
+        """Yield the received records as chunks that start at offset `begin`. Only lost records split a chunk."""
         held = []
         for entry in received:
             if entry.records is not None:
@@ -185,7 +185,7 @@ class ServedLogSource(EventLogSource):
         for log in self._describe_stream(away_s).logs:
             first = log.first if self._begin == "beginning" else log.next
             self._add_partition(log.name, log.identity, first)
-        # A log that is added from now on holds only new records.
+        # begin="end" applies only to the first discovery. A log that appears later is new, so read all of it.
         self._begin = "beginning"
 
     def _describe_stream(self, away_s: float, *, skip_columns: bool = True) -> pb.DescribeResponse:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # The number of chunks to prefetch per partition.
 _DEPTH = 2
-# The wait for an idle source is _WAIT_S at first, and _IDLE_WAIT_S after _IDLE_POLLS empty polls.
+# After an empty poll, wait up to _WAIT_S for records. After _IDLE_POLLS empty polls in a row, wait up to _IDLE_WAIT_S.
 _WAIT_S, _IDLE_WAIT_S, _IDLE_POLLS = 0.05, 0.25, 100
 # How often to check a source for new partitions.
 _POLL_EVERY_S = 5.0
@@ -33,7 +33,7 @@ _TIMEOUT_S = 0.05
 # Even an idle partition responds to polls several times a second. A gap between responses that is longer than this
 # means that this process, the log's process or the network was paused.
 _MOMENT_S = 1.0
-# Producers that could not deliver during a pause retry within this time.
+# After a pause's backlog is read, the watermark stays delayed for this long, so that producers can retry failed writes.
 _AGAIN_S = 10.0
 
 
@@ -45,7 +45,7 @@ class StreamChunk(NamedTuple):
 
 
 class _Poll(NamedTuple):
-    """The result of polling a partition. `taken_us` is the latest event time read before the poll."""
+    """A partition's poll result. `taken_us` is the latest event time read from any partition when the poll began."""
 
     chunk: EventChunk
     responded_s: float
@@ -170,9 +170,9 @@ class JoinInputs:
         self._away_us = away_us
         self._rest_s = rest_s
         self._closed = threading.Event()
-        # The reading threads set the event after each poll. `_caught_up` holds the partitions whose last poll was
-        # empty.
+        # Each partition's reading thread sets this event when it has queued a poll result.
         self._has_responded = threading.Event()
+        # The partitions whose last poll was empty, as (stream, partition).
         self._caught_up: set[tuple[str, str]] = set()
         self._partitions: dict[tuple[str, str], _Partition] = {}
         for stream, source in sources.items():
@@ -234,7 +234,7 @@ class JoinInputs:
     def _next_ready_chunk(self) -> StreamChunk | None:
         """Return a chunk of the partition that is furthest behind and has records, if there is one."""
         for partition in self._partitions.values():
-            for _ in range(_DEPTH):  # empty polls may precede the records
+            for _ in range(_DEPTH):  # records may be queued behind the results of empty polls
                 if not self._process_next_poll(partition, 0.0):
                     break
         by_age = sorted(
@@ -243,7 +243,7 @@ class JoinInputs:
         )
         for partition in by_age:
             if partition.next is None and (partition.stream, partition.name) not in self._caught_up:
-                # This partition lags the others and is still being read.
+                # This partition is furthest behind and may have more records, so try it before the others.
                 self._process_next_poll(
                     partition, _TIMEOUT_S if partition.quiet_from_s is None else 0.0
                 )
@@ -291,7 +291,7 @@ class JoinInputs:
     def _consume_chunk(self, partition: _Partition, chunk: EventChunk) -> StreamChunk:
         partition.next = None
         if chunk.written_us is not None:
-            # A time that was too far ahead when it was written stays invalid, however late it is read.
+            # Check event times against the time of the append, so that validity does not depend on when they are read.
             latest_us = chunk.written_us + self._max_ahead_us
             chunk = replace(chunk, columns=null_future_times(chunk.columns, latest_us))
         self._positions[partition.stream][partition.name] = chunk.span.end
@@ -309,7 +309,7 @@ class JoinInputs:
         taken_us, quiet_polls = self.newest_us, 1
         for chunk in source.read(partition, begin):
             if self._closed.is_set():
-                return  # the loop yields nothing while the source does not respond, so check here
+                return  # during an outage, this generator never yields, so its caller cannot stop it
             mark = self._caught_up.add if chunk.is_idle_marker else self._caught_up.discard
             mark((stream, partition))
             if not chunk.is_silent:

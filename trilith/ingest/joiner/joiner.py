@@ -61,10 +61,10 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.joiner.written_keys import Spill
 
-# The limit on examples per step, apart from those due at the same instant.
+# The approximate limit on examples per step. A step exceeds it if more examples are due at the same instant.
 MOST_EXAMPLES = 1 << 14
 # A step's examples are also limited in bytes, because they must fit into one append to the output stream. After a
-# restart, an example's size is unknown until some have been read, so _ASSUMED_ROW_BYTES is used.
+# restart, each example is assumed to have _ASSUMED_ROW_BYTES until the joiner has read some impressions.
 _MOST_EXAMPLE_BYTES, _ASSUMED_ROW_BYTES = 32 << 20, 32 << 10
 _VOID = (
     "{0.action} actions with a value of 0 or less do not count as positive; if they should, omit the "
@@ -110,21 +110,21 @@ class Joiner:
         spill: Spill | None = None,
         new_table: Callable[[], JoinEntries] = JoinEntries,
     ) -> None:
-        """Create joiner `part` of `parts`, each with a share of the requests.
+        """Create joiner number `part`. The requests are divided among `parts` joiners.
 
         segments: Stores the waiting impressions. spill: Opens files for the keys of finished impressions.
         new_table: Creates the table of impressions, and that of candidates.
         """
         self.spec = spec
         self.counts = JoinCounts()
-        self.warnings: set[str] = set()  # about the actions; the caller logs them
+        self.warnings: set[str] = set()  # warning messages, which the caller logs
         self.watermark_us = BEFORE_ALL
         self.segments = Segments() if segments is None else segments
         self._part, self._parts = part, parts
         self._entries, self._candidates = new_table(), new_table()
         self._written_keys = WrittenKeys(spec.remember_us, spill)
-        # The items and requests that clients reported as not shown. An item is stored as the first half of its join
-        # key, and a whole request as the second half.
+        # The items and requests that clients reported as not shown. A join key has two hashes. An item is stored
+        # under the first, which covers the request and the item, and a whole request under the second.
         self._unused_keys = WrittenKeys(spec.keep_delay_us + spec.remember_us)
         self._accepts_unused = all(label.action != UNUSED for label in spec.labels)
         self._accepts_reports = all(label.action != REPORT for label in spec.labels)
@@ -132,8 +132,8 @@ class Joiner:
         self._labeler = Labeler(spec, self._entries, self.segments, self._unused_keys)
         # The impressions that the current step has stored.
         self._stored_impressions: list[tuple[NewImpressions, pa.RecordBatch]] = []
-        # For each label, whether an action that missed the first example can still count in a correction. That moves
-        # the action to a later time, so the label must not depend on the action's exact time.
+        # For each label, whether a correction can include an action that arrived too late for the original example.
+        # _apply_actions() gives such an action a later time, so the label must not depend on the exact time.
         self._is_timeless = np.array(
             [
                 label.keep == "occurred"
@@ -215,7 +215,7 @@ class Joiner:
         return self._saved_impressions is not None
 
     def restore_impressions(self, shown: NewImpressions, phases: U8) -> None:
-        """Restore the counts and keys of a saved segment of impressions. Call this after setting the watermark."""
+        """Count a saved segment's impressions, and restore the keys that detect duplicates. Set the watermark first."""
         ended = phases == ENDED
         if shown.is_held.any():
             self._held_rows.restore(shown, ended)
@@ -246,10 +246,10 @@ class Joiner:
         self._forgotten_us = BEFORE_ALL if forgotten_us is None else forgotten_us
         if self.spec.policy != "fake_negatives":
             # A restart with shorter label windows can make millions of examples due at once. Move the watermark back
-            # to the first of them, so that they are written over several steps. This would not help with
-            # fake_negatives, which writes examples regardless of the watermark.
+            # to before the earliest due time, so that later steps advance it gradually and each write only some
+            # examples. This would not help with fake_negatives, which writes examples regardless of the watermark.
             self.watermark_us = min(self.watermark_us, saved.first_write_us - 1)
-        self._expire_held_candidates()  # the unmatched reports were counted before the restart
+        self._expire_held_candidates()  # ignore its count, which was added before the restart
 
     def _reload_impressions(self, keys: list[U64], watermark_us: int) -> int:
         """Load the saved impressions with these keys, plus the next segments that are due.
@@ -275,7 +275,7 @@ class Joiner:
         return unmatched
 
     def evict_columns(self, memory_bytes: int) -> None:
-        """Free impressions' columns until they and the join tables fit into `memory_bytes`. Save the columns first."""
+        """Evict impressions' columns until the joiner fits into `memory_bytes`. The caller must have saved them."""
         self.segments.evict(memory_bytes - self._entries.size_bytes - self._candidates.size_bytes)
 
     @property
@@ -366,8 +366,8 @@ class Joiner:
     def _store_segment(
         self, records: pa.RecordBatch, keys: U64, shown_us: I64, rows: I64, *, is_held: bool
     ) -> tuple[NewImpressions, pa.RecordBatch, I64]:
-        """Store the records at `rows` in a segment. Return their keys and times, columns, and indices in the segment."""
-        # A slice of a larger batch would keep all of it in memory.
+        """Store the records at `rows` in a segment. Return (keys and times, stored records, indices in the segment)."""
+        # Copy the records if they are a slice of a larger batch, because a slice keeps that whole batch in memory.
         is_whole = len(rows) == records.num_rows
         is_whole = is_whole and records.get_total_buffer_size() < 1.1 * records.nbytes
         new = records if is_whole else records.take(arrow_array(rows))
@@ -400,8 +400,8 @@ class Joiner:
             is_open = (phases == WRITTEN) & (table.reported[entries] >> found.labels & 1 == 0)
             late &= ~(is_open & self._is_deferred[found.labels])
         if spec.emits_corrections and spec.first_us is not None:
-            # An action may arrive after the first example was written, although it occurred in time for it. Move its
-            # time to just after that example's cutoff (`first_us`), so that the correcting example includes it.
+            # An action may occur within the first window (`first_us`), but arrive after the example was written. Move
+            # the action's time to just after that window, so that the correcting example includes the action.
             missed = is_shown & (phases == WRITTEN) & (found.times_us <= shown_us + spec.first_us)
             missed &= found.times_us >= shown_us - spec.remember_us
             late |= missed & ~self._is_timeless[found.labels]
@@ -409,7 +409,7 @@ class Joiner:
             found = found._replace(times_us=times_us)
         self.counts.actions_late += int(np.count_nonzero(late))
         if spec.late_us:
-            # Keep a late action unless its impression has ended. It sets no label, but still updates statistics.
+            # A late action sets no label, but updates statistics. Drop it only if `late_us` has passed too (ENDED).
             late &= phases == ENDED
         if late.any():
             found = found.filter(~late)
@@ -423,20 +423,20 @@ class Joiner:
         table.add_actions(entries, found.labels, found.values, found.times_us)
         alone = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
         if len(alone):
-            # Sort by descending time, so that each entry's earliest action is assigned last and sets its due time.
+            # An entry's earliest action must set its due time. Sort that action last, because the last write wins.
             alone = alone[np.argsort(-found.times_us[alone], kind="stable")]
             entries, due_us = entries[alone], found.times_us[alone] + self.spec.remember_us
             due_us += (table.phase[entries] == WRITTEN) * self.spec.close_delay_us
             table.set_due(entries, np.minimum(table.due_us[entries], due_us))
 
     def _expire_orphan_actions(self, entries: I32) -> None:
-        """Count the actions whose impression is overdue as unmatched. Keep them while the impression can still arrive."""
+        """Count these entries' actions as unmatched, but keep them until it is too late for their impression."""
         table, spec = self._entries, self.spec
         is_new = table.phase[entries] == WAITING
         counts, latest_us = table.count_actions(entries)
         due_us = latest_us + spec.close_delay_us + spec.remember_us
         phases = np.where(due_us <= self.watermark_us, ENDED, WRITTEN)
-        if self.is_reloading:  # the impression may be among the saved ones
+        if self.is_reloading:  # wait longer, because the impression may be saved but not loaded yet
             due_us[is_new], phases[is_new] = self.watermark_us + spec.remember_us, WAITING
         else:
             self.counts.actions_alone += int(counts[is_new].sum())
@@ -487,7 +487,7 @@ class Joiner:
     def _collect_due_examples(self) -> tuple[list[DueExamples], list[I32]]:
         """Return the examples and label corrections to write now, and the examples' join table indices."""
         table, examples, written = self._entries, [], []
-        # A written entry may become due again, to be corrected or forgotten.
+        # Loop, because an entry whose example was just written may be due again, for a correction or for removal.
         while len(due := table.take_due(self.watermark_us)):
             is_shown = table.shown_us[due] != NOT_SHOWN
             self._expire_orphan_actions(due[~is_shown])

@@ -67,17 +67,17 @@ logger = logging.getLogger(__name__)
 IMPRESSIONS, ACTIONS = "impressions", "actions"
 # Commit early once this many records, or bytes of examples, are pending.
 _MOST_UNSAVED, _MOST_UNWRITTEN_BYTES = 1 << 17, 32 << 20
-# How often the streams are told which records to retain.
+# How often the joiner reports its committed offsets to the input streams, which must retain all later records.
 _KEEP_EVERY_S = 10.0
 _MOST_GATHERED_BYTES = 8 << 20
 _TAKE_S = 0.05
-# With nothing to commit, the joiner waits for input up to this many times _TAKE_S. Any poll result ends the wait.
+# The timeout for input is _TAKE_S, multiplied by this factor if the joiner is idle. Any poll result ends the wait.
 _IDLE_TAKES = 10
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
 # next commit, but no longer than this (docs/design/joiner.md#throughput).
 _LONGEST_GATHER_S = 0.1
-# Warn if one step yields more bytes of examples than this. A step exceeds half of this size only if very many
-# examples are due at the same instant.
+# Warn if one step yields more bytes of examples than this. The joiner limits a step to about 32 MiB, but cannot
+# split examples that are due at the same instant.
 _LARGE_STEP_BYTES = 64 << 20
 _SIMULTANEOUS = (
     "over 64 MiB of examples were due at the same instant, so the joiner built them together, regardless of "
@@ -262,7 +262,7 @@ class JoinerProcess(CloseOnExit):
         return not self._inputs.all_ended or self._joiner.watermark_us < AFTER_ALL
 
     def _next_join_time_s(self, watermark_us: int, streams: set[str]) -> float:
-        """Return the monotonic time of the next join step, given the last step's watermark and the streams it read."""
+        """Return the monotonic time of the next join step. The last step read `streams` and was given `watermark_us`."""
         now_s = self._clock.monotonic_s()
         if not streams or self._joiner.watermark_us < watermark_us - 1:
             # Join at once if the last step had no records, or if it left due examples unwritten.
@@ -277,7 +277,7 @@ class JoinerProcess(CloseOnExit):
         before = self._pending.get(taken.stream)
         if before and not before[0].schema.equals(records.schema):
             # Join the buffered records first, because concatenating two schemas could change the types of keys and
-            # times. Do not advance the watermark, because it already covers the new chunk, which is not joined yet.
+            # times. Do not pass the inputs' watermark: it already counts the new chunk, which is not joined yet.
             self._join_buffered(BEFORE_ALL)
         self._pending.setdefault(taken.stream, []).append(records)
         self._pending_rows += records.num_rows
@@ -293,7 +293,7 @@ class JoinerProcess(CloseOnExit):
         if ACTIONS in records:
             records[ACTIONS] = self._forward_catalog_updates(records[ACTIONS])
         warned = {*self._joiner.warnings}
-        joined = self._joiner.step(  # 1
+        joined = self._joiner.step(  # step 1 in the module docstring
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.max_time_us
         )
         self._changes.add(joined)
@@ -327,7 +327,7 @@ class JoinerProcess(CloseOnExit):
             self._join_buffered(self._inputs.watermark_us())
         elif self._joiner.is_reloading:
             # If the policy changed to fake_negatives at the restart, this commit marks all waiting examples as
-            # written. Run a step first, so that they really are.
+            # written. Run a join step first, so that the commit also contains those examples.
             self._join_buffered(BEFORE_ALL)
         changes, joiner = self._changes, self._joiner
         examples = concat_batches(changes.examples) if changes.examples else None
@@ -346,7 +346,7 @@ class JoinerProcess(CloseOnExit):
             counts=replace(joiner.counts),
             eras=(*self._state.eras[:-1], era),
         )
-        self._store.commit(  # 2
+        self._store.commit(  # step 2 in the module docstring
             state,
             changes,
             examples,
@@ -355,7 +355,7 @@ class JoinerProcess(CloseOnExit):
             oldest_us=joiner.dedup_horizon_us,
         )
         if examples is not None:
-            self._append_examples(examples, state)  # 3
+            self._append_examples(examples, state)  # step 3 in the module docstring
         self._state, self._changes = state, PendingChanges()
         self._unsaved = self._unwritten_bytes = 0
         self._first_open_segment = joiner.segments.newest
@@ -382,7 +382,7 @@ class JoinerProcess(CloseOnExit):
         self._store.close()
 
     def _downtime_us(self) -> int:
-        """Return the joiner's downtime, plus any extra lag that its watermark had when the joiner stopped."""
+        """Return the joiner's downtime, plus how far its watermark lagged beyond `lateness_us` at the last commit."""
         state, away_us = self._state, max(0, self._clock.now_us() - self._store.written_us)
         if state.watermark_us == BEFORE_ALL:
             return away_us
