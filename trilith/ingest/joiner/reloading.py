@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.records import NewImpressions
     from trilith.ingest.joiner.spec import JoinSpec
 
-    # Reads a saved segment by number. Returns its impressions, the join phase of each, and for each a bit mask of the
-    # labels that were written after its example (see JoinEntries).
+    # Reads a saved segment by number, and returns (impressions, phases, reported). The last two arrays have one value
+    # per impression. See `phase` and `reported` in JoinEntries.
     ReadSegment = Callable[[int], tuple[NewImpressions, U8, U32]]
 
 _SEGMENT_MASK = np.uint64((1 << 24) - 1)
-# Each join step loads about this many saved impressions besides those that it needs, which takes less than 0.1 s.
+# Each join step loads about this many saved impressions (in under 0.1 s), besides those that its records refer to.
 ROWS_PER_STEP = 1 << 15
 
 
@@ -38,15 +38,15 @@ class SavedImpressions:
     def __init__(self, spec: JoinSpec, read: ReadSegment) -> None:
         self._spec = spec
         self._read = read
-        # For each phase (WAITING, WRITTEN, ENDED), the delay from an impression's event time to its next step: writing
-        # its example, ending it, or forgetting its key.
+        # The delay from an impression's event time until it is *due*, which means that the joiner must process it. A
+        # WAITING one then becomes an example, a WRITTEN one stops accepting actions, and an ENDED one is forgotten.
         write_us = 2 * BEFORE_ALL if spec.write_delay_us is None else spec.write_delay_us
         self._waits_us = np.array(
             [write_us, spec.keep_delay_us, spec.keep_delay_us + spec.remember_us]
         )
         self._segment_numbers: list[int] = []
         self._added: list[tuple[U64, int]] = []
-        # The earliest due time in each segment, or NEVER once the whole segment is loaded.
+        # For each segment, the earliest time at which one of its impressions is due, or NEVER once it is loaded.
         self._due_us: I64 = np.empty(0, np.int64)
         self._addresses: U64 = np.empty(0, np.uint64)
         self._is_taken = np.empty(0, np.bool_)
@@ -55,11 +55,11 @@ class SavedImpressions:
 
     @property
     def first_due_us(self) -> int:
-        """The earliest time at which an impression that is not loaded may be due, or NEVER if all are loaded."""
+        """The earliest event time at which an unloaded impression may need processing, or NEVER if all are loaded."""
         return int(self._due_us.min(initial=NEVER))
 
     def add(self, shown: NewImpressions, phases: U8, reported: U32) -> None:
-        """Index a segment's impressions, but not candidates that await a client's report. Call seal() after the last."""
+        """Index a segment's impressions, except those not confirmed as shown. Call seal() after the last segment."""
         own = ~shown.is_held
         if own.any():
             requests = shown.keys[:, 1][own]
@@ -104,8 +104,8 @@ class SavedImpressions:
     def take_next_due(self, overdue_us: int, due_us: int) -> Iterator[np.ndarray]:
         """Yield saved impressions, one segment at a time, until about ROWS_PER_STEP have been loaded.
 
-        Segments that are due by `overdue_us` are always loaded, even beyond that limit. Those that are due by
-        `due_us` come next. The rest follow newest first, because most actions refer to recent impressions.
+        Segments that are due by the current watermark (`overdue_us`) are loaded even beyond that limit. Those due by
+        the next watermark (`due_us`) follow. The rest go newest first, as most actions refer to recent impressions.
         """
         count = 0
         while (first_us := self.first_due_us) != NEVER:

@@ -113,8 +113,8 @@ class SharedTopic(KafkaTopicSource):
         # A record without a key goes to the joiner that owns the partition. That joiner counts the record as unusable.
         owners = np.where(hashes == NO_KEY, number, hashes) % share.parts
         is_misplaced = owners != number % share.parts
-        # Report only if the number of joiners divides the number of partitions. Otherwise all joiners already read
-        # everything.
+        # Tell the other joiners about a misrouted record. That is unnecessary if the number of partitions is not a
+        # multiple of the number of joiners, because every joiner then already reads all partitions.
         if (
             is_misplaced.any()
             and not self._has_reported
@@ -151,7 +151,7 @@ class SharedTopic(KafkaTopicSource):
             error = failure.args[0]
             if error.code() != kafka.KafkaError.GROUP_AUTHORIZATION_FAILED:
                 return str(error.str())
-            self._has_reported = True  # the other joiners are denied too
+            self._has_reported = True  # no report is needed: the other joiners get this error too
             self._switch_to_all_partitions(
                 f"the broker denies access to consumer group {self._share.group}"
             )

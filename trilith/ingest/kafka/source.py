@@ -169,14 +169,14 @@ class KafkaTopicSource(Source):
             if chunk.is_idle_marker:
                 return
             yield chunk
-            # Deleted messages or tombstones may precede the first record.
+            # Stop at the first chunk with a record. Earlier ones may cover only deleted messages or tombstones.
             if len(chunk.offsets) or chunk.rejected:
                 return
 
     def known_columns(self) -> list[str]:
         """Return the columns of each partition's oldest records, if there are any.
 
-        With a schema registry, a requested column also counts if the oldest or newest messages' schemas declare it.
+        With a schema registry, also return each requested column that the oldest or newest messages' schemas declare.
         """
         view = replace(self._view, columns=None, follow=False, begin="beginning", skip_lost=False)
         return KafkaTopicSource(self._topic, view)._discover_columns(self._view.columns or ())  # noqa: SLF001
@@ -270,7 +270,7 @@ class KafkaTopicSource(Source):
                         yield chunk
                     heard_s = attention.elapsed_s()
                 elif opened.is_replaced:
-                    # A partition that moves between two workers of a process has two readers for a moment.
+                    # Another worker of this process opened the partition, as happens during a handover. Reopen it.
                     _sleep(_AGAIN_S)
                     opened = self._consumer.open(number, first + begin // stride)
                 elif opened.is_gone and not opened.messages:
@@ -322,7 +322,7 @@ class KafkaTopicSource(Source):
     ) -> int:
         """Return the Kafka offset to read next, after the broker reported `offset` as missing. Raises SourceError.
 
-        silent_s: Seconds since the last message. cut_off_at: The offset where the log was truncated, if any.
+        silent_s: Seconds since the last message. cut_off_at: The offset at which Kafka truncated the partition, if any.
         """
         number, first = self._parse_partition_name(partition)
         oldest, end = self._offset_bounds(number)

@@ -93,7 +93,7 @@ class ColumnarReader(Reader):
                 raise _damaged_file_error(file, 0, error) from error
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        # With `skim`, the worker keeps only its share of the records, so larger chunks spread the fixed cost per chunk.
+        # A worker that passes `skim` keeps only a fraction of each chunk. Larger chunks offset the fixed cost of each.
         at, size = begin, self._chunk_rows * (1 if file.skim is None else 4)
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
@@ -224,7 +224,7 @@ class ParquetTable:
                 for batch in decode(own, use_threads=False):
                     batch.validate(full=True)
                     yield batch
-            except OSError as error:  # an OSError would be blamed on the workers' temporary folder
+            except OSError as error:  # shared decoding would mistake it for a TMPDIR failure
                 raise pa.ArrowInvalid(str(error)) from error
 
         fields = list(dict.fromkeys(name.partition(".")[0] for name in columns))
@@ -241,7 +241,7 @@ def rows_per_batch(rows: int, size_bytes: int) -> int:
 
 
 def parquet_columns(schema: pa.Schema, paths: Sequence[ColumnPath] | None) -> list[str] | None:
-    """Return the pyarrow column names that cover these paths. Lists are read with all their members."""
+    """Return the column names to request from pyarrow. For a path inside a list or map, request its whole column."""
     if paths is None:
         return None
     names = (path[0] if is_inside_list(schema, path) else ".".join(path) for path in paths)
@@ -292,7 +292,7 @@ class _ArrowTable:
         names = self.schema.names
         wanted = range(len(names)) if paths is None else {names.index(path[0]) for path in paths}
         whole = self._open_reader(sorted(wanted))
-        narrow = self._open_reader([0])  # for the lengths of batches before begin
+        narrow = self._open_reader([0])  # one column is enough to count the rows before `begin`
         for i in range(whole.num_record_batches):
             first = self.n_rows
             batch = (narrow if first < begin else whole).get_batch(i)

@@ -45,7 +45,7 @@ _UNMARKED = (
     "%s has records with an item's attributes but no other feature, such as a user. They count as catalog "
     f"updates, not as clicks; set the field {MARK} to false in clicks, and to true in updates"
 )
-# The attempts to draw an item other than the record's own. If all fail, the negative is omitted.
+# The number of attempts to draw an item other than the record's own. If all fail, the negative is omitted.
 _DRAWS = 4
 
 
@@ -106,7 +106,7 @@ class NegativeSampler(WrappedSource):
         super().retain_from(consumer, {name: max(0, at - pool) for name, at in positions.items()})
 
     def _offsets_in(self, source: Source, offsets: Mapping[str, int]) -> dict[str, int]:
-        del source  # there is only one
+        del source  # this class wraps only one source
         return {name: at // self._record_offsets for name, at in offsets.items()}
 
     def _sample_chunks(
@@ -209,7 +209,7 @@ class _RecentItemPool:
         return np.searchsorted(self._offsets, offsets)
 
     def sample_negatives(self, offsets: I64, keys: U64) -> I64:
-        """Sample a negative for each record: the index of a different, earlier item, or -1 if none is found."""
+        """For each offset, draw an earlier record with another item. Return its index in `items`, or else -1."""
         chosen = np.full(len(offsets), -1)
         open_still = np.flatnonzero(offsets > 0)
         for draw in range(_DRAWS):

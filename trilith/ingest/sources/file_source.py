@@ -75,7 +75,7 @@ class FileSource(Source):
         self._assigned_names: frozenset[str] = frozenset()
         self._trained_offsets: Mapping[str, int] = {}
         self._until_us = 0
-        # The files by partition name, without a suffix for a record range. None until the files are identified.
+        # The files, keyed by the partition name of the whole file (FilePart.file). None until they are identified.
         self._files: Mapping[str, KnownFile] | None = None
         self._parts: Sequence[str] = ()
         self._counts: dict[tuple[str, Fingerprint], int] = {}
@@ -96,7 +96,7 @@ class FileSource(Source):
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         if event_ts_us is None:
-            return  # only workers pass None, and their partitions' names already give the record ranges
+            return  # the caller is a worker, whose partition names already say which records to read
         with self._names_lock:
             self._trained_offsets, self._until_us, self._files = dict(learned), event_ts_us, None
 
@@ -189,7 +189,7 @@ class FileSource(Source):
 
     def _assign_partition_names(self, known: Collection[str]) -> None:
         if not {*self._known_names, *self._parts, *self._assigned_names}.issuperset(known):
-            # `known` has other names, such as those saved in a checkpoint. They replace the names assigned so far.
+            # `known` has names that this source has not seen, as from a checkpoint. Drop the names assigned so far.
             self._assigned_names = frozenset()
         self._known_names |= frozenset(known)
         in_use = {FilePart.from_name(name).file for name in self._known_names}
@@ -238,7 +238,7 @@ class FileSource(Source):
         ]
 
     def _count_records(self, name: str) -> int:
-        """Return a file's record count as of the first call. Later records are left for the next run."""
+        """Count a file's records once and cache the count. Records appended later are left for the next run."""
         file = self._resolve_file(name, 0)
         seen = (file.path, file.fingerprint)
         if seen not in self._counts:
@@ -274,8 +274,8 @@ class FileSource(Source):
                             if not _is_complete_parquet(head):
                                 notes.append(f"{file} holds no records and is skipped")
                             continue
-                        # Reread the first bytes. They may have ended within the first record, too early to identify the
-                        # file.
+                        # The file may have been growing, so `head` may end inside the first record. That is too little
+                        # to identify the file, so read it again.
                         head = _reread_head(file, head)
                     heads.append(partitions.match_head(file, head))
                 named, more = assign_partition_names(heads, partitions)
@@ -287,7 +287,7 @@ class FileSource(Source):
         return {name: file for name, file in (self._files or {}).items() if name in known}, [note]
 
     def _is_empty(self, file: DataFile) -> bool:
-        """Return whether a file has no records yet. A header alone cannot identify a file."""
+        """Return whether a file has no records yet. Such a file is skipped, as a header alone cannot identify it."""
         try:
             return self.reader.head(file) is None
         except MovedError:

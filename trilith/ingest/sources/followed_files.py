@@ -144,8 +144,8 @@ class FollowedFiles(FileSource):
         return {**named, **kept}, notes
 
     def _is_empty(self, file: DataFile) -> bool:
-        # Bookmarks make the reader ignore a line without a newline. Many files could begin with the same partial
-        # line, so such a file counts as empty.
+        # With bookmarks set, the reader ignores a last line that has no newline yet. A file with only a partial record
+        # then counts as empty. It cannot be identified yet, because many files could begin with the same bytes.
         return super()._is_empty(replace(file, bookmarks=Bookmarks()))
 
     def _file_with_bookmarks(self, partition: str, begin: int) -> DataFile:
@@ -184,7 +184,7 @@ class FollowedFiles(FileSource):
     def _rescan(self) -> None:
         with self._names_lock:
             self._unchanged = frozenset()
-            self._stamp = {}  # a truncated file holds new records
+            self._stamp = {}  # makes _refresh() find any new records in a truncated file
             super()._rescan()
 
 
@@ -194,13 +194,13 @@ class _FileStamp:
 
     identity: object
     size_bytes: int
-    # The ETag of a remote object, which is never changed in place.
+    # The ETag of a remote object. It changes on every write, because objects are always replaced whole.
     version: object = None
 
     def is_continuation_of(self, before: _FileStamp, *, is_known: bool) -> bool:
         """Return whether the file is unchanged since `before`, or has only been appended to.
 
-        is_known: Whether the file is already being read. If not, growth also counts as a change.
+        is_known: Whether the file has a partition. If not, growth returns False, as the file may now be identifiable.
         """
         if self.identity != before.identity:
             return False

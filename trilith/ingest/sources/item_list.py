@@ -41,9 +41,9 @@ class ItemListSource(WrappedSource):
     columns: The columns of each chunk, which are null if the list lacks them.
     at_us: The event time of the catalog updates.
     if_changed: The warning to log if the list has changed since the job first loaded it.
-    events: The history of events, if any. The list is then also read before it, at the time of its first event.
-    weights: Set if only the list may add items to the catalog. It finds the records of `events` that have no
-        user, which are skipped.
+    events: The history of events, if any. The list is then read both before and after the history. The first read
+        uses the time of the first event.
+    weights: Identifies the records of `events` without a user, to skip them. Set if only the list may add items.
     """
 
     items: Source
@@ -60,7 +60,7 @@ class ItemListSource(WrappedSource):
 
     def partitions(self) -> Sequence[str]:
         if not self.rows.has_variants:
-            return self.items.partitions()  # unprefixed, as earlier releases saved them
+            return self.items.partitions()  # no prefix, to match names saved by earlier releases
         before, after = (
             [f"{prefix}{self._digest}/{name}" for name in self.items.partitions()]
             for prefix in (_BEFORE, _AFTER)
@@ -108,7 +108,7 @@ class ItemListSource(WrappedSource):
             return chunk
         rows = InputRows(chunk.columns, np.zeros_like(chunk.offsets), self.rows.missing)
         if self.weights.user not in rows or (self.weights.guest or self.weights.user) not in rows:
-            return chunk  # the caller reads only other columns
+            return chunk  # the caller did not select the columns that identify the user
         return chunk.keep_rows(self.weights.has_user(rows) | ~np.isnan(self.weights.clicks(rows)))
 
     def _locate(self, partition: str) -> tuple[Source, str]:
@@ -134,7 +134,7 @@ class ItemListSource(WrappedSource):
                     times_us += parsable_event_times(chunk, self.event_time, chunk.span.end)
         time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=min(times_us))
         if "%" in (pattern := self.event_time.format) and not pattern.startswith("%s"):
-            # The formatted time will be parsed in the job's time zone. Subtract 12 hours, so that it cannot end up
-            # after the end of the history.
+            # This UTC time will be parsed in the job's time zone, which can make it up to 12 hours later. Subtract
+            # 12 hours, so that the updates cannot fall after the end of the history.
             return (time - timedelta(hours=12 * bool(self.event_time.zone))).strftime(pattern)
         return time if self.events is None else time.isoformat()

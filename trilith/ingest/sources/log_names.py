@@ -67,5 +67,5 @@ class EventLogSource(Source):
         """Yield chunks from the offset `begin`. Stop at the log's current end, unless `follow` is set."""
 
     def _add_partition(self, log: str, identity: str, first: int) -> None:
-        """Name the partition of a log that is read from the offset `first`, unless it already has a name."""
+        """Add a partition that starts at the log's offset `first`, unless the log already has a partition."""
         self._names.setdefault(identity, partition_name(log, identity, first))

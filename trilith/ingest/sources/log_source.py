@@ -44,7 +44,7 @@ class WriterStallDetector:
         self._first_heartbeat = self._last_heartbeat = log.writer_heartbeat()
 
     def is_stalled(self) -> bool:
-        """Return whether the writer is stalled or recently gone, in which case more records may still arrive."""
+        """Return whether the writer has stalled or recently exited. In both cases, more records may still arrive."""
         found = self._log.writer_heartbeat()
         if not found[1] or found != self._last_heartbeat:
             self._last_heartbeat = found
@@ -89,7 +89,7 @@ class LogSource(EventLogSource):
         super().__init__(follow=follow)
         self._begin = begin
         self._pause = pause
-        # Both are keyed by log ID. `_read_to` has the thread that last reached a log's end, and the offset of that end.
+        # Both are keyed by log ID. `_read_to` holds (ID of the reading thread, offset at which it waits for records).
         self._logs: dict[str, LogReader] = {}
         self._read_to: dict[str, tuple[int, int]] = {}
         self._discovery_lock = threading.Lock()

@@ -117,9 +117,9 @@ class OrderedReader(Reader):
         return count_complete_records(self._reader, file)
 
     def was_trained_unsorted(self, file: DataFile, records: int, until_us: int) -> bool:
-        """Return whether the first `records` records were trained on in file order.
+        """Infer whether an earlier run trained on the first `records` records without sorting them.
 
-        If they were, none of them is later than `until_us`, the latest event time that was trained on.
+        It did not if one of them is later than `until_us`, the latest event time that was trained on.
         """
         if self._event_time is None:
             return False

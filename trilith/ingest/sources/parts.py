@@ -36,7 +36,7 @@ class RecordOrder:
 
     run: The number of consecutive records that the shuffle keeps together.
     slate: The name of a column. The shuffle keeps records with equal values in it together.
-    mixes_files: Whether the source's files differ so much that they must be interleaved.
+    mixes_files: Whether to interleave the source's files, because a column's values differ greatly between them.
     """
 
     seed: int

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class StagedSource(WrappedSource):
-    """A thread-safe source that reads historical data, then a live stream. source_for() returns either stage.
+    """A thread-safe source that reads two stages: historical data, then a live stream.
 
     Partition names include the stage and the event time of the switch. The time in saved partition names
     overrides the configured one, because training has already used it.
@@ -137,8 +137,8 @@ class StageSource(WrappedSource):
     ) -> None:
         super().__init__(source)
         self.is_live &= stage == "live"
-        # Treat the history as growing, like the live stream, so that both interpret example weights alike
-        # (worker.stream.counts).
+        # Weights that are counts are trained on differently if a source may grow (worker.stream.counts). Both stages
+        # must treat them alike, so the history counts as growing too.
         self.may_grow = True
         self.stage = stage
         self._event_time = event_time
@@ -156,7 +156,7 @@ class StageSource(WrappedSource):
         yield from super()._convert(partition, self._source.preview(self._locate(partition)[1]))
 
     def first_event_time_us(self) -> int | None:
-        """Estimate the stage's first event time from each partition's first records, or return None."""
+        """Estimate the stage's first event time from each partition's first records. Return None if none has a time."""
         times: list[int] = []
         for partition in self._source.partitions():
             chunk = next(self._source.preview(partition), None)

@@ -57,12 +57,12 @@ if TYPE_CHECKING:
 
 # The sort key (TimedChunk.keys) of the records that precede a partition's first valid event time.
 BEFORE_ALL = int(np.iinfo(np.int64).min)
-# Each group of _STEP records is compared with a sample of _WITNESSES of the next 1,024 records. That detects a burst
-# of 500 implausible times for the cost of one small sort. Records more than _REACH away have no influence.
+# Each group of _STEP records is compared with the median time of _WITNESSES records, sampled from the next 1,024. One
+# small sort thus detects a burst of up to about 500 wrong times. Records more than _REACH away have no influence.
 _STEP, _WITNESSES = 16, 64
 _REACH = _STEP * (_WITNESSES + 1)
-# Near a partition's end, a time is compared with the median of at least this many records, including earlier ones if
-# too few follow. A jump in time is thus trusted once a majority of these, five records, come after the jump.
+# Near a partition's end, a time is compared with the median of at least this many other records. Earlier records are
+# used if too few follow. A jump forward in time is thus trusted once the partition has five records after the jump.
 _NEAREST = 8
 # A partition counts as unordered if time goes backward at more than one in _RARE sampled records. Large jumps are
 # normal in such a partition, so a time may be ahead by _AHEAD_PER_FALL times the typical backward step. For example,
@@ -131,8 +131,8 @@ def iter_timed_chunks(
 ) -> Iterator[TimedChunk]:
     """Yield a partition's chunks from record `begin` with event times, rejecting unreadable times.
 
-    A time is implausible if it is more than `max_jump_us` ahead of most nearby records. It is trusted, however, if
-    a long series of consecutive records agrees with it within that limit.
+    A time is implausible if it is more than `max_jump_us` ahead of most nearby records. The exception is a time in a
+    series of at least _REACH consecutive records that are all within `max_jump_us` of that time.
 
     The check reads ahead, except within such a series and at a live partition's current end. If reading raises
     SourceError, the records before the error are yielded first.
@@ -195,15 +195,15 @@ def iter_timed_chunks(
         largest = int(keys[-1])
         yield TimedChunk(chunk, judged, keys).slice_offsets(begin, None)
     if end < begin:
-        next(read(begin), None)  # lets the source raise its own error for ending early
+        next(read(begin), None)  # the partition ends before `begin`: let the source report that
 
 
 def _flag_implausible_times(
     around: I64, first: int, count: int, max_jump_us: int, context: TimeContext
 ) -> I64:
-    """Return the event times of `count` records from index `first`, with negative values for implausible ones.
+    """Return the times of `count` records from index `first`. An implausible one becomes NO_TIME or ~substitute.
 
-    around: The offsets, times and delay groups (see Read) of these records and their neighbors, int64[3, n].
+    around: The offsets, times and delay groups of these records and their neighbors, as in the type alias `Read`.
     """
     own = slice(first, first + count)
     offsets, times, has_waited = around
@@ -212,8 +212,8 @@ def _flag_implausible_times(
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
-    # Leave out the records of deferred labels, such as purchases. They are written a whole label window after their
-    # event time, so their neighbors would seem too far ahead.
+    # Exclude the records of deferred labels, such as purchases, from the second check. They are written long after
+    # their event time, so the ordinary records around them would seem too far ahead by comparison.
     is_judged, absurd = has_waited <= 1, np.zeros(count, np.bool_)
     absurd[is_judged[own]] = implausible_time_mask(
         around[:2, is_judged], int(is_judged[:first].sum()), int(is_judged[own].sum()), max_jump_us
@@ -223,7 +223,7 @@ def _flag_implausible_times(
 
 
 def _has_stray_future_times(around: I64, context: TimeContext, *, is_live: bool) -> bool:
-    """Return whether a very short partition has event times in the future that should not be trusted.
+    """Return whether to distrust times ahead of the wall clock in a partition too short to compare neighbors.
 
     Such times are trusted if the whole source starts in the future, as a simulation may.
     """
@@ -236,10 +236,10 @@ def _has_stray_future_times(around: I64, context: TimeContext, *, is_live: bool)
 
 
 def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
-    """Return a mask of the event times that are too far ahead of most of their neighbors.
+    """Check `count` records from index `first`, and mark those whose time is too far ahead of most of their neighbors.
 
-    around: The offsets and times of consecutive records, int64[2, n], of which `count` from index `first` are
-        checked. Neighbors are the following records, or both sides near a partition's end.
+    around: The offsets and times of these records and their neighbors, int64[2, n].
+    A record's neighbors are the records that follow it. Near a partition's end, earlier records count too.
     """
     if count == 0:
         return np.zeros(0, np.bool_)
@@ -301,9 +301,9 @@ def _joined_and_other_rows(has_waited: I64) -> Sequence[Bool | slice]:
 
 
 def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
-    """Return the latest plausible event time, given a sample of nearby times (`witnesses`, int64[..., w]).
+    """Return the latest plausible event time: the median of the times `witnesses` (int64[..., w]) plus an allowed jump.
 
-    sequence: Nearby times in partition order. The more out of order they are, the later the limit.
+    sequence: Nearby times in partition order. If they often go backward, the jump may exceed `max_jump_us`.
     """
     w, s = witnesses.shape[-1], sequence.shape[-1]
     median = np.partition(witnesses, w // 2)[..., w // 2]
@@ -351,7 +351,7 @@ def _extract_times(
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
     kinds = is_kind(tally_kinds(chunk.columns), Kind.JOINED).astype(np.int64)
     if has_final_labels(chunk.columns):
-        # Each deferred label has its own delay, so give its records their own group number.
+        # Each deferred label, such as a purchase, has its own delay. Use a hash of its name as its delay group.
         for label in map(str, chunk.columns[FINAL_LABEL].unique().drop_null()):
             kinds = np.where(
                 final_label_mask(chunk.columns, label), zlib.crc32(label.encode()), kinds

@@ -42,7 +42,7 @@ KEY_BITS = 44
 _MAX_RECORD_CHARS = 1_000
 
 
-# The column in which a joiner marks the kind of each record, and its values. _KINDS_BY_MARK gives their meanings.
+# A joiner writes each record's kind to the column COUNTER, as one of the strings below. See _KINDS_BY_MARK.
 COUNTER = "tally"
 NOT, SHOWN, ACTED, OUTSIDE = "not", "shown", "acted", "outside"
 # A LABELED record has the final value of a label that arrives after its example, such as a purchase. The column
@@ -63,7 +63,7 @@ _LINE = INTERNAL + "line:"
 # The maximum number of offsets that one empty chunk covers when lost records are skipped.
 _LOST_AT_ONCE = 65_536
 _NO_COLUMNS = pa.RecordBatch.from_pydict({"nothing": pa.nulls(0)})
-# The event time of a record whose own time is implausible. See ingest.stream.event_times.
+# Replaces an implausible event time for which no substitute is known. See ingest.stream.event_times.
 NO_TIME = int(np.iinfo(np.int64).min)
 
 
@@ -284,7 +284,7 @@ class Source(ABC):
         return None
 
     def drifting_columns(self) -> Sequence[str]:
-        """Return the columns whose values drift between the first and last records, if shuffling hides that drift."""
+        """Return the columns whose values drift in the stored record order. Only a shuffled source reports any."""
         return ()
 
     def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
@@ -476,7 +476,7 @@ def has_final_labels(columns: pa.RecordBatch) -> bool:
 
 
 def final_label_mask(columns: pa.RecordBatch, label: str) -> Bool:
-    """Return a mask of the records that deliver the final value of `label` after their example."""
+    """Return a mask of the LABELED records that hold the final value of `label`."""
     if not has_final_labels(columns):
         return np.zeros(columns.num_rows, np.bool_)
     return np.asarray(pc.is_in(columns[FINAL_LABEL], pa.array([label])))

@@ -190,7 +190,7 @@ class TableSource(Source):
         )
 
     def _skip_mask(self, partition: str, file: TableFile, removed_at: int | None) -> Mask:
-        """Return a mask of the rows to skip: those already trained on, or deleted by a file rewrite."""
+        """Mark the rows to skip: those already trained on and, in a replaced file, those deleted from the table."""
         mask: Mask = False
         if (after := _AFTER.search(partition)) and self._event_time is not None:
             mask = self._rows.event_time_mask(file, self._event_time, int(after[1]))
@@ -219,10 +219,10 @@ class TableSource(Source):
         return sorted(found)
 
     def _handle_lost_lineage(self, newest_us: int) -> None:
-        """Handle rewritten files whose original files were deleted, so that their rows cannot be compared.
+        """Avoid training twice on the rows of rewritten files whose originals are no longer in storage to compare with.
 
-        Skip the rows up to the event time `newest_us` if their number equals the number of rows that were trained
-        on. Otherwise, warn that rows may be trained on twice.
+        Count the rows in these files up to the event time `newest_us`. If training read exactly that many rows from
+        the originals, skip the counted rows. Otherwise, warn that rows may be trained on twice.
         """
         history = self._rewrites.history
         lost = {
