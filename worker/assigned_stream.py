@@ -72,7 +72,7 @@ class AssignedStream:
     ) -> None:
         """Create the stream for a new assignment.
 
-        before: The worker's previous stream. Its unacknowledged pushes are kept for the partitions that both own.
+        before: The worker's previous stream. Its unacknowledged pushes are kept for partitions that are still owned.
         on_batch: Called for every trained batch.
         on_scored: Called for every batch that the metrics score.
         frozen: An older copy of the model, with which the metrics compare the live model.
@@ -101,7 +101,7 @@ class AssignedStream:
         else:
             self.ledger.reset_to_state(known)
         self._frozen = frozen
-        # Whether this is an extra pass over the data that no held-out records check for overfitting.
+        # Whether the current pass is a second or later one that runs without held-out records to detect overfitting.
         self.is_unchecked = False
         self._passes = [*range(settings.passes), *([LABELS] if delays_labels else [])]
         # Whether all shards have applied every push since claim_partitions().
@@ -113,7 +113,7 @@ class AssignedStream:
         self._abandoned_learner: Learner | None = None
         if before is not None:
             doubts, self._abandoned_learner = before._uncertain_pushes, before._abandoned_learner  # noqa: SLF001
-            # If the skip ranges changed, the same spans contain different examples.
+            # If the ranges of skipped data changed, keep no old push, because its span may now hold different examples.
             names = set(
                 self._partition_names() if before.assignment.skips == assignment.skips else ()
             )
@@ -167,11 +167,11 @@ class AssignedStream:
         if self._abandoned_learner is not None:
             self._abandoned_learner.wait_closed(_SWEEP_S)
             self._abandoned_learner = None
-        _fence_previous_owners(  # 1
+        _fence_previous_owners(  # step 1 of the module docstring
             shards, self._partition_names(), self.assignment.generation, suspects
         )
         client = RoutingClient(shards)
-        self.states = client.positions_by_shard()  # 2
+        self.states = client.positions_by_shard()  # step 2
         newest, self.reached = self._max_shard_positions(), min_positions(self.states)
         self.uneven = {name: at for name, at in newest.items() if at > self.reached[name]}
         self._resolve_unacknowledged(self.reached)
@@ -190,8 +190,8 @@ class AssignedStream:
             spans = require_offset_ranges(prepared.batch)
             if self._uncertain_pushes:
                 first = self._uncertain_pushes.pop(spans, None)
-                # Keep the first prediction: only it was made before any training on the batch.
-                # Its batch is kept too, because a deletion may have removed examples since.
+                # If the batch was pushed before, use that attempt's predictions, which preceded any training on it.
+                # Use that attempt's examples too, because a user's deletion may have removed some of them since.
                 prepared, learned = first or (prepared, learned)
             trained = self.ledger.record_outcome(
                 *_drop_already_counted(prepared, learned, self.ledger.positions)
@@ -208,14 +208,14 @@ class AssignedStream:
                     del self.uneven[span.partition]
 
     def skip_counted_records(self, counted: Positions) -> None:
-        """Treat the records before the offsets `counted` as included in the metrics of the workers that take turns.
+        """Mark the records before the offsets `counted` as already counted by one of the workers that take turns.
 
         This worker's unacknowledged pushes before these offsets were applied after all, so it adds them to its own
         metrics. It discards its later unacknowledged pushes.
         """
         reached, uneven = dict(self.reached), dict(self.uneven)
         self._resolve_unacknowledged(counted)
-        self.reached, self.uneven = reached, uneven  # some shards may lack those pushes
+        self.reached, self.uneven = reached, uneven  # restore them, as some shards may still lag
         self.forget_uncertain_pushes()
         self.ledger.mark_counted(counted)
 

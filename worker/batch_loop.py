@@ -42,15 +42,15 @@ if TYPE_CHECKING:
     Interruption = Literal["land", "drop"]
 
 
-# How long to wait for the stream before checking for other work, with and without batches in flight.
+# How long to wait for a batch before checking for other work: _QUIET_S if batches are in flight, and _IDLE_S if not.
 _QUIET_S, _IDLE_S = 0.02, 0.25
-# The frozen check (worker.lookahead) predicts upcoming batches, and waits at most this long for them. A slower source,
-# such as a pipe, is assumed to be blocked.
+# The frozen check (worker.lookahead) predicts upcoming batches, and training waits for them to be read. If one wait
+# lasts this long, the source (such as a pipe) is assumed to be blocked, and training no longer waits in this pass.
 _BLOCKED_S = 5.0
 
 
 class BatchLoop:
-    """The loop that trains a model on an assigned stream. The model must not be shared.
+    """The loop that trains a model on an assigned stream. No other thread may use the Model object.
 
     The loop calls interruption() between batches, and continues while that returns None.
     """
@@ -70,7 +70,7 @@ class BatchLoop:
         self._parts = parts
         self._settings = settings
         self._stages = stages
-        # The length of the prefetch queue is fixed, so allow for a batch size that grows during the run.
+        # Batches may grow during the run, but the prefetch queue's length is fixed. Size the queue for larger batches.
         size = max(settings.batch_size, settings.full_batch_size // 4)
         self._depth = settings.prefetch_batches * batches_per_read(
             size, parts.layout.values_per_example
@@ -82,7 +82,7 @@ class BatchLoop:
         self._chosen: tuple[AssignedStream, StartPacing] | None = None
 
     def wake(self) -> None:
-        """Make a loop that waits for the stream call interruption() now. Thread-safe."""
+        """If the loop is waiting for a batch, wake it so that it calls interruption() now. Thread-safe."""
         if (ahead := self._prefetcher) is not None:
             ahead.wake()
 
@@ -117,7 +117,7 @@ class BatchLoop:
             ):
                 return False
         except SourceError:
-            return learn(interruption)  # trains on the readable records, and raises the error again
+            return learn(interruption)  # trains up to the same read error, and then raises it
         if only_uneven or not (until := stopping.holdout_offsets()):
             return learn(interruption, only_uneven=only_uneven)
         is_over = partial(stopping.should_stop, partial(self.learners.compute_loss, client))
@@ -138,7 +138,7 @@ class BatchLoop:
         stopping: EarlyStopping,
         interruption: Callable[[], Interruption | None],
     ) -> bool:
-        """Read the rest of the first pass without training, to find the batches that early stopping holds out.
+        """Read to the end of the first pass without training, so that early stopping can hold out the last batches.
 
         Returns False if the worker was interrupted.
         """
@@ -199,7 +199,7 @@ class BatchLoop:
         is_left: threading.Event,
         client: RoutingClient,
     ) -> bool:
-        """Train on each remaining pass. `is_left` is set to make the reader thread stop waiting."""
+        """Train on each remaining pass. On leaving a pass, set `is_left`, which tells the reader thread to stop."""
         own, pacing, until = stream.assignment, request.pacing, request.until
         backlog = self._stages.backlog
         backlog.reset()
@@ -224,16 +224,16 @@ class BatchLoop:
                         )
                     finally:
                         self._prefetcher = None
-                        is_left.set()  # before the prefetcher waits for its thread
+                        is_left.set()  # stop the reader thread, which the prefetcher joins on exit
             finally:
                 stream.close_learner(learner)
             if not has_ended:
-                return False  # is_left stays set, so that an abandoned thread ends when its read returns
+                return False  # is_left stays set, so that a reader thread stuck in a read stops afterwards
             is_left.clear()
         if request.only_uneven:
             return False
         if until and own.partitions[0] in until:
-            return True  # the held-out records follow
+            return True  # the stream has not ended, because the held-out records remain
         pacing.report_finished()
         stream.ledger.check_unusable_share(has_ended=True)
         return True
@@ -249,9 +249,9 @@ class BatchLoop:
     ) -> bool:
         """Train on prefetched batches until they end (return True) or an interruption occurs."""
         in_flight = 0
-        # With windows, the reader thread waits for this thread, so waiting for upcoming batches would block both.
+        # If the pacing uses windows, the reader thread waits for training. Waiting for upcoming batches would deadlock.
         may_wait = not pacing.cuts_batches
-        held, held_s = None, 0.0  # a batch that waits for upcoming batches, and its time waited
+        held, held_s = None, 0.0  # the batch that the frozen check delays, and the delay so far
         while (reason := interruption()) is None:
             try:
                 wait_s = 0.0 if learner.has_next else _QUIET_S if in_flight else _IDLE_S
@@ -303,17 +303,17 @@ class BatchLoop:
             self._stages.backlog.record_wait(began_s)
         if ready is IDLE:
             return None
-        # Measure the backlog from the newest record. `seen` also has a joiner's views and actions, which are newer than
-        # its training examples.
+        # Measure the backlog from the newest record. Prefer `seen`, because it includes a joiner's views and actions,
+        # which are newer than the training examples.
         if (batch := (ready.prepared.seen or ready.prepared).batch).size:
             self._stages.backlog.record_batch(int(batch.event_ts_us.max()), clock.monotonic_s())
         return ready
 
 
 def _hide_future_state(batches: Iterator[Ready], pacing: Pacing) -> Iterator[Ready]:
-    """Yield the batches, marked as late while this worker lags behind the others.
+    """Yield the batches. While this worker lags behind the others, mark each batch so that it uses no stored state.
 
-    A late batch gets no stateful features, because the shards' state may already include later events.
+    The other workers may already have pushed later events, which would leak into the batch's stateful features.
     """
     try:
         for ready in batches:

@@ -60,7 +60,7 @@ class ModelParts:
 
 
 class LearnerFactory:
-    """Builds the steps and the learner of each assignment. The model must not be shared."""
+    """Builds the steps and the learner of each assignment. No other thread may use the Model object."""
 
     def __init__(
         self, model: Model, parts: ModelParts, settings: TrainingSettings, stages: StageTimer
@@ -124,9 +124,9 @@ class LearnerFactory:
     def predict_slates(
         self, client: RoutingClient, prepared: PreparedBatch, slates: I64, now_us: int
     ) -> dict[int, list[float]]:
-        """Predict some slates of a batch as a server would at the event time `now_us`.
+        """Predict the batch's slates whose numbers are in `slates`, as a server would at the event time `now_us`.
 
-        Returns each example's predictions, one per label, under its key from PreparedBatch.example_keys().
+        Returns a dict from each example's key (PreparedBatch.example_keys()) to its predictions, one per label.
         """
         seen, lookups = prepared.counted, LookupBuilder(self._layout.tables)
         rows = np.flatnonzero(np.isin(seen.groups, slates))
@@ -143,7 +143,7 @@ class LearnerFactory:
     def predict_end_of_first_batch(
         self, client: RoutingClient, prepared: PreparedBatch
     ) -> dict[int, list[float]]:
-        """Predict the last fifth of a new model's first batch for the frozen check.
+        """Predict the last fifth of a new model's first batch in advance, for the frozen check (worker.lookahead).
 
         A small file fits into one batch, and splitting that batch would change what the model learns. So the
         predictions come from temporary shards, which are trained on the first four fifths.

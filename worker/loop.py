@@ -125,18 +125,18 @@ class WorkerLoop:
             on_change=self._batch_loop.wake,
         )
         self._stream: AssignedStream | None = None
-        # The shard leaders with which this worker last claimed its partitions. `_has_ended` says whether it has trained
-        # to the end of the partitions since then.
+        # The shard leaders on which this worker last claimed its partitions.
         self._leaders: tuple[Leader | None, ...] = ()
+        # Whether the worker has trained to the end of its partitions since that claim.
         self._has_ended = False
-        # Why work under this assignment has stopped.
+        # The phase and error to report if the worker has given up its current assignment, or else None.
         self._stop_reason: tuple[WorkerPhase, Exception | None] | None = None
         self._releasing_since_s: float | None = None
         self._attempts = self._invalid_records = self._batches = 0
         self._state_at_s = 0.0
         self._reported_batches = self._counted_batches = -1
         self._responded_request = 0
-        # The latest instructions that allowed training to continue. They are kept so that they are checked only once.
+        # The latest instructions that required no interruption. _check_interruption() does not examine them again.
         self._unchanged: DesiredWorkerState | None = None
 
     def run(self, stop: threading.Event) -> None:

@@ -107,8 +107,8 @@ class Ledger:
     def record_outcome(self, prepared: PreparedBatch, learned: BatchResult) -> int:
         """Record a batch's outcome and return the number of examples trained on.
 
-        Replayed examples and batches that were already applied are not counted again. If MetricsError is
-        raised, no part of the batch was counted.
+        This counts neither the old examples that train.replay added nor a batch that was already applied. If
+        MetricsError is raised, no part of the batch was counted.
         """
         for note in sorted({*prepared.notes} - self._warned):
             self._warned.add(note)
@@ -150,7 +150,7 @@ class Ledger:
             self.metrics.restore(state.metrics)
 
     def reset_to_state(self, state: WorkerState | None) -> None:
-        """Reset the counts to zero, and ignore later replays of records that `state` already covers."""
+        """Reset the counts to zero. Records before the offsets of `state` are not counted if they are read again."""
         state = state or WorkerState({})
         self.metrics.reset_after(state.metrics)
         self.examples, self.counters = 0, TrainingCounters()
@@ -161,7 +161,7 @@ class Ledger:
         )
 
     def mark_counted(self, positions: Positions) -> None:
-        """Ignore later replays of the records before these offsets, which other workers have counted."""
+        """Mark the records before these offsets as counted by other workers, so that this ledger ignores them."""
         self.positions, was = max_positions([self.positions, positions]), self.quarantine.state
         counted, dropped = (
             max_positions([own, positions]) for own in (was.counted_upto, was.dropped_upto)
@@ -406,7 +406,7 @@ class Ledger:
                 sums.score, keys, live[:, at], labels[:, at], weights, of_numbers=of_numbers
             )
             score()
-            if prepared.frozen:  # a new check replaces the predictions whose examples never arrived
+            if prepared.frozen:  # a new check discards the previous check's unscored predictions
                 self._flush_predictions()
                 sums.constant = metrics.running.mean_label()
                 sums.pending = {key: values[at] for key, values in prepared.frozen.items()}
@@ -418,7 +418,7 @@ class Ledger:
         lost = len(records.invalid_records) - len(rejected)
         count = records.end - records.begin - records.skipped - lost
         if prepared.arrivals is not None:
-            # A label delay reads each record twice. Count the second copy only if it was rejected.
+            # With a label delay, each record is read again when its label arrives. Count only the rejected rereads.
             count += sum(pass_number(record.partition) == LABELS for record in rejected)
             count -= prepared.arrivals.label_count
         self._usability.record(count, rejected, learned.dropped)

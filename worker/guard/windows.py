@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
 # If event time jumps by more than this, the guard skips the windows in between.
 _LONGEST_GAP_US = 7 * 86_400_000_000
-# The most idle time that one check adds to a worker. Checks run twice a second, so a longer interval means that this
-# process was paused.
+# The most seconds that one add_idle_time() call can add. It is called twice a second, so a longer interval means that
+# this process was paused, and not that the worker was idle.
 _LONGEST_WAIT_S = 2.0
 
 
@@ -51,7 +51,7 @@ class GuardWindows:
         # Whether a window stays open until all workers have passed it. This is set while workers take turns: they all
         # read the same stream, so a late report does not mean that a worker lags.
         self.waits_for_all = False
-        # The indices of the windows that were skipped without a check. The caller resets this range.
+        # The indices of the windows that the guard skipped. The coordinator clears the range after handling it.
         self.skipped = range(0)
 
     def window_index_at(self, event_ts_us: int) -> int:
@@ -64,11 +64,11 @@ class GuardWindows:
 
     def record(self, source: Hashable, observed: ObservedWindows) -> None:
         if not observed.clock_us:
-            # Ignore a worker without examples. Otherwise, windows that the others skipped would be reported as empty.
+            # Ignore a worker without examples. Its report would make a window that all others skipped count as empty.
             return
         known = self._sources.setdefault(source, _WorkerObservations())
         if (was_open := self.window_index_at(known.clock_us)) < observed.first:
-            # The worker passed this window too quickly to report the rest of its examples.
+            # The worker discarded this window before it reported the final statistics, so drop the partial ones.
             known.windows.pop(was_open, None)
         if observed.clock_us != known.clock_us:
             known.clock_us, known.quiet_us = observed.clock_us, 0
@@ -92,7 +92,7 @@ class GuardWindows:
         if self._next_window is None:
             # Skip the first window, which began before the job did.
             self._next_window = 1 + min(source.first for source in self._sources.values())
-        # Skip a very long gap, and the windows that the workers passed too quickly to observe.
+        # Skip a very long gap in event time. Also skip the windows for which no worker has kept statistics.
         is_long_gap = (end - self._next_window) * self._window_us > _LONGEST_GAP_US
         known = (min([source.first, *source.windows]) for source in self._sources.values())
         if (resume_at := max(min(known), end if is_long_gap else 0)) > self._next_window:
@@ -102,7 +102,7 @@ class GuardWindows:
             number, self._next_window = self._next_window, self._next_window + 1
             sources = self._sources.values()
             skipping = [s for s in sources if number < s.first and number not in s.windows]
-            # If workers take turns, the worker that skipped a window may have had all of its examples.
+            # If workers take turns, skip a window that any worker lacks, as that worker may have had all the examples.
             is_unknown = len(skipping) == len(sources) or any(s.took_turns for s in skipping)
             if not (is_unknown or self._is_between_stages(number)):
                 yield number, self._merge_window(number)
@@ -118,7 +118,7 @@ class GuardWindows:
         clock_us = self._watermark_us(live)
         if (
             clock_us is None
-            or self.waits_for_all  # the reports cover different parts of the window
+            or self.waits_for_all  # workers that take turns have reported up to different times
             or self._next_window is None
             or self._is_between_stages(self._next_window)
         ):

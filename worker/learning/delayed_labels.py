@@ -52,14 +52,14 @@ class DelayedLabels:
         self._client = RoutingClient(client.shards)
         self._lookups = LookupBuilder(layout.tables)
         self._values = ServedValues(folder, layout, enrichers, len(self._loss.heads))
-        # Saved values are stored in segment files. For each partition of labels, this holds the number of the oldest
-        # segment that is still needed, and the offset from which the earlier segments were no longer needed.
+        # Saved values are stored in numbered segment files. This maps each partition of labels to a pair: the oldest
+        # segment that is still needed, and the partition's offset at the time that the previous segment was released.
         self._oldest: dict[str, tuple[int, int]] = {}
 
     def find_unmatched_labels(self, prepared: PreparedBatch, arrivals: Arrivals) -> tuple[I64, I64]:
-        """Return the stream positions of two groups of labels that cannot be trained on.
+        """Return the stream positions of the labels that cannot be trained on, as (dropped, lost).
 
-        The first group's records were dropped when they were shown. The second group's saved features are lost.
+        A label is dropped if its record was discarded instead of predicted, and lost if its saved features are missing.
         """
         usable = np.empty(0, np.int64) if prepared.seen is None else prepared.seen.places
         is_dropped, is_lost = np.zeros((2, len(arrivals.places)), np.bool_)
@@ -126,15 +126,15 @@ class DelayedLabels:
         segment, position = self._oldest.get(span.partition, (0, 0))
         if oldest // SEGMENT_RECORDS > segment:
             if self._folder.is_temporary:
-                # A temporary folder has no checkpoints to keep segments for. A standby lags by less than one segment,
-                # so the older segments can be deleted now.
+                # No checkpoint uses a temporary folder, so the stream rewinds only if a standby takes over. A standby
+                # lags by less than one segment, so the segments that earlier calls marked can be deleted now.
                 self._folder.retain_from({span.partition: position})
             self._folder.mark_segments_done(span.partition, oldest, span.end)
             self._oldest[span.partition] = oldest // SEGMENT_RECORDS, span.end
 
 
 def _group_by_partition(arrivals: Arrivals, *, labels: bool) -> Iterator[tuple[Span, I64]]:
-    """Yield the span and row indices of each partition of labels, or with labels=False, of shown records."""
+    """Yield each label partition's span and rows. If `labels` is False, use the partitions of shown records instead."""
     for span in arrivals.spans:
         if (pass_number(span.partition) == LABELS) == labels:
             number = arrivals.partitions.index(span.partition)

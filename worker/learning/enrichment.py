@@ -172,8 +172,8 @@ def _new_item_updates(
 ) -> dict[str, StateUpdate]:
     """Return the state updates that create embeddings for the items of catalog updates, and store their names.
 
-    trained: The names in the training examples. They are included because the result replaces the training step's
-        own update of the name tables.
+    trained: The names in the training examples. The result must store them too, because it overwrites the name
+        updates that the training step adds to the same push.
     seen: The examples and the catalog updates, which give each name its latest event time.
     """
     if updates.names is None:
@@ -196,7 +196,7 @@ def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) 
     source = examples.batch
     filled = Batch(source.size, examples.columns, examples.dense, source.event_ts_us)
     if (rows < 0).any():
-        # Examples with row -1 keep their own values, because the current state already includes their labels.
+        # An example that maps to -1 keeps the feature values that it came with. The current state could leak its label.
         rows = np.where(rows < 0, source.size + np.arange(batch.size), rows)
         own = Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
         filled = concat_batches([filled, own])
@@ -205,7 +205,7 @@ def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) 
 
 
 def _drop_labels(prepared: PreparedBatch, dropped: I64, lost: I64) -> PreparedBatch:
-    """Remove the labels at the stream positions `dropped` and `lost`, and report those in `lost` as invalid records."""
+    """Remove the labels that DelayedLabels.find_unmatched_labels() found. Report the `lost` ones as invalid records."""
     records = prepared.records
     rows = np.flatnonzero(np.isin(records.places, lost)).tolist()
     invalid_records = records.reject(dict.fromkeys(rows, NOT_SERVED)).invalid_records
@@ -214,7 +214,7 @@ def _drop_labels(prepared: PreparedBatch, dropped: I64, lost: I64) -> PreparedBa
 
 
 def drop_examples(prepared: PreparedBatch, places: I64) -> PreparedBatch:
-    """Remove the examples of the records at these stream positions. Replayed examples are kept."""
+    """Remove the examples of the records at these stream positions. Keep the old examples that train.replay added."""
     records, batch = prepared.records, prepared.batch
     rows = np.flatnonzero(~np.isin(records.places, places))
     kept = np.append(rows, np.arange(batch.size - prepared.replayed, batch.size))

@@ -55,8 +55,8 @@ class ViewCountStep:
     def __init__(self, client: RoutingClient, exposure: Exposure, item: str, share: float) -> None:
         self._pull, self._exposure, self._item = client.pull, exposure, item
         self._share = share
-        # New items are numbered in order of arrival, and this is the next free number. The counter on the shards is not
-        # enough, because it does not include this worker's unacknowledged batches.
+        # The number that the next new item gets in the @arrivals table. The shards have this counter too, but their
+        # value may not include this worker's unacknowledged batches.
         self._arrivals = 0
 
     def __call__(self, ready: Ready) -> Ready:
@@ -80,7 +80,7 @@ def feed_updates(
     *,
     share: float,
 ) -> dict[str, StateUpdate]:
-    """Return the updates to the state that only a feed has. `users` holds the user of each record in `seen`."""
+    """Return the updates to a feed's own tables, such as view counts. `users` has one ID per record of `seen`."""
     assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
     shown, moves = extract_exposures(seen, users, items), {}
     if guests is not None and len(

@@ -79,7 +79,7 @@ def label_step(
 def _click_probabilities(
     retrieval: Retrieval, impressions: Impressions, dense: Mapping[str, F32], overall_ctr: float
 ) -> F32:
-    """Predict impressions from their logged inputs, or else from the overall click rate."""
+    """Predict each impression's click. If its inputs were not logged, use `overall_ctr` adjusted for its position."""
     clicks = retrieval.clicks
     assert clicks is not None  # noqa: S101  # the caller has a feed
     inputs, positions = impressions.inputs, impressions.positions

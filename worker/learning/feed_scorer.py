@@ -76,7 +76,7 @@ class ScorerTraining:
             # A record that delivers a final label must not train the click again, as its impression already did.
             labels[len(rows) :] = np.nan
             labels = np.column_stack([labels, shown.labels])
-        if (slates := prepared.slates) is not None:  # each final label gets its own slate
+        if (slates := prepared.slates) is not None:  # add a one-item slate for each late label
             slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
         trained = self._gradients(
             Inputs(replace(batch, labels=labels), lookups, pulled.rows, pulled.dense, slates=slates)
@@ -94,7 +94,7 @@ class ScorerTraining:
         if seen is None or not len(rows := np.flatnonzero(seen.batch.is_kind(Kind.FINAL_LABEL))):
             return np.empty(0, np.int64), []
         batch = select_rows(seen.batch, rows)
-        if raw is not None:  # use the logged histories, because the current ones include the click
+        if raw is not None:  # use logged histories, as the current ones would leak the user's click
             records = raw.select_rows(np.searchsorted(raw.places, seen.places[rows]))
             for enricher in self._enrichers:
                 batch = enricher.with_served_values(
@@ -107,7 +107,7 @@ class ScorerTraining:
     ) -> None:
         """Write the scorer's logits into `prepared`, where the click model reads them as inputs.
 
-        logits: One row for each training example in `rows`, then one for each row `late_rows` of `prepared.seen`.
+        logits: The logits for `rows` of the training batch, followed by the logits for `late_rows` of `prepared.seen`.
         """
         _impressions(prepared.batch).inputs[rows, self._logits] = logits[: len(rows)]
         if (seen := prepared.seen) is not None:

@@ -57,7 +57,7 @@ class PendingUpdate:
 
 
 class PlannedPush(NamedTuple):
-    """A batch's gradients and state updates, and the top-k requests that were made from it."""
+    """A batch's gradients and state updates, and the recommendations that the top-k metrics will score."""
 
     step: TrainingStep
     updates: dict[str, StateUpdate]
@@ -96,12 +96,12 @@ class BatchOutcome(NamedTuple):
 
     @classmethod
     def from_result(cls, prepared: PreparedBatch, learned: BatchResult) -> BatchOutcome:
-        """Return the outcome, with the batch's example weights converted to those that the metrics use."""
+        """Return the outcome, after replacing the examples' training weights with their weights in the metrics."""
         if prepared.counts is not None:
             return cls(prepared.without_replayed, learned.truncate(len(prepared.counts)))
         batch, unit = prepared.batch, learned.metrics_unit
         if unit != 1 and batch.weights is not None:
-            weights = batch.weights.clip(max=min(unit, 1) * 1e38)  # avoid overflow
+            weights = batch.weights.clip(max=min(unit, 1) * 1e38)  # the quotient must fit float32
             weights /= unit
             prepared = replace(prepared, batch=replace(batch, weights=weights))
         return cls(prepared, learned)

@@ -79,7 +79,7 @@ class PipelinedLearner(CloseOnExit):
         self._in_flight: deque[tuple[_InFlightBatch, TrainingStep]] = deque()
         self._uncollected: deque[PendingCall[PushReceipt]] = deque()
         self._settled: list[BatchOutcome] = []
-        # The number of the first pushed batch of each partition.
+        # For each partition, the sequence number of the first batch that this learner pushed.
         self._first_batches: dict[str, int] = {}
         self._failure: BaseException | None = None
         self._closed = False
@@ -177,14 +177,14 @@ class PipelinedLearner(CloseOnExit):
         if self._unsent is None:
             return
         (flight, step), self._unsent = self._unsent, None
-        # A shard accepts any span as a partition's first, so it would not notice if the first push were lost
-        # and the second arrived. After the first push, it rejects gaps.
+        # Wait until each partition's first push is acknowledged before sending its second. A shard detects gaps between
+        # pushes, but accepts any offset as a partition's start, so it would not notice that the first push was lost.
         firsts = [
             self._first_batches.setdefault(span.partition, flight.number) for span in step.spans
         ]
         first = max((number for number in firsts if number != flight.number), default=-1)
         self._wait_for_acknowledgments(first + 1)
-        # Record it before the call, because even a failed call may have reached some shards.
+        # Record the push before the call, because even a failed call may have reached some shards.
         self._in_flight.append((flight, step))
         ready = flight.ready
         push = self._client.begin_push(step.to_push(self._generation, ready.prepared, ready.state))

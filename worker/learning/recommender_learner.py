@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 _ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
 # The smallest fraction of a batch's events that trains the ranker. On a news log, 1/64 lowered the hit rate by 1%.
 _LEAST_SHARE = 1 / 32
-# Each worker trains its own copy of the ranker on a batch, and pushes the difference. Shards add up concurrent
-# differences that come from fewer gradient steps than this, and average those that come from more.
+# Each worker trains its own copy of the ranker on a batch, and pushes the change in weights. Shards sum concurrent
+# changes. If those total more gradient steps than this, the shards take a weighted average instead.
 _ADDED_STEPS = 16
 # The maximum number of items that a worker warns about because they are not in the catalog.
 _MOST_UNLISTED = 20
@@ -137,7 +137,7 @@ class PushPlanner:
             planned = self._plan_step(prepared)
         if (names := prepared.batch.names) is not None:
             # Shards store a name only for an ID with an embedding. Events create embeddings only for users and items,
-            # so create those of attribute values here.
+            # so create the embeddings of attribute values here.
             users, _, items = self._user_guest_item_ids(prepared.batch)
             bits = np.uint64(IDENTITY_BITS)
             values = names.fids[
@@ -156,7 +156,7 @@ class PushPlanner:
         }
 
     def _split_by_table(self, fids: U64) -> Iterator[tuple[str, Bool]]:
-        """Yield each embedding table that has some of the IDs, with a mask of those."""
+        """Yield each embedding table to which some of `fids` belong, with a mask that selects these IDs."""
         slots = fids >> np.uint64(IDENTITY_BITS)
         for table, held in self._slots.items():
             if (mask := np.isin(slots, held)).any():
@@ -232,7 +232,7 @@ class PushPlanner:
         pulled: PulledWeights,
         reads: BatchReads,
     ) -> PlannedPush:
-        """Add a batch's count updates to `step`, and train the ranker on its events. `seen` is set only in a feed."""
+        """Plan a push that counts a batch's events and trains the ranker. A feed passes `seen` to count views too."""
         users, guests, items = self._user_guest_item_ids(batch)
         trained = self._retrieval.total_event_weight(reads.pull)
         least = max(_LEAST_REQUESTS, int(batch.size * _LEAST_SHARE))
@@ -299,8 +299,7 @@ class PushPlanner:
         scores = retrieval.ranker.train(dense[RANKER], found.x, listed.offsets, targets, weights)
         if retrieval.clicks is not None and batch.impressions is not None:
             scores = retrieval.clicks.logits(dense[CLICKS], retrieval.click_inputs(found, scores))
-            # Leave impressions out of the top-k metrics. The feed chose their items, so they would inflate its hit
-            # rate.
+            # Leave impressions out of the top-k metrics: the feed chose their items, which would inflate the hit rate.
             own = own & ~batch.has_effect(Effect.IS_IMPRESSION)[changes.rows]
         top, popular = self._model_top_k(found, scores), self._popular_top_k(found, targets)
         rows = changes.rows[own]
@@ -309,8 +308,8 @@ class PushPlanner:
     def _popular_top_k(self, found: RetrievedCandidates, targets: I64) -> U64:
         """Return each request's k most popular candidates, which are the baseline of the top-k metrics.
 
-        Popularity is counted with several half-lives. This uses the half-life whose top k has most often contained the
-        item of the event, and then updates those counts of hits.
+        Popularity is counted with several half-lives. This method uses the one with the most hits so far. A half-life
+        scores a hit if its top k contains a request's target item. The method then adds this batch's hits.
         """
         shares, offsets = found.popularity, found.listed.offsets
         top = self._model_top_k(found, shares[self._popular_hits.argmax()])

@@ -36,7 +36,7 @@ _MOST_ITEMS = 200_000
 _HALF_LIVES = np.array([300.0, 3e3, 3e4, 3e5])
 # Examples are buffered, and added to the item counts once this many examples or this many batches are waiting.
 _MOST_WAITING, _MOST_BATCHES = 1 << 18, 1 << 12
-# To choose the best half-life, each one's top k items are tested on this many events whenever the counts are updated.
+# At each update of the counts, this many new positive examples are used to count the top-k hits of every half-life.
 _COMPARED = 256
 
 
@@ -101,7 +101,7 @@ class SeenItems:
         return self._fids
 
     def most_popular(self, among: U64, excluded: Sequence[U64]) -> U64:
-        """Return the k most popular of the items `among` for each list of excluded items, padded with 0."""
+        """Return one row per request i: the k most popular items in `among` but not in `excluded[i]`, padded with 0."""
         self._flush_counts()
         counts = self._counts[np.argmax(self._hits)]
         if len(among) < len(self._fids):
@@ -193,7 +193,7 @@ class RetrievalSampler:
         return _PER_REQUEST + _PER_ITEM * min(self._recommender.shortlist, len(self._items))
 
     def _requests_within_budget(self) -> int:
-        """Return how many examples to sample now, or 0 if the remaining CPU budget is too small for that many."""
+        """Return the size of the next sample of examples, or 0 if the CPU budget does not cover a whole sample yet."""
         of_items = _PER_ROUND + _PER_ITEM * len(self._items)
         requests = min(max(round(of_items / self._request_cost), _LEAST_REQUESTS), _MOST_REQUESTS)
         allowance = _ALLOWANCE * math.sqrt(min(self._examples, _FIRST_EXAMPLES))

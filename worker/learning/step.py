@@ -122,7 +122,7 @@ class TrainingStep:
             state = NO_STATE
         head = self.spans, max(self.event_ts_us, state.event_ts_us), self.ingest_us, generation
         examples = prepared.batch.size - prepared.replayed if self.dropped is None else 0
-        if self.spoilers is not None:  # all examples of their records are quarantined
+        if self.spoilers is not None:  # an excluded example's whole record is quarantined
             places = prepared.records.places
             examples -= int(np.isin(places, places[self.spoilers[self.spoilers < examples]]).sum())
         updates = {**self.names, **state.updates}
@@ -133,7 +133,7 @@ class TrainingStep:
         check_push(self.rows, self.dense)
 
     def to_result(self, *, applied: bool) -> BatchResult:
-        """Return the batch's result. A duplicate push (`applied` is False) never counts as dropped."""
+        """Return the batch's result. If the push was a duplicate (`applied` is False), `dropped` is left unset."""
         if self.dropped is not None:
             return BatchResult(None, self.dropped if applied else None)
         # A duplicate push reports no predictions, so that they are not scored twice. An empty batch has none anyway.
