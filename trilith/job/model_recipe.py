@@ -57,7 +57,7 @@ NO_FLOOR = Decision(False, "it needs gradient steps on the logistic loss")
 
 
 class SlateRoles(Struct, frozen=True):
-    """The roles of ID features: `items` vary within a slate, and `shared` do not. `who` identifies the user."""
+    """The roles of ID features: `items` vary within a slate, `shared` are constant in it, and `who` is the user."""
 
     items: tuple[str, ...]
     shared: tuple[str, ...] = ()
@@ -87,14 +87,14 @@ class ModelRecipe(Struct, frozen=True):
     initial_bias: The log-odds at which predictions start, or None to follow the mean label.
     pairs: The number of pairs of features whose labels are counted, or None without pair counts.
     floor: Whether predictions are shrunk toward the base rate while the model does worse than that baseline.
-    labels: How each binary label column writes its two values, as inferred from the first records.
+    labels: The encoding of each binary label column, such as 0/1 or 1/2, as inferred from the first records.
     inferred_slates: The rule that groups neighboring records into slates, if the data has no slate ID.
     ignores_order: Whether a recommender shuffles its records, because they are sorted by item and have no times.
 
     The remaining flags turn on newer behavior. Models from earlier releases lack them, and so train as before.
 
     shuffles: Whether sorted files may be shuffled by default.
-    rates_vectors: Whether a feed's click model has inputs that match the request's context with item vectors.
+    rates_vectors: Whether a feed also counts clicks by the hash buckets of its items' vector attributes.
     compresses_numbers: Whether a feed puts numeric attributes on a log scale.
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
     settling_layers: Whether those narrow layers use AdaGrad instead of Adam, because the labels are delayed.
@@ -121,7 +121,7 @@ class ModelRecipe(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class TrainingMode:
-    """How a run starts to train. Unlike the recipe, it depends on the deployment and is not stored."""
+    """A run's grain, batch size and precision. Unlike the recipe, they depend on the deployment and are not stored."""
 
     updates: Decision[str]
     batch_size: Decision[int]
@@ -153,7 +153,7 @@ class RecipeInputs:
     data: DataSample | None
     stored: ModelRecipe | None
     base: ModelRecipe | None
-    is_loaded: bool  # see TrainedModel
+    is_loaded: bool  # True if the model is only loaded for use, as by `trilith score`
     is_new: bool  # False if the job resumes or loads its own model
 
     @property

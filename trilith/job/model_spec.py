@@ -49,7 +49,7 @@ class SpecBuilder(Protocol):
     """Rebuilds a spec from the job settings that it came from (job.spec_builder)."""
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
-        """Return the spec of a new model, or the spec that suits a stored one. Raises JobFileError."""
+        """Return a spec that matches the stored model `learned`, or a new model's spec if None. Raises JobFileError."""
         ...
 
 
@@ -128,7 +128,7 @@ class ModelSpec:
         return redistribute_shards(self.shards, shards)
 
     def parts(self) -> ModelParts:
-        """Return what a worker needs to train this model, beside its layers and settings."""
+        """Return everything that a worker needs to train this model, other than `make_model` and `train`."""
         from trilith.worker.learner_factory import ModelParts
 
         features, task = self.examples.features, self.task

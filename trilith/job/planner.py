@@ -94,8 +94,8 @@ def resolve_plan(
     sample = DataSample(open_sample)
     config = _build_job_config(job, options, sample=sample, reads_own_source=source is None)
     train = config.train
-    # A CSV reader is faster if it hashes IDs without creating strings. But generated negatives need the strings,
-    # because they replace IDs within a record. So do records that wait for labels, which a later job may read.
+    # A CSV reader is faster if it hashes IDs without creating strings. But strings are needed to generate negatives,
+    # which replace IDs within a record, and to save the records that wait for labels, which a later job may read.
     parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
     parses_ids &= not (settings.stages or train.delay or getattr(settings.negatives, "draw", None))
     reopen = partial(
@@ -115,7 +115,7 @@ def resolve_plan(
 
 
 def _may_shuffle(job: LoadedJob, spec: ModelSpec) -> bool:
-    from trilith.job.recipe.shuffle import shuffle_rule  # a model on a table does not need it
+    from trilith.job.recipe.shuffle import shuffle_rule  # lazy: in-memory data does not need it
 
     return shuffle_rule(job, spec) is not None
 

@@ -71,7 +71,7 @@ def build_spec(job: LoadedJob, base: ModelSource | None = None) -> ModelSpec:
 def adapt_spec_to_stream(
     spec: AnySpec, job: LoadedJob, *, is_live: bool = False, on_cluster: bool = False
 ) -> AnySpec:
-    """Return the spec with the warnings about settings that apply to this run. A live stream also drops the label delay."""
+    """Return a copy of the spec with this run's warnings, and without the label delay if the stream is live."""
     uses = {
         "--cluster": on_cluster,
         "followed source": is_live,
@@ -86,7 +86,7 @@ class JobSpecBuilder:
     """The settings that define a job's model.
 
     is_local: Whether the job runs in one process.
-    served: Reads the predictions that a closed loop has logged.
+    served: Reads from each example the prediction that a server logged with the impression, if any.
     """
 
     job: LoadedJob
@@ -123,7 +123,7 @@ class JobSpecBuilder:
         )
 
     def new_spec(self, sample: DataSample | None) -> ModelSpec:
-        """Return the spec of a new model, whose metrics know which feature identifies a slate's items."""
+        """Return the spec of a new model, and choose the item feature for the popularity baseline in its metrics."""
         spec, metrics = self.build(None, sample), self.train.metrics
         slate = None if self.job.settings.explode else metrics.impression_column
         shown = slate_item_feature(self.job, spec.examples.features, slate, sample)
@@ -179,7 +179,8 @@ class JobSpecBuilder:
             checks,
             served=self.served,
             impressions=task.impression_reader(model),
-            encodings={} if job.settings.join else recipe.labels.value or {},  # a joiner writes 0/1
+            # A joiner always writes binary labels as 0 and 1, so its examples need no inferred encoding.
+            encodings={} if job.settings.join else recipe.labels.value or {},
             availability=resolve_availability(job, features),
         )
         make_shards = _ShardFactory(defaults, features, make_model, self.train.unique)

@@ -85,7 +85,7 @@ class DataFacts:
     total: The number of records in those partitions, or None if unbounded.
     usable: The number of valid records among the sampled `records`.
     positives: The number of positive examples, if the label is binary.
-    retimed: The number of examples whose event time is far ahead of nearby records.
+    retimed: The number of examples whose event time was replaced because it is far ahead of nearby records.
     rejection: The error that would end training, if any.
     """
 
@@ -180,7 +180,8 @@ class _SampleTotals:
         self._usability = UsabilityMonitor(plan.train.max_unusable)
         self._records = self._examples = self._retimed = 0
         self._labels: list[float] = []
-        # Whether a feed's data includes events besides impressions. An event's label holds its weight, not a click.
+        # Whether a feed's sample has events that are not impressions. Their labels are weights, so the sum of labels
+        # is then not the number of clicks.
         self._has_events = False
         self._times: list[int] = []
         self._rejected: dict[str, Counter[str | None]] = {}

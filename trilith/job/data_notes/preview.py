@@ -67,7 +67,7 @@ def first_chunk(chunks: Iterable[EventChunk]) -> EventChunk | None:
 def first_records(source: Source) -> Iterator[EventChunk]:
     """Yield the records for a preview. Read errors are ignored here, because training reports them."""
     if isinstance(source, MemorySource | SyntheticSource):
-        return  # Model checks its table itself, and generated records have no mistakes
+        return  # trilith.Model checks in-memory data itself, and synthetic data needs no checks
     with suppress(SourceError):
         names = source.partitions()
         for at in sorted({0, len(names) // 2, len(names) - 1} if names else ()):

@@ -93,7 +93,7 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
 
 
 def count_catalog(job: LoadedJob) -> dict[str, Any] | None:
-    """Read a job's catalog, and return the name of its export format and its counts of rows and items.
+    """Read a job's catalog, and return its row and item counts and the name of the shop system that exported it.
 
     Returns None if the job has no catalog. Raises the same errors as open_source().
     """
@@ -131,9 +131,9 @@ def read_catalog(job: LoadedJob, path: Path, *, may_skip: bool = True) -> Iterat
 
 
 def _export_section(job: LoadedJob, path: Path) -> Any:
-    """Return the source section for a catalog file.
+    """Return the source section with which to read the catalog file at `path`.
 
-    A file in the format of the job's own catalog is read with the same settings. Any other gets its format's defaults.
+    If the file has the same format as the catalog in `stages`, reuse that catalog's settings. Otherwise use defaults.
     """
     stages, file = job.settings.stages, DataFileFinder(str(path))()[0]
     own: Any = stages and (stages.history if stages.catalog else stages.items)
@@ -141,7 +141,7 @@ def _export_section(job: LoadedJob, path: Path) -> Any:
     keys: dict[str, Any] = {"format": kind or "csv"}
     if keys["format"] in ("csv", "tsv"):
         keys["newlines_in_values"] = True
-    # A file with tabs is often named .csv.
+    # A .csv file also matches a TSV catalog, because tab-separated files are often named .csv.
     if (
         own
         and own.format in FORMATS

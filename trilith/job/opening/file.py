@@ -121,7 +121,7 @@ class JobDataFile:
         return self.reader(()).columns(self.file)
 
     def has_column(self, column: str) -> bool:
-        """Return whether the file has a column, which in JSON Lines may appear only in later records."""
+        """Return whether the file has a column. In JSON Lines, a column counts even if the first records lack it."""
         return not find_missing_columns([self.file], self.reader([column]), [column])[0]
 
     def check(self, wanted: Sequence[str]) -> None:

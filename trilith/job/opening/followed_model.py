@@ -68,8 +68,8 @@ def describe_followed_model(
                 job.name,
             )
     if host is not None and store is not None and store.url == host_store:
-        # The challenger is the host's own model with different label weights. Check that the two job files match
-        # only when the challenger is first added, so that later edits of the host's file cannot invalidate it.
+        # The challenger is the host's own model with different label weights. Compare the two job files only when the
+        # challenger is first added. Otherwise a later edit of the host's file could get the challenger rejected.
         if not source.added:
             _check_same_model(job, host, store.url)
         settings = job.settings.model_copy(update={"labels": host.settings.labels})
@@ -106,7 +106,8 @@ def describe_followed_model(
     if host is not None:
         task, recommend = task_of(host), host.settings.serve.recommend
         if recommend is not None and spec.examples.features.recommended is not None:
-            availability_filters(recommend, spec.examples.features)  # raises without the attribute
+            # Raise SpecError if the challenger lacks the attribute that the host names in serve.recommend.available.
+            availability_filters(recommend, spec.examples.features)
         uses = {"host with Predict": "Predict" in task.calls, "host with Recommend": task.item}
         for warning in setting_warnings(job.document, *filter(uses.get, uses)):
             logger.warning("%s: %s", job.name, warning)

@@ -151,7 +151,7 @@ FILE_FORMATS = {
     "criteo": FileFormat(_click_log, has_types=False),
     "avazu": FileFormat(_click_log, has_types=False),
 }
-# The formats that commands infer and that --format accepts, and the same list for help texts.
+# The formats that commands can detect, and that --format accepts. FORMATS_TEXT lists them for help messages.
 FORMATS = tuple(name for name, entry in FILE_FORMATS.items() if entry.suffixes)
 FORMATS_TEXT = f"{', '.join(FORMATS[:-1])} or {FORMATS[-1]}"
 

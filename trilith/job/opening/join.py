@@ -187,8 +187,8 @@ def open_join(
     url = store_url or (settings.store and url_or_path(settings.store.url, job.document.folder))
     commit_every_s, await_s = section.commit_every, 0.0
     if commit_every_s is None:
-        # Servers buffer impressions for up to gather_s seconds, and for half as long if they are busy. Commit a little
-        # more often than a busy server writes. Wait a little longer than gather_s, because a write may be late.
+        # Servers write impressions every gather_s seconds, or twice as often if busy. Commit a little more often than a
+        # busy server writes. Wait for the next impressions a little longer than gather_s, because a write may be late.
         commit_every_s = max(0.4 * settings.serve.gather_s, _LEAST_COMMIT_S)
         await_s = max(1.2 * settings.serve.gather_s, commit_every_s)
     with opened(job, section, errors, own) as streams:
@@ -250,8 +250,8 @@ def _open_log_streams(
         LogStreams(folder, SystemClock()) as streams,
         LogStreams(folder / section.examples, SystemClock()) as numbered,
     ):
-        # A single joiner writes partition 0 to the stream's own folder, and other partitions to subfolders. Existing
-        # data thus stays in place if more workers need more partitions.
+        # Each partition has a subfolder, except that a job with one joiner keeps partition 0 in the stream's own
+        # folder. A stream that began with one partition can thus get more without moving its data.
         yield _JoinerStreams(
             source(folder / section.impressions),
             source(folder / section.actions),
@@ -288,8 +288,8 @@ def _open_kafka_streams(
         counted_us=TIME,
         section="join",
     )
-    # Joiners that an earlier release started did not divide requests by partition. They must keep reading all
-    # partitions.
+    # Each of several joiners reads only its share of the input partitions. The exception is a joiner whose saved state
+    # has no partitioner: it dates from a release in which every joiner read all partitions, and must keep doing so.
     is_shared = part.parts > 1 and (part.saved is None or part.saved.partitioner is not None)
     share = JoinerShare(
         part.number, part.parts, REQUEST, kafka.partitioner, joiners_group(section.examples)
@@ -317,8 +317,8 @@ def _open_kafka_streams(
         logger.warning("%s", shortage)
     with ThreadPoolExecutor() as threads:
         sinks = [first, *threads.map(sink, part.output_partitions(first.topic_partitions)[1:])]
-        # A joiner that has written nothing yet must not start on a topic that another joiner writes. Earlier releases
-        # let two joiners write to one topic. In that case, JoinerClaim below decides which one continues.
+        # A joiner that has written nothing yet must not start on a topic that another joiner writes. If both have
+        # already written to the topic, which earlier releases allowed, JoinerClaim below decides which one continues.
         if not any(own.last_sequence for own in sinks):
             names = {joiner_consumer_name(n, part.parts) for n in range(part.parts)}
             for other in threads.map(first.newest_producer, range(first.topic_partitions)):

@@ -42,10 +42,10 @@ if TYPE_CHECKING:
     from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection
     from trilith.serving.config import ImpressionSettings
 
-# A compactor with less memory would read and write a few rows at a time.
+# The minimum of store.compact_after.memory. With less, compaction would read and write only a few rows at a time.
 _LEAST_COMPACTOR_BYTES = 1 << 20
 
-# Resources that have their own key. Ray does not accept them as custom resources.
+# Names that Ray rejects as custom resources, each with the key in cluster.resources to use instead.
 _NAMED_RESOURCES = {"CPU": "num_cpus", "memory": "memory"}
 
 
@@ -175,7 +175,7 @@ def _check_split_columns(job: LoadedJob, errors: ErrorLocations) -> None:
 
 
 def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
-    """Resolve `serve.impressions`. With historical data (stages), impressions also get that data's time column."""
+    """Resolve `serve.impressions`. A job with historical data also logs each impression's time in event_time.column."""
     section, time = job.settings.serve.impressions, job.settings.event_time
     if section is None:
         return None

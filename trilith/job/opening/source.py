@@ -111,7 +111,7 @@ def open_source(
             case KafkaSourceSection():
                 from trilith.job.opening.kafka import open_kafka
 
-                # A packed column holds several statistics in one value, but a Kafka message has a field for each.
+                # Kafka messages have one field per statistic, so replace each packed column with its statistics' names.
                 also = [part for name in also for part in packed_statistic_names(name) or [name]]
                 both = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
@@ -194,7 +194,7 @@ def _required_columns(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
     """Return the columns that files must have."""
     optional, stages = serving_columns(job), job.settings.stages
     if stages is not None and stages.history == job.settings.source:
-        optional |= attribute_columns(job)  # the catalog or the live stream may bring them
+        optional |= attribute_columns(job)  # attributes may come from the catalog or live stream
     return [name for name in wanted if name not in optional]
 
 

@@ -84,7 +84,8 @@ def open_staged_source(
     if section is None:
         return open_live(columns, errors)
     event_time = check_stages(job, errors)
-    columns = [*dict.fromkeys([*columns, event_time.column])]  # it separates the stages
+    # Always read the event time, because it decides where the historical data ends and the live data begins.
+    columns = [*dict.fromkeys([*columns, event_time.column])]
     source = open_live(columns, errors)
     since_us, until_us = (_parse_stage_time_us(job, errors, name) for name in ("since", "until"))
     past, of_past = _with_history_as_source(job, section), _HistoryErrors(job.document)
@@ -97,7 +98,7 @@ def open_staged_source(
         if listed is None or until_us is None:
             return open_events()
         of_items = of_past if section.catalog else _ItemsErrors(job.document)
-        from trilith.job.opening.catalog import open_catalog  # it loads all file readers
+        from trilith.job.opening.catalog import open_catalog  # lazy: it imports all file readers
 
         items, rows = open_catalog(job, listed, of_items, events_at)
         path = redact_url(url_or_path(getattr(listed, "path", "FILE"), job.document.folder))

@@ -53,11 +53,11 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import PreparedBatch
 
 _US = 1_000_000
-# A Kafka message reserves more offsets than it has rows (docs/design/sources.md#merging). Each unused offset counts as
-# this fraction of a record toward the batch size.
+# A Kafka message reserves more offsets than it has rows (docs/design/sources.md#merging). When batches are cut, each
+# unused offset counts as the fraction _PADDING of a record.
 #
-# The second value applies with `active_workers: all`, which needs small batches while the model is young. The shards
-# measure a model's age in offsets, including unused ones, so the larger fraction keeps those batches small.
+# _PADDING_IF_DIVIDED replaces it with `active_workers: all`, which needs small batches while the model is young. The
+# shards count unused offsets toward a model's age too, so a larger fraction is needed to keep those batches small.
 _PADDING, _PADDING_IF_DIVIDED = 1 / 256, 1 / 4
 
 
@@ -95,25 +95,22 @@ def open_stream(
 def iter_passes(
     plan: Plan, request: StreamRequest, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
-    """Yield each pass over the source as (pass number, batches that are not yet trained on).
-
-    unread: Collects read failures.
-    """
+    """Yield (pass number, batches) for each pass, resuming at the shards' offsets. `unread` collects read errors."""
     partitions, states, pacing = request.partitions, request.states, request.pacing
     source, stage = source_for_partitions(plan.source, partitions)
     source.match_partitions(partitions)
     existing = source.partitions()
-    # Also read partitions that were deleted, because some shards may be behind in them. The reader then counts the
-    # missing records as lost.
+    # Keep a deleted partition in the list, because some shards may not have applied all its records. The reader
+    # then counts the missing records as lost.
     gone = [name for name in partitions if name not in existing]
     partitions = [*(name for name in existing if name in partitions), *gone]
     at = min_positions(states)
     plan.source.resume(positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
         _check_no_pending_labels(plan, partitions, at)
-    # Early stopping holds out the last records of the first pass until the extra passes end
-    # (docs/design/sources.md#passes). If a later pass is ahead of the first, those records are still unread. Their
-    # reader must wait until the other workers have finished their extra passes.
+    # Early stopping pauses the first pass before its last records, and runs the later passes first
+    # (docs/design/sources.md#passes). If the second pass is ahead of the first, the run stopped during that pause. The
+    # rest of the first pass then gets the highest pass number, so that it waits for the other workers' later passes.
     is_held_out = any(
         at.get(partition_name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions
     )
@@ -186,8 +183,8 @@ def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[i
         return paced
     if not _may_have_count_weights(plan):
         return size_at
-    # If a weight is a count of repeated examples, a batch is trained on in parts, so a run may have stopped inside
-    # one. Shorten the first batch so that it ends at the original boundary.
+    # If weights are repeat counts, each batch is split into smaller ones, so the previous run may have stopped in the
+    # middle of a batch. Shorten this run's first batch, so that it ends where the interrupted batch would have ended.
     return lambda place: size_at(place) - (place == first) * (place % size_at(place))
 
 
@@ -239,7 +236,7 @@ def _make_stream_reader(
 
 
 def _check_no_pending_labels(plan: Plan, partitions: Sequence[str], at: Positions) -> None:
-    """Raise SourceError if an earlier run with a label delay has left labels waiting."""
+    """Raise SourceError if an earlier run with a label delay stopped while examples still waited for their labels."""
     for name in partitions:
         labeled = at.get(partition_name_in_pass(name, LABELS), at.get(name, 0))
         if labeled < at.get(name, 0) and labeled not in delayed_examples_folder(
@@ -287,7 +284,7 @@ def _may_have_count_weights(plan: Plan) -> bool:
 def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> Counting:
     """Return the object that repeats each example as often as its weight says.
 
-    It may read ranges of the source a second time, but only if the source cannot grow.
+    To schedule the repeats, the object may read records a second time. It does so only if the source cannot grow.
     """
     from trilith.worker.stream.counts import Counting
 
@@ -305,7 +302,7 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
 
     def read_span(span: Span) -> list[PreparedBatch]:
         found: list[PreparedBatch] = []
-        with suppress(SourceError):  # the stream's own reader raises it at that offset
+        with suppress(SourceError):  # the main reader will raise the same error
             found.extend(_reread_span(plan, clock, request, span))
         return found
 
@@ -328,7 +325,7 @@ def _reread_span(
     """Read a range of offsets in one partition again, and yield its batches. Raises SourceError."""
     number = pass_number(span.partition)
     source, _ = source_for_partitions(plan.source, [strip_pass_suffix(span.partition)])
-    # Do not wait for records that have been deleted.
+    # `lambda: True` tells the reader that the stream is over, so that it does not wait for deleted records.
     stream = _make_stream_reader(
         plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
     ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
@@ -355,7 +352,7 @@ def _backdate_ingestion_times(batches: Iterator[PreparedBatch]) -> Iterator[Prep
 def _record_limit(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:
     """Return the record count at which this worker stops because of train.max_examples, or None for no limit.
 
-    `known` is the total number of partitions. Each worker stops after its share of the remaining records.
+    The worker reads `partitions` out of `known` partitions in all, and gets the same share of the remaining records.
     """
     most = plan.train.max_examples
     if most is None:

@@ -98,7 +98,7 @@ def _stored_keys(section: str, values: object) -> dict[str, Any]:
     """Return the keys of a section that belong in the definition. `values` is not a dict if the section is unset or off."""
     if not isinstance(values, dict):
         return {}
-    # A `run` section stores only the keys that override its scope, in a fixed order. Other sections keep the file's order.
+    # If the section's scope is `run`, list its stored keys in a fixed order. Otherwise keep the job file's order.
     names = _MIXED_SECTIONS[section] if _SCOPES[section] == "run" else values
     return {
         name: values[name] for name in names if name in values and _scope(section, name) != "run"

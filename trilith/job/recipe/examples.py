@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.ps.features import Features
 
 _WITHOUT_LISTS = ("csv", "tsv")
-# The settings that a sequence feature inherits. Each maps to the key that names the feature to inherit it from.
+# Settings that a sequence feature inherits from the feature named in its `of` or `aligned_with` key.
 _INHERITED = dict.fromkeys(("slot", "table", "ttl", "admission", "learning_rate"), "of")
 _INHERITED |= dict.fromkeys(("last", "oldest_first", "padding"), "aligned_with")
 
@@ -154,7 +154,7 @@ def _recommended_feature_name(
     path = ("serve", "recommend") if settings.serve.recommend else ("candidates",)
     _check_availability_key(job, features, errors)
     item = task_of(job).item
-    # If model.item names the feature, the task has its own checks for it.
+    # A recommender or feed names its item feature in model.item, and its task already validates that key.
     if item is None or item == job.document.value_at(("model", "item")):
         return item
     held = {
@@ -235,8 +235,8 @@ def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | N
     features = [section.to_feature() for section in settings.features]
     if not draws_negatives(job):
         return UpdateRule.from_features(features, labels, computed, missing, task_of(job).item)
-    # With generated negatives, clicks have no label. A record with only an item is then an anonymous click, unless
-    # it is marked as an update.
+    # With generated negatives, clicks have no label, so a record with only an item ID may be an anonymous click. Such a
+    # record therefore counts as a catalog update only if it is explicitly marked as one.
     rule = UpdateRule.from_features(features, labels, computed, missing)
     return rule and replace(rule, reads_marks=drawn_negative_settings(job) is not None)
 
@@ -278,8 +278,8 @@ def features_with_stored_names(job: LoadedJob, features: FeatureSpec) -> tuple[V
     wanted = {
         section.name for section in job.settings.features if getattr(section, "keep_names", False)
     }
-    # Storing an item's original ID adds the item to the catalog. A sequence feature therefore stores original IDs only
-    # if its IDs are not those of the recommended items.
+    # A sequence feature stores original IDs if the feature that it refers to (`of`) does. The recommended item feature
+    # is an exception, because storing the original ID of each item in a sequence would add that item to the catalog.
     shared = wanted - {features.recommended}
     wanted |= {feature.name for feature in features.fid_features if feature.target in shared}
     return tuple(

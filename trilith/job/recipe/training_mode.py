@@ -111,7 +111,7 @@ def decide_training_mode(
 
 
 def _layer_growth(first: int, values: int, *, is_fast: bool) -> BatchSizeGrowth:
-    """Return how the batches of a model with layers grow. An example has `values` IDs and numbers."""
+    """Return how the batches of a model with layers grow. `values` is the number of IDs and numbers per example."""
     log2 = first.bit_length() - 1
     most_log2 = max(log2, min(_LAYER_EXAMPLES_LOG2, (VALUES_AT_ONCE // values).bit_length() - 1))
     doubled_below = min(_PUSH_EXAMPLES, 1 << most_log2) if is_fast else 0
@@ -175,7 +175,8 @@ def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
 
 def batch_size_schedule(train: TrainingSettings, shards: int) -> Callable[[int], int]:
     """Return the function that gives the batch size after a number of records."""
-    # A running job that gets more shards may stop updating per example.
+    # _OF_EXAMPLES suits only per-example updates. With the grain "auto", a job that was rescaled to several shards
+    # updates per batch instead, so its batches must not grow.
     if train.growth is None or (
         train.growth == _OF_EXAMPLES and shards > 1 and train.grain == "auto"
     ):
@@ -188,7 +189,7 @@ def _is_batch_size_invariant(
 ) -> bool:
     """Return whether per-example updates make the same predictions at any batch size."""
     settings = given.job.settings
-    # These are updated or sampled once per batch.
+    # Each of these settings adds a step that runs once per batch, which makes predictions depend on the batch size.
     per_batch = (
         settings.calibration,
         given.base,

@@ -44,7 +44,7 @@ class Bandit(Task):
             initial_bias=Decision(0.0),
             row_optimizer=Sgd(learning_rate=1.0),
             decay=0.0,
-            batch_size=256,  # the prior variances take one step per batch
+            batch_size=256,  # small, because the prior variances are updated only once per batch
             grain="example",
         )
 

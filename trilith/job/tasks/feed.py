@@ -61,7 +61,7 @@ class Feed(NextItem):
                 )
 
     def heads(self) -> tuple[Head, ...]:
-        return ()  # the loss and the metrics are those of the click
+        return ()  # even with several labels, the loss and metrics cover only the click label
 
     def joined_label(self, label: JoinedLabel) -> JoinedLabel:
         """Return the joiner's settings for a label.
@@ -186,7 +186,7 @@ class Feed(NextItem):
 
     @property
     def presets(self) -> Presets:
-        # A feed's batches keep each request whole, but its metrics do not rank items within a request.
+        # Each request is a slate, so that no batch splits a request. This does not turn on the slate ranking metrics.
         return replace(super().presets, slate_column=REQUEST)
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:

@@ -34,7 +34,7 @@ class NextItem(Task):
     blas_threads = 1  # its matrix products are always small
     compensates = False
     plans_pushes = True
-    # The job-file section that configures the candidate sources.
+    # The job file section that holds the recommender's keys, such as `user` and `item`. Error messages point to it.
     _section = "model"
 
     @classmethod
@@ -126,9 +126,7 @@ class NextItem(Task):
                 )
 
     def _check_context(self, place: int, plain: Sequence[str]) -> None:
-        """Reject a feature that is neither an ID nor an item attribute. A feed overrides this to allow context
-        features.
-        """
+        """Reject a feature that is neither an ID nor an item attribute. A feed overrides this to allow context."""
         model, name = self._options, self.job.settings.features[place].name
         ids = ", ".join(filter(None, [model.user, model.item, model.guest]))
         self.errors.reject(
@@ -172,8 +170,8 @@ class NextItem(Task):
 
     @property
     def presets(self) -> Presets:
-        # Larger batches are faster, but give the ranking model fewer training requests. The first 1,024 batches
-        # therefore stay at 256 events.
+        # Larger batches are faster, but the ranking model trains on only a sample of each batch, so it would get fewer
+        # examples. The first 1,024 batches therefore stay at 256 events.
         #
         # Later batches double up to twice, but only if that adds at most 30 seconds of event time. The events of a
         # batch do not see each other's updates, so a batch that covered a long time would use stale counts.
@@ -191,7 +189,7 @@ class NextItem(Task):
             model = replace(model, has_catalog=True)
         if self.selection is not None:
             model = replace(model, repeats=self.selection.repeats)
-        # Only real timestamps can distinguish a page reload from a later visit.
+        # Without real timestamps, a page reload cannot be told from a later visit, so count every repeated event.
         if model.repeats and not has_traits(self.job.document, "timestamps"):
             model = replace(model, count_reloads=True)
         return model

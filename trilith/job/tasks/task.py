@@ -115,7 +115,7 @@ class Task:
     def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
         """Add defaults for the job keys that a trilith.Model may omit.
 
-        listed: The feature entries of each argument that take_arguments() returned.
+        listed: The arguments that take_arguments() returned, each converted to a list of entries for `features`.
         """
         if ((keys.get("serve") or {}).get("recommend") or {}).get("selection") is not None:
             keys.setdefault("event_time", dict(IN_ORDER))
@@ -155,7 +155,7 @@ class Task:
         return resolve_label(self.job, self.errors)
 
     def heads(self) -> tuple[Head, ...]:
-        """Return the labels of the model's loss and metrics, or () for a single label. Raises JobFileError."""
+        """Return one head per label of a multi-label model, or () for a single label. Raises JobFileError."""
         return model_heads(self.job)
 
     def counted_labels(self) -> tuple[str, ...]:
@@ -164,8 +164,8 @@ class Task:
 
     def joined_label(self, label: JoinedLabel) -> JoinedLabel:
         """Return the joiner's settings for a label, adjusted for this task. `label` has the settings from join.labels."""
-        # A conditional amount, such as revenue given a click, is 0 if no action arrives. If it were missing instead,
-        # the model would train on purchases alone.
+        # For a conditional amount, such as revenue given a click, the joiner writes 0 if no purchase arrives. If it
+        # wrote null, the model would learn the revenue only from clicks that led to a purchase.
         is_amount = any(
             section.column == label.name and section.given and LOSSES[section.loss].of_numbers
             for section in self.job.settings.labels or ()
@@ -191,23 +191,23 @@ class Task:
 
     @property
     def selection(self) -> SelectionRules | None:
-        """The rules that decide which items a user may be shown (serve.recommend.selection). Their `user` may be unset."""
+        """The rules for which items a user may be shown (serve.recommend.selection). Their `user` key may be unset."""
         section = self.job.settings.serve.recommend
         return None if section is None else section.selection
 
     @property
     def events(self) -> EventWeights | None:
-        """The reader of positive events, such as purchases, if the model is a recommender or feed. Otherwise None."""
+        """For a recommender or feed, the object that reads each event's weight from its record. Otherwise None."""
         return None
 
     @property
     def outside_events(self) -> EventWeights | None:
-        """For a feed, the reader of events that belong to no impression, such as a purchase after a search."""
+        """`events` for a feed, or else None. It reads events outside impressions, such as a purchase after a search."""
         return None
 
     @property
     def unlisted_events(self) -> EventWeights | None:
-        """The reader of events if only catalog updates may add items (model.catalog_only). Otherwise None."""
+        """`events` if model.catalog_only is set, or else None. It is used to skip historical records without a user."""
         return None
 
     def impression_reader(self, model: Model) -> ImpressionReader | None:
@@ -293,5 +293,5 @@ class Task:
         return spec
 
     def base_rate_warning(self, general: Underperformance) -> Underperformance | None:
-        """Return the warning for a model that is worse than the base-rate baseline, with advice that suits this task."""
+        """Adapt `general`, the default warning that a model is worse than the base-rate baseline, to this task."""
         return general
