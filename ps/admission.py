@@ -25,11 +25,11 @@ _COMPARED_LINES = 1 << 14
 # Each 64-byte line of the count sketch starts with the number of the time period in which it was last written.
 _HEADER_BYTES = 8
 _MAX_POLICIES = 255  # a policy's number is a uint8, and 0 is reserved for ADMIT_ALL
-_MAX_REMEMBERED_FIDS = 1 << 33  # limited by 32-bit line numbers
+_MAX_REMEMBERED_FIDS = 1 << 33  # the sketch has at most 2**32 lines, each for two IDs
 # Without a configured size, the sketch starts with space for this many IDs, and may grow to the limit below.
 _FIRST_REMEMBERED_FIDS = 1 << 17
 DEFAULT_REMEMBERED_FIDS = 1 << 20
-# The sketch doubles its capacity only once the number of rejected occurrences is this many times the new capacity.
+# The sketch doubles only after the table has rejected this many occurrences for each ID of the new capacity.
 _REJECTED_PER_FID = 4
 
 
@@ -267,7 +267,7 @@ class AdmissionFilter:
     def mark_differences(self, other: AdmissionFilter) -> None:
         """Mark the parts of the count sketch that differ from `other`, so that the next take_delta() returns them.
 
-        Parts that have expired only in `other` are marked too. If the configurations differ, all are marked.
+        Identical parts are marked too if only `other` has expired them. If the configurations differ, all are marked.
         """
         if (self._line_count, self._clock[sketch.WIDE]) != (
             other._line_count,
@@ -286,7 +286,7 @@ class AdmissionFilter:
             differ = (mine != its).any(axis=1)
             differ |= (self._line_periods[part] >= here) & (other._line_periods[part] < theirs)
             octets = np.packbits(differ, bitorder="little")
-            # Only the last chunk can end inside a word.
+            # Pad the bits to whole 64-bit words. Only the last chunk can need this.
             octets = np.pad(octets, (0, -octets.size % (_WORD_BITS // 8)))
             words = octets.view(np.uint64)
             first = begin // _WORD_BITS

@@ -147,7 +147,7 @@ class RoutingClient(ShardHandle):
             part = {
                 table: route.fids[route.shard_slice(number)]
                 for table, route in routes.items()
-                # With no fids, query the first shard to get the table's width.
+                # If no IDs of a table are requested, still query shard 0, because the empty result needs the row width.
                 if dense or route.has_shard(number) or (number == 0 and len(route.fids) == 0)
             }
             if part or dense:
@@ -163,7 +163,7 @@ class RoutingClient(ShardHandle):
         )
 
     def in_stream_order(self, examples: ExamplePush) -> AbstractContextManager[ExamplePush]:
-        """Return a context manager for training a shard in this process directly, without a push.
+        """Return the context manager in which a worker calls train_examples() on a shard, instead of sending a push.
 
         It yields the examples to train on. A subclass for workers that take turns first waits for all earlier batches.
         """

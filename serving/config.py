@@ -52,13 +52,13 @@ class ImpressionSettings:
         le=1_000_000,
         default=None,
     )
-    # The name of the event time column in the job's historical data. Impressions repeat their time under this name,
-    # so that historical and live records can be read alike.
+    # The name of the event time column in the job's historical data. Each impression also stores its time in a column
+    # of this name, so that historical and live records have the same event time column.
     time_column: str | None = None
     # Whether the job sets serve.random_share. Each impression then records whether its slate was chosen at random.
     has_random_share: bool = False
-    # Whether the model ignores a `position` column in requests. If the server chooses the slate, it then logs the
-    # positions that it chose instead of that column.
+    # Whether the model ignores a `position` column in requests. If so, and the server chooses the slate, impressions
+    # record the positions that the server chose instead of those in the request.
     ignores_position: bool = False
     # Whether the job file omits the key `slates`, so that Trilith had to infer whether items are shown in slates.
     # The server then warns if the sizes of the first requests contradict that inference.
@@ -320,7 +320,7 @@ class ServingConfig(ServeSection):
     shares_port: bool = False
     # Whether each replica serves from one child process, instead of from threads of the process that trains.
     in_child: bool = False
-    # The reason that the job's status shows if `processes` is None but no child process can be used.
+    # Why the replicas serve from threads, if `processes` is None and no child process can be used. Shown in the status.
     why_in_threads: str = ""
     # How long a child process may be silent before it is replaced. On a cluster, this is cluster.hang_timeout.
     hang_timeout_s: float = 5.0

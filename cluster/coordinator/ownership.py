@@ -42,7 +42,7 @@ SILENT_S = 10.0
 _SILENT_BEATS = 5
 # Workers start one after another, so wait this long for enough of them before the first assignment.
 _SETTLE_S = 3.0
-# How often to list partitions, which may be a slow remote call. New live partitions are more urgent.
+# How often to list the partitions, which may be slow. A live source is listed more often, to find new partitions soon.
 _POLL_S, _LIVE_POLL_S = 10.0, 1.0
 _SHUFFLED = (
     "the records have no event time, so they are shuffled; to train in file order, set "
@@ -63,8 +63,8 @@ class Partitions:
 
     stage: "history" or "live" if the source has these two stages, else None.
     is_live: Whether new partitions may appear.
-    uneven: Partitions that the shards have applied up to different offsets. A worker is assigned these even
-        if they were deleted from the source, so that it counts the lost records.
+    uneven: Partitions in which some shards are behind others. Even if the source has deleted such a partition, a
+        worker gets it, in order to count the records that those shards missed.
     drifting: Columns whose values change from the first records to the last. Shuffling hides that change from training.
     """
 
@@ -164,8 +164,8 @@ class PartitionOwnership:
     store: Issues the fencing tokens.
     is_fit: Returns whether a worker may get partitions.
     active: The number of workers that own partitions, with the reason why the others are idle.
-    returned: Input files that were deleted and have reappeared. Their offsets were moved from the shards to the
-        store (retired), so no worker may read these files until the shards have the offsets again.
+    returned: Input files that were deleted and have reappeared. After the deletion, their offsets moved from the shards
+        to the store. No worker may read these files until the shards have the offsets again.
     """
 
     def __init__(
@@ -208,7 +208,7 @@ class PartitionOwnership:
         return owner.assignment if owner is not None and owner.process == process else None
 
     def record_positions(self, positions: Positions) -> None:
-        """Record which partition names already have offsets, so that later assignments use the same names."""
+        """Record the partition names that have offsets. The source must reuse these names, or the offsets are lost."""
         if not self._in_use.issuperset(positions):
             self._in_use |= {name for name in positions if pass_number(name) == 0}
 
@@ -275,12 +275,12 @@ class PartitionOwnership:
             return []
         with self._lock:
             if retired_offset_files(self._saved_positions()) != self._retired_files:
-                return []  # a rollback has just replaced the saved offsets of deleted files
+                return []  # a rollback has just made the result of _load_retired_offsets() outdated
             if self._known_partitions != names:
-                return []  # the job has just switched between its history and live stages
+                return []  # `names` is outdated, as after a switch between the history and live stages
             live = self.live_workers()
             changed = self._rebalance_partitions(live, limit.workers, takes_turns=takes_turns)
-        if not self.is_stopping:  # workers that exit are not down
+        if not self.is_stopping:  # workers exit when the job stops, so do not report them as down
             is_short = len(live) < limit.workers
             self.active = WorkerLimit(len(live), "the others are down") if is_short else limit
         return changed
@@ -312,8 +312,8 @@ class PartitionOwnership:
             self._members.reset(state, self._store.generation + 1)
             self._owners = {}
             if is_other:
-                # Set the stage last, so that workers that finished one stage never seem to have finished the
-                # next.
+                # Set the stage last. Otherwise another thread could see the new stage with the old stage's finished
+                # workers, and conclude that the new stage is finished.
                 self._partitions.stage, self._partitions.uneven = stage, frozenset()
             if uneven:
                 self._partitions.uneven = uneven
@@ -348,12 +348,11 @@ class PartitionOwnership:
         self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
     ) -> Assignment:
         total = len(self._known_partitions) - len(self.returned)
-        # A worker resumes the saved metrics only if it had no assignment and now gets all partitions. In other cases,
-        # the saved metrics may lack counts that the partitions' earlier owners have not reported yet.
+        # A worker adds to the metrics in `state` only if it had no assignment and now gets all partitions. Otherwise it
+        # counts from zero, because `state` may lack counts that the partitions' earlier owners have yet to report.
         continues = is_fresh and len(own) == total
         if state is not None and not continues:
-            # The worker counts its metrics from zero. Send only the state that it still needs, such as the click
-            # counts of the popularity baseline.
+            # Send only the state that the worker still needs, such as the popularity baseline's click counts.
             state = replace(state, metrics=state_kept_after_reset(state.metrics))
         retired = self._retired_offsets if own else {}
         return Assignment(generation, own, self.skips, state, continues, total, retired)

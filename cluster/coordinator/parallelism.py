@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from trilith.worker.accounting.state import WorkerState
     from trilith.worker.settings import TrainingSettings
 
-# Parallel workers compute stale gradients, which harm a new model because it changes quickly. So a job must train on
-# _EXAMPLES examples for each worker that it uses. This count is clamped to between _FEWEST_BATCHES and _MOST_BATCHES
-# batches.
+# Parallel workers compute stale gradients, which harm a new model because it changes quickly. So a job may use
+# N workers only after it has trained on N * _EXAMPLES examples. The examples per worker are adjusted to fill at least
+# _FEWEST_BATCHES batches and at most _MOST_BATCHES batches.
 _EXAMPLES, _FEWEST_BATCHES, _MOST_BATCHES = 1 << 18, 64, 1_024
 # A worker cannot see the events in the batches that other workers train on at the same time. The lag is the event time
 # that those batches cover, and this is its default limit. On a news log, this much lag raises log loss by about 1%.
@@ -26,12 +26,12 @@ _TRANSITIONS_LAG_S = 20.0
 # The lag limit for a recommender whose workers have their own partitions. A recommender needs each user's events in
 # order, and these may be spread over several partitions.
 _RECOMMENDER_LAG_S = 60.0
-# The lag limit while the workers keep up with a live stream. More workers would only make the small batches smaller.
+# The lag limit while the workers keep up with a live stream. It is low, because more workers would only shrink batches.
 _LIVE_LAG_S = 40.0
 # Changing the number of workers interrupts them. To make that rare, the event rate is averaged over a day, and workers
 # are removed only if the lag exceeds its limit by the factor _TOLERANCE.
 _MEAN_OVER_S, _TOLERANCE = 86_400.0, 1.5
-# Workers report at different moments, so each measurement of the event rate must span this many batches.
+# Each sample of the event rate spans this many batches. Shorter ones are noisy, as workers report at different times.
 _SAMPLE_BATCHES = 64
 _OVERRIDE = "or with train.active_workers: all, which can lower quality and slows a young model"
 
@@ -76,8 +76,8 @@ class Parallelism:
             return
         self._sample_start = examples, event_ts_us, live_s or 0.0
         self._keeps_up = live_s is not None and (not first_us or elapsed_s < 2 * (live_s - first_s))
-        # In a single pass, an unchanged event time means a very high rate. With several passes it means nothing,
-        # because the latest event time stops advancing after the first pass.
+        # If the event time has not advanced, the rate is very high, unless the job makes several passes. Then discard
+        # the sample, because the latest event time stops advancing after the first pass.
         is_timed = elapsed_s > 0 or (elapsed_s == 0 and self._train.passes == 1)
         if first_us and added > 0 and is_timed:
             self._add_sample(added, elapsed_s)
@@ -89,7 +89,7 @@ class Parallelism:
 
     def estimate_rate(self, state: WorkerState | None) -> None:
         """Estimate the event rate from the metrics of the last day that was trained on."""
-        # Retry less and less often, because the estimate always fails for a log without event times.
+        # Try again only after 25% more examples, because for a log without event times every attempt fails.
         self._next_estimate = 1.25 * self._examples
         metrics = restore_metrics(state, self._train.metrics)
         counts = [(window.end_us, window.metrics.examples) for window in metrics.windows()]
@@ -108,7 +108,7 @@ class Parallelism:
 
     def _add_sample(self, examples: int, elapsed_s: float) -> None:
         self._sampled_rates.append(examples / max(elapsed_s, 1e-6))
-        elapsed_s = examples / median_low(self._sampled_rates)  # ignores a single gap in the log
+        elapsed_s = examples / median_low(self._sampled_rates)  # the median discards an outlier
         kept = exp(-elapsed_s / _MEAN_OVER_S)
         self._recent_examples = kept * self._recent_examples + examples
         self._recent_s = kept * self._recent_s + elapsed_s
@@ -143,8 +143,8 @@ class Parallelism:
         elif train.needs_user_order:
             lag_s = _RECOMMENDER_LAG_S
         if train.growth is not None:
-            # Assume the largest batch size. A recommender's batches grow on a stream with a high event rate, and only
-            # such a stream gets a second worker.
+            # A recommender's batches grow if the event rate is high. A second worker also needs a high event rate, so
+            # assume that the batches have reached their largest size by then.
             batch = train.batch_size << train.growth.most_doublings
         if (workers - 1) * batch <= lag_s * self._rate:
             return WorkerLimit(workers)

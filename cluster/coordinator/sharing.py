@@ -87,7 +87,7 @@ class Sharing:
                 self._periods[name] = _first_period(source, name, self._event_time)
         if not (periods := [period for name in sample if (period := self._periods[name])]):
             return True
-        # If workers cannot take turns, the alternative is a single worker, so any overlap is enough.
+        # If workers cannot take turns, False would leave only one worker. So return True if any partitions overlap.
         if self._obstacle():
             return any(begin < end for (_, end), (begin, _) in pairwise(periods))
         begins, ends = zip(*periods, strict=True)

@@ -108,8 +108,8 @@ def make_replica(
     """Create serving replica `number` without starting it.
 
     any_port: Whether to fall back to a free port if the configured one is taken.
-    store: The checkpoint store to load full snapshots from. If None, they come from the shard leaders.
-    checkpoints: The store to load full snapshots from while the publishing of model updates is paused.
+    store: The store from which the replica normally loads full snapshots. If None, they come from the shard leaders.
+    checkpoints: The store from which it loads them instead while the publishing of model updates is paused.
     access: The job's internal credentials. Replicas that each hold a part of the model need them to call each other.
     impressions: A function that appends records to the impressions stream.
     config: Server settings to use instead of the job's.

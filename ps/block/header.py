@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.block import FilterDelta
 
-# An admission filter stores its counts in 64-byte lines. Each begins with the number of the time period of its last use.
+# Each 64-byte line of an admission filter's counts starts with this many bytes, which hold the period of its last use.
 _PERIOD_BYTES = 8
 
 
@@ -43,7 +43,7 @@ def merge_headers(before: Block | None, block: Block) -> Block:
         return block_header(block)
     if block.previous_cursor != before.cursor:
         raise BlockGapError(block.shard, before.epoch + 1, block.epoch)
-    # A base snapshot takes the ingestion time of its newest block, whereas merged blocks keep the oldest.
+    # Merged blocks keep their earliest ingest_us, from which staleness is measured. A base snapshot takes `block`'s.
     read_us = (None if before.base else before.ingest_us, block.ingest_us)
     filters = {**before.filters}
     for name, change in block.filters.items():
@@ -102,7 +102,7 @@ def merge_filter_deltas(
 ) -> FilterDelta:
     """Merge two updates of an admission filter, which counts how often new feature IDs have occurred.
 
-    The newest counts and later clock are kept. If the configurations differ, `change` replaces `before`.
+    The clock and any counts that both hold come from `change`. If the configurations differ, `before` is ignored.
     counting_only: Whether to drop expired counts.
     """
     shape = (change.wide, change.total_lines)

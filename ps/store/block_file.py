@@ -58,8 +58,8 @@ def read_in_pieces(
 ) -> tuple[Block, Pieces]:
     """Return a verified block's header, and an iterator over its rows. Raises the errors of read_block().
 
-    on_read: Called with the progress in bytes after each read. A large file is read twice, so each of its reads
-        reports half its size.
+    on_read: Called at each read with the number of bytes to add to the progress. A large file is read twice, to verify
+        it and then for its rows, so each read counts as half of its bytes.
     size_bytes: The file's size, if it is known. This saves a request.
     """
     file = FileRanges(location, block_name(shard, at), size_bytes)

@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 
 # The number of concurrent reads of small files from a remote store.
 _READERS = 16
-# Each poll lists this many known manifests again, because manifests are not always written in the order of their names.
-# A replaced coordinator may write a last manifest whose name sorts after those that the new coordinator writes next.
+# Each poll lists this many known manifests again, because a new manifest's name may sort before a known one's. Names
+# start with the epoch, and a replaced coordinator may have committed a higher epoch than its successor has reached.
 _OVERLAP = 8
 
 
@@ -357,7 +357,7 @@ class NewestCheckpointPoller:
         # `found` may be newer than everything in `listed`, if a checkpoint was committed during newest_intact().
         is_newest = found and newest and age_sort_key(found.at) >= age_sort_key(newest)
         if found and is_newest and (name := manifest_name(found.at)) > after:
-            # Keep the newest checkpoint's name in the listing, to notice if the store is replaced.
+            # Later polls must still list the newest manifest, so that its absence reveals a replaced store.
             earlier = [info.name for info in listed if info.name < name]
             after = earlier[-_OVERLAP] if len(earlier) >= _OVERLAP else after
             self._listed = [info for info in listed if info.name > after]

@@ -119,9 +119,9 @@ class Inventory:
         return replace(chain, base=at, blocks=tuple(reversed(blocks)))
 
     def _predecessors(self, shard: int, manifest: Manifest) -> dict[Cursor, Cursor | None]:
-        """Map each of a shard's update files to the version that it follows, or to None for a first update.
+        """Map each of a shard's blocks to the version that it builds on, or to None for the shard's first block.
 
-        A version identifies a single update file, so all checkpoints agree on this mapping.
+        The result combines the chains of all checkpoints. They cannot conflict, because a cursor identifies one block.
         """
         found: dict[Cursor, Cursor | None] = {}
         for other in (manifest, *self.manifests.values()):

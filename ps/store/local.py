@@ -123,7 +123,7 @@ class LocalLocation(Location):
             unfinished, fd = _create_temporary_file(folder, last)
             try:
                 with _DescriptorWriter(fd) as out:
-                    # An OSError raised in the caller's block is not translated.
+                    # Wrap an OSError from the caller's own code, so that it is not reported as a store error.
                     try:
                         yield _TranslatingWriter(self.full_name(name), out)
                     except OSError as error:

@@ -196,7 +196,7 @@ class _Verification:
             for name in manifest_file_names(manifest)
             if name in self.problems
         ]
-        # Even an intact block is a fault if it builds on another version than the one before it in the chain.
+        # Also report an intact block if it does not build on the file that precedes it in the checkpoint's chain.
         faults += [
             problem for chain in manifest.shards for problem in self._block_order_problems(chain)
         ]

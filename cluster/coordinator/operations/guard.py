@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
 # Poll as often as workers report their data statistics, which is twice a second.
 _POLL_S = 0.5
-# A worker that is silent for longer may be dead, so it does not count as waiting for records.
+# A worker without a heartbeat for this long may be dead, so the guard does not take its silence for an idle stream.
 _SILENT_S = 2.0
 # The minimum time between two saves of the baseline, which is the guard's statistics of normal data.
 _SAVE_S = 60.0
@@ -88,10 +88,10 @@ class PublishingGuard:
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
         self._latest_window = -1
-        # The index of the first guard window that began after the guard itself last ended a hold.
+        # Served predictions are ignored before the guard window with this index. See _drop_stale_predictions().
         self._served_from = 0
-        # Replicas revert to _good_checkpoint at an alarm. It is the newest checkpoint from before the latest normal
-        # guard window.
+        # At an alarm, replicas revert to the last good checkpoint, which is the newest checkpoint from before the
+        # latest normal guard window.
         newest = self._job.store.newest
         self._good_checkpoint = (
             newest.at if newest is not None and newest.includes_all_shards else None
@@ -103,7 +103,7 @@ class PublishingGuard:
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
         self._reported: set[str] = set()
-        # The indices of the guard windows that the job read too quickly for a check, as of the previous step().
+        # The guard windows that were skipped up to the previous step(), because the job read them too quickly.
         self._unchecked = range(0)
         self._last_rollback = coordinator.rolled_back
         self._restore_baseline()
@@ -198,7 +198,7 @@ class PublishingGuard:
             for replica in job.members.replica_heartbeats(HEARD_WITHIN_S)
             for model in replica.models.models
             if replica.status.ready and model.name in (job.plan.name, replica.models.live)
-            # Ignore a challenger that only weights the labels differently, because it uses this job's own embeddings.
+            # Ignore a challenger that is this job's model with other label weights. It shares the job's replica.
             if model.name in wanted or not self._coordinator.models.is_trained_here(model.name)
         ]
         return at.epoch if at is not None and obeyed and all(obeyed) else 0
@@ -206,8 +206,8 @@ class PublishingGuard:
     def _drop_stale_predictions(self, number: int, seen: Observation) -> Observation:
         """Return the statistics `seen`, without those of served predictions if an outdated model may have made them.
 
-        That is the case while the guard holds back model updates, and if the time interval with index `number` began
-        before the guard itself last ended such a hold.
+        The serving model is outdated during a hold. If the guard ended the last hold by itself, the model also counts
+        as outdated if guard window `number` began before the hold ended.
         """
         is_current = self._job.publishing.hold is None and number >= self._served_from
         return seen if is_current else seen.without_served_stats()
@@ -235,15 +235,15 @@ class PublishingGuard:
                 live[source] = heartbeat
                 self._windows.add_idle_time(source, passed_s)
                 awaited.discard(worker)
-        # If workers take turns, report none as active until all have sent statistics. A missing worker's batches would
-        # look like a drop in traffic.
+        # If workers take turns, return no heartbeats until all have sent statistics. Otherwise the guard would mistake
+        # a missing worker's batches for a drop in traffic.
         return {} if awaited else live
 
     def _record_checkpoint(self) -> None:
         newest, is_held = self._job.store.newest, self._job.publishing.hold is not None
         rolled_back = self._coordinator.rolled_back
         if rolled_back is not None and rolled_back is not self._last_rollback:
-            # The earlier checkpoints may have trained on the data that the rollback removed.
+            # Forget the checkpoints from before the rollback, which may have trained on the data that it removed.
             self._last_rollback, self._good_checkpoint = (
                 rolled_back,
                 self._good_checkpoint if is_held else rolled_back.at,
@@ -263,14 +263,14 @@ class PublishingGuard:
             del self._later_checkpoints[0 if is_held else 1]
 
     def _mark_last_good(self, number: int) -> None:
-        """Mark the newest checkpoint from before the guard's time interval `number` as the last good checkpoint."""
+        """Mark the newest checkpoint from before guard window `number` as the last good checkpoint."""
         while self._later_checkpoints and self._later_checkpoints[0][0] < number:
             self._good_checkpoint = self._later_checkpoints.popleft()[1]
 
     def _mark_history_good(self, number: int) -> None:
-        """Mark the backfill's last checkpoint as good, so that no alarm undoes the training on historical data.
+        """Mark the last checkpoint of the history stage as good, so that no alarm undoes the training on that stage.
 
-        This does nothing until the guard's time interval `number` has reached the live stream.
+        This does nothing if guard window `number` ends before the live stage begins.
         """
         switch = self._coordinator.history_switch
         if switch is None or number < self._windows.window_index_at(switch.until_us):
@@ -291,28 +291,26 @@ class PublishingGuard:
                 self._roll_back(self._good_checkpoint)
                 self._has_rolled_back = True
                 return
-        # A restarted guard that has lost its baseline cannot tell whether the anomaly is over.
+        # End the hold only if the guard has a baseline. A restart can lose it, and the guard then raises no alarms.
         if not guard.alarms and guard.is_ready(self._latest_window):
-            # Predictions that the older model served up to now keep arriving with their late labels. Their event time
-            # is the time of serving, so the guard can ignore them by that time.
+            # Labels arrive late, so predictions that were served during the hold will still reach the guard. Their
+            # event time is the time at which they were served, so ignore served predictions up to the present time.
             self._served_from = 1 + self._windows.window_index_at(self._job.clock.now_us())
             self._release_hold("the data is normal again")
 
     def _hold_publishing(self) -> None:
         job = self._job
         reasons = tuple(str(alarm) for alarm in self._guard.alarms)
-        self._coordinator.holds.set_hold(Hold(reasons, job.clock.now_us()))  # 1
+        self._coordinator.holds.set_hold(Hold(reasons, job.clock.now_us()))
         self._has_rolled_back = False
         where = "replicas keep their current weights"
         try:
-            if (good := self._pin_last_good()) is not None:  # 2
+            if (good := self._pin_last_good()) is not None:
                 where = f"replicas revert to the checkpoint of epoch {good.epoch}"
         except PsError as error:
             self._warn_once(str(error), "cannot snapshot the last good checkpoint: ")
         self._save_baseline(at_once=True)
-        self._report_event(  # 3
-            "held", f"publishing is held, {where}: {summarize_reasons(reasons)}"
-        )
+        self._report_event("held", f"publishing is held, {where}: {summarize_reasons(reasons)}")
 
     def _pin_last_good(self) -> Cursor | None:
         """Save the last good checkpoint as a snapshot, and return the checkpoint that replicas must now serve.

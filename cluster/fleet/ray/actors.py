@@ -60,11 +60,11 @@ def make_member_actor(
 def make_coordinator(
     job: str, actor: type, args: tuple[Any, ...], needs: ResourcesSection
 ) -> ActorHandle:
-    """Start the coordinator's actor on the machine reserved by its placement group. Raises ValueError.
+    """Start the coordinator's actor on its placement group's machine. Raises ValueError if the group is missing.
 
-    If the coordinator needs only CPUs, the placement group reserves them and the actor requests none. Ray can then
-    restart the actor at once, even on a full cluster. This matters because failed shards are replaced only while a
-    coordinator runs.
+    If the coordinator needs only CPUs, the group just keeps them free, and the actor runs outside the group without
+    requesting CPUs. Ray can then restart the actor at once, even on a full cluster. This matters because failed shards
+    are replaced only while a coordinator runs.
     """
     name = coordinator_name(job)
     strategy: object
@@ -107,7 +107,7 @@ def find_actor(name: str) -> ActorHandle | None:
 
 
 def local_actor_resources(needs: ResourcesSection) -> tuple[str, dict[str, float]]:
-    """Return this machine's ID and an actor's resources, as plain values that any release can read."""
+    """Return this machine's ID and `needs` as built-in types, which a caller on any Trilith release can read."""
     return ray.get_runtime_context().get_node_id(), needs.to_ray_bundle()
 
 

@@ -46,9 +46,9 @@ class SharedPaths:
     """Checks that a process shares the job's paths. Methods raise NotSharedError or ShardUnavailableError.
 
     store: The URL of the job's store.
-    machines: The IDs of the Ray nodes that were found to share the store when the job was launched. Other nodes
-        compare their files with those of the first of these that is alive.
-    readers: The IDs of the nodes to prefer over `machines` for comparing input files and the event log.
+    machines: The IDs of the Ray nodes that shared the store when the job was launched. The witness runs on the first
+        live node in this list.
+    readers: The IDs of the nodes to try before `machines` as the witness for input files and the event log.
     """
 
     job: str
@@ -139,10 +139,9 @@ class Witness:
     def withdraw(
         self, kind: PathKind, url: str, offered: Mapping[str, int], missed: Mapping[str, str]
     ) -> list[str]:
-        """Delete any marker file that offer() wrote, and return the caller's error messages that still apply.
+        """Delete any marker file that offer() wrote, and return the messages in `missed` whose files still exist here.
 
-        missed: An error message for each offered file that the caller did not find. A message no longer applies if
-            the file has since disappeared from this machine too.
+        missed: An error message for each offered file that the caller did not find, by file name.
         """
         gone = _missing_files(kind, url, {name: offered[name] for name in missed})
         if kind != "input":
