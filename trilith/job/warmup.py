@@ -109,19 +109,19 @@ def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: Process
     """Train temporary shards on a few synthetic examples, and then export, expire and seal their rows."""
     is_alone = duty in _ALONE
     if not is_alone and len(specs) == 1 and not plan.needs_local_shard:
-        specs = specs_by_shard(specs[0], 2)  # a remote shard needs the kernels of several shards
+        specs = specs_by_shard(specs[0], 2)  # two local shards stand in for one remote shard
     shards = [Shard(spec) for spec in specs]
     layout = plan.examples.features.layout
     features, model, train = plan.examples.features, plan.make_model(), plan.train
     parts = replace(plan.parts(), shards=specs, make_recommender=None)
-    # Turn on deduplication, so that the kernels which read and update state are compiled for every model.
+    # Deduplication uses a state table. Turning it on compiles the state kernels even for a model without such tables.
     settings = replace(train, unique=UniqueEvents("warm-up", None), waiting=None)
     if features.recommended is not None and plan.examples.catalog_update_rule is not None:
         ensure_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     groups = [shards]
     if train.grain == "example" and len(shards) > 1:
-        # Also compile the kernels for remote shards. The learner uses them for local shards too if one shard has
-        # already applied the batch, so advance the first shard past the warm-up batches.
+        # Compile the kernels for remote shards too. With local shards, the learner falls back to them if a shard has
+        # already applied the batch. To cause that, advance the first shard past the warm-up batches.
         ahead = [Shard(spec) for spec in specs]
         ahead[0].push(Push((Span("warm-up", 0, 2 * _ROWS),), 0))
         groups = [shards, ahead] if is_alone else [ahead]
@@ -228,7 +228,7 @@ def _warm_up_extraction(plan: JobConfig) -> None:
     if isinstance(getattr(plan.source, "reader", None), OrderedReader):
         return  # this reader would first read and sort everything
     has_more = True
-    with suppress(StopIteration, IndexError, SourceError, FeatureError):  # the run reports them
+    with suppress(StopIteration, IndexError, SourceError, FeatureError):  # the run reports errors
         names = plan.source.partitions()
         columns = (chunk := next(iter(plan.source.read(in_file_order(names[0]), 0)))).columns
         has_more = len(names) > 1 or chunk.span.end == DEFAULT_CHUNK_ROWS
@@ -333,7 +333,7 @@ def _warm_up_store(spec: ShardSpec) -> None:
             )
             [restored] = restore_shards(location, manifest, [spec])
         names = [table.name for table in spec.tables]
-        for name in names:  # a checkpoint may also remove expired rows
+        for name in names:  # also compile the kernels that compare, find and remove rows
             compare_table(restored.table(name), restored.table(name).export())
             restored.table(name).contains(np.ones(1, np.uint64))
             restored.table(name).remove(np.ones(1, np.uint64))

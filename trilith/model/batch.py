@@ -83,7 +83,8 @@ class Batch:
     spans: The ranges of stream offsets that the batch covers, including rejected records.
     ingest_us: The time at which the batch was read.
     names: The original ID strings, for features that store them.
-    exact: The unrounded values of the k numeric item attributes that requests can filter by, complex128[size, k].
+    exact: The k numeric item attributes that requests can filter by, [size, k], in the lossless encoding of
+        model.features.exact_numbers.
     ranks: The number of each example's partition, int64[size], which orders events with equal times
         (ps.state.event_order). Defaults to 0.
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
@@ -149,7 +150,7 @@ class Batch:
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
         weights = self.weights
-        if weights is not None:  # keep them in the range of the metrics' fixed-point sums
+        if weights is not None:  # the metrics' fixed-point sums need weights in this range
             weights = np.clip(weights, 2.0**-16, 2.0**24) * (weights > 0)
         if self.sampling is None or self.sampling.correction == "weight":
             return weights
@@ -222,7 +223,7 @@ class Lookup:
     fids: The unique feature IDs, uint64[u].
     counts: How often each ID occurs in the batch, uint32[u].
     inverse: For each feature, the index into `fids` of each of its IDs, int64[m].
-    whole: All arrays of `inverse` concatenated, or None.
+    whole: All arrays of `inverse` concatenated, if that is already available. It saves inverse_index() a copy.
     """
 
     fids: U64
@@ -252,7 +253,7 @@ class Inputs:
 
     lookups, rows: Both are keyed by table. rows[t] is float32[u, width], aligned with lookups[t].fids.
     dense: The dense variables, by name.
-    products: The matrix multiplication that the layers use. Only training may choose another than float32.
+    products: The layers' implementation of matrix multiplication. Only training may use one that is not float32.
     slates: In training, each example's slate number, or None if each example is its own slate.
     """
 

@@ -27,7 +27,7 @@ class Kind(IntEnum):
     EVENT, LISTING = 8, 9
     # An item's or a user's ID with its attributes, and no label.
     CATALOG_UPDATE = 10
-    # An extra copy of an example, placed at the start of its slate. It reads statistics there, and updates nothing.
+    # A copy of an example that only reads the statistics as of its slate's start. It is needed if slates interleave.
     READ = 11
 
 

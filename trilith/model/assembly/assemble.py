@@ -187,7 +187,7 @@ class ExampleSpec:
             rejections |= spec.restricted_to(own).extract(columns, event_ts_us).rejections
         rejections |= rows.rejections
         if self.availability is not None:
-            self.availability.read(rows)  # for its warning
+            self.availability.read(rows)  # only to warn about unknown values, in rows.notes
         batch = Batch(
             size=extracted.size,
             columns=ids,
@@ -216,7 +216,7 @@ class ExampleSpec:
     def unskipped_rule(self) -> UpdateRule | None:
         """The test for the catalog updates that are still applied when a rollback skips a range of the stream.
 
-        Unlike catalog_update_rule, it also matches a recommender's listings, which are otherwise read as events.
+        It also matches a recommender's listings. catalog_update_rule does not, because training reads them as events.
         """
         return self._update_rule(self.label.label_columns, self.features.recommended)
 
@@ -264,7 +264,7 @@ class ExampleSpec:
         rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
         numbers = np.full((size, len(spec.averaged_columns)), np.nan)
         if self.availability is not None:
-            self.availability.read(rows)  # for its warning
+            self.availability.read(rows)  # only to warn about unknown values, in rows.notes
         assembled = _drop_rejected(
             batch, numbers if spec.averaged_columns else None, rejections, columns
         )

@@ -54,7 +54,7 @@ def read_marks(columns: pa.RecordBatch) -> F64:
 
 
 class _OwnerColumns(NamedTuple):
-    """The raw columns of an ID feature, of its attributes, and of all other features and the labels."""
+    """The columns of one kind of update. A record matches if it has one of `ids` and of `attributes`, but no `others`."""
 
     ids: frozenset[str]
     attributes: frozenset[str]
@@ -67,7 +67,7 @@ class UpdateRule:
 
     For the feature whose items are recommended, an ID without any attribute is an update too.
 
-    An example whose label is missing by mistake has other features, such as a user, so it is still rejected.
+    An example that lacks its label by mistake does not match, because it has other features. It is rejected as invalid.
 
     reads_marks: Whether a value in the column MARK overrides the test. Jobs with drawn negatives need this,
         because their clicks have no label, so a click without a user looks like an update.
@@ -129,7 +129,7 @@ class UpdateRule:
         """Return a mask of the records that are catalog updates."""
         found = np.zeros(columns.num_rows, np.bool_)
         if any(self._has_value(columns, name, is_attribute=False).all() for name in self.labels):
-            return found  # most batches end here
+            return found  # every record has a label, which is the usual case
         for owner in self.owners:
             own = np.ones(columns.num_rows, np.bool_)
             for name in sorted(owner.others):

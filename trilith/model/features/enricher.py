@@ -41,7 +41,7 @@ class Keys(NamedTuple):
 class Enriched(NamedTuple):
     """A batch's changes to the table behind a stateful feature, such as a history or a count.
 
-    rows: The rows of `fids` after the updates. If applying an update twice is harmless, they may be the old rows.
+    rows: The updated rows of `fids`. An enricher whose merge rule is idempotent may return the old rows instead.
     updates: The change to each row. A row or update counts as empty if its first 32-bit word is 0.
     event_ts_us: The shards' event-time clock advances at least to this time.
     """
@@ -74,7 +74,7 @@ class Examples:
     outside: A mask of the records that belong to no impression, such as a purchase that a feed did not cause.
     numbers: The values of the numeric columns whose per-ID averages are tracked, if there are any.
     needs_inputs: False if the batch only updates state and is not used for training.
-    is_scratch: Whether enrichers may write to `batch.dense` without copying it. Their columns are then uninitialized.
+    is_scratch: Whether enrichers may write to `batch.dense` in place. If so, the columns to fill in are uninitialized.
     variables: The model's dense variables, if an enricher `needs_dense_variables`.
     awaits_labels: Whether numeric labels arrive later, in separate records. Until then, a record's label is NaN.
     """
@@ -107,7 +107,7 @@ class Examples:
         return cls(batch, slates=slates[:count], ticks=ticks, **options)
 
     def mask_to_store(self, given: Bool) -> Bool:
-        """Return the mask of the examples whose attribute value should be stored, given those that have a value."""
+        """Return a mask of the examples whose attribute value is stored. `given` marks the examples with a value."""
         return given if self.stores is None else given & self.stores
 
     def writable_dense(self) -> F32:
@@ -162,7 +162,7 @@ class Enricher(ABC):
 
     @property
     def salted_keys(self) -> Sequence[tuple[str, np.uint64]]:
-        """The (feature name, salt) pairs from which this enricher derives row keys. Deleting an ID's rows needs them."""
+        """The (feature name, salt) pairs passed to Examples.keys(). Deletion uses the salts to find an ID's rows."""
         return ()
 
     @property
@@ -200,7 +200,7 @@ class Enrichment:
     """A pipeline that runs enrichers in order, and combines their table reads into as few pulls as possible."""
 
     def __init__(self, enrichers: Sequence[Enricher]) -> None:
-        # Each enricher, paired with the enrichers whose rows are fetched in one pull just before it runs.
+        # In each step (enricher, due), run() pulls the rows of all `due` enrichers at once, and then runs `enricher`.
         self._steps: list[tuple[Enricher, list[Enricher]]] = [
             (enricher, []) for enricher in enrichers
         ]

@@ -19,7 +19,7 @@ class Target:
 
     __slots__ = ()
 
-    # Whether records without a label are valid, as in a recommender. They are user events, or add items to the catalog.
+    # Whether a record without a label is valid. In a recommender, it is a user event or adds an item to the catalog.
     has_events: ClassVar[bool] = False
 
     @property
@@ -34,12 +34,12 @@ class Target:
 
     @property
     def label_columns(self) -> tuple[str, ...]:
-        """The columns whose values are unknown at request time."""
+        """The columns that hold labels. A recommender's user, item and event columns are not among them."""
         return self.columns
 
     @property
     def example_columns(self) -> tuple[str, ...]:
-        """The columns in which a value shows that a record is an example and not a catalog update."""
+        """The columns that mark an example. A record with a value in any of them is not a catalog update."""
         return self.columns
 
     def required_slate_columns(self, columns: Sequence[str]) -> Sequence[str]:
@@ -51,7 +51,7 @@ class Target:
         return columns
 
     def update_key(self, item: str | None) -> str | None:
-        """Return the item feature if a record with only an item ID is a catalog update, or else None."""
+        """Return the feature whose ID alone makes a record a catalog update, or None. `item` is the item feature."""
         return item
 
     def clicks(self, rows: InputRows) -> F32 | np.float32:

@@ -67,7 +67,7 @@ class Dcn:
         self._scratch = Scratch()
         self._parts = layout.input_widths(dim)
         self._cross = CrossNet("cross", self._parts, cross_layers, rank, self._scratch)
-        # Rename the crossed inputs, so that weights trained on the plain inputs are not reused for them.
+        # A changed job keeps weights by input name. New names stop a stacked MLP from reusing a parallel MLP's weights.
         crossed = tuple((f"crossed\t{name}", extent) for name, extent in self._parts)
         self._mlp = Mlp("mlp", self._parts if self._parallel else crossed, hidden, self._scratch)
         self._pending: SavedForward[tuple[F32, F32]] = SavedForward()

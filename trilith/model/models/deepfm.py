@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
 
 _OUT = "mlp.out.weight"
-# The maximum number of feature orders whose MLP input mapping is cached. Requests usually all have the same order.
+# The maximum number of entries in the cache DeepFm._input_mappings. Requests usually all share one entry.
 _MOST_ORDERS = 64
 
 
 class DeepFm:
     """The DeepFM model: logit = FM + w . MLP([embeddings | dense inputs]).
 
-    A row is [weight | embedding], as in the FM. The only output bias is linear[0].
+    An ID's row is [linear weight | embedding], as in the FM. The MLP's output has no bias, because the FM has one.
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, hidden: Sequence[int]) -> None:
@@ -57,7 +57,7 @@ class DeepFm:
         self._mlp = Mlp("mlp", layout.input_widths(dim), hidden, self._scratch, self._product)
         self._pending: SavedForward[tuple[I64, F32, F32, F32]] = SavedForward()
         self._packed = self._mlp.to_packed(_OUT)
-        # The MLP's input mapping for each field order seen in requests.
+        # For each order of fields seen in requests, the row of the MLP's first weight matrix that each input uses.
         self._input_mappings: dict[bytes, I64] = {}
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
@@ -140,8 +140,8 @@ class DeepFm:
     def _backward_mlp(self, dlogits: F32, inputs: Inputs, h: F32) -> tuple[dict[str, F32], F32]:
         """Return the gradients of the MLP's variables and of its input, all averaged over examples.
 
-        Embedding gradients must be sums over examples, so the caller multiplies them by the batch size. That is
-        cheaper than dividing the MLP's gradients.
+        Embedding gradients must be sums, so the caller multiplies the input's gradient by the batch size. That is
+        cheaper than computing sums here and then dividing the gradient of every MLP variable.
         """
         means: F32 = dlogits / np.float32(max(len(dlogits), 1))
         grads: dict[str, F32] = {_OUT: means @ h}

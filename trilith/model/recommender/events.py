@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.model.labeling.sample_weights import WeightSpec
 
 _SUBJECT = "model"
-_LARGEST_WEIGHT = 100  # as in model.weights
+_LARGEST_WEIGHT = 100  # the largest event weight; the job-file key model.weights has the same limit
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class EventWeights(LabelSpec):
         return ()
 
     def update_key(self, item: str | None) -> None:
-        del item  # a recommender reads an item's catalog update as an event of weight 0
+        del item  # a recommender reads a lone item ID as an event of weight 0, not as an update
 
     def classify(self, kinds: U8 | None, labels: F32, clicks: F32 | np.float32) -> U8:
         others = np.where(labels == 0, np.uint8(Kind.LISTING), np.uint8(Kind.EVENT))
@@ -75,7 +75,8 @@ class EventWeights(LabelSpec):
 
     @property
     def example_columns(self) -> tuple[str, ...]:
-        return (self.column, *self.label_columns)  # a user alone may update a profile
+        # The user column is left out, because a record with a user and no item may update the user's attributes.
+        return (self.column, *self.label_columns)
 
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without an item or with an unknown type are rejected."""
@@ -106,8 +107,8 @@ class EventWeights(LabelSpec):
     def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
         """Apply the job's weight column, and return each record's training weight.
 
-        An impression's training weight is its value in that column. For a user event, the value multiplies the
-        entry in `labels` instead, in place, and the returned weight is 0.
+        For an impression, the result is the column's value. For a user event, the result is 0, because `labels`
+        holds the weights of events. This method multiplies those weights by the column, in place.
         """
         is_event = np.isnan(self.clicks(rows))
         weights = weight.extract(aside := rows.isolated_view())

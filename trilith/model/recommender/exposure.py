@@ -6,7 +6,7 @@
              sample new items without scanning the catalog
 @clicked     one row for each pair of a user and a clicked item. A feed uses its table @seen instead.
 
-@views has the row layout of @users, and each half of an @outcomes row that of @items (model.recommender.tables).
+A @views row is laid out like a @users row, and an @outcomes row like two @items rows (model.recommender.tables).
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Shown(NamedTuple):
 
 
 class Outcomes(NamedTuple):
-    """The decayed counts of n items, float64[n, 2, any]. The second axis separates views (0) from clicks (1)."""
+    """The decayed counts of n items. rows[i, 0] holds the view counts of item i, and rows[i, 1] its click counts."""
 
     rows: F64
 
@@ -237,7 +237,7 @@ class Exposure:
         outcomes, entries = Outcomes.from_rows(rows), shown.to_update_entries()
         times_s = shown.event_ts_us[first] / _US
         # After a failure, a batch may be repeated although the item's shard has already applied it. So an item also
-        # counts as new if its stored first time equals its time in this batch.
+        # counts as new if its stored first-seen time equals the time of its first record in this batch.
         is_new = (outcomes.first_seen_s[:-2] < 0) | (outcomes.rows[:-2, 0, FIRST] == times_s + 1)
         new = np.flatnonzero(is_new & ~is_anonymous(items))
         new = new[np.argsort(first[new])]
@@ -338,8 +338,8 @@ class Exposure:
 def _arrival_spacing(items: int, share: float) -> int:
     """Return the step between the numbers of a batch's new items. The gaps leave space for other workers' items.
 
-    share: This worker's share of the job's partitions. Each page has PAGE_ITEMS spare places, so no gaps are needed
-        if the items fit into this worker's share of those places.
+    share: This worker's fraction of the job's partitions. Each page of @arrivals has space for PAGE_ITEMS extra items.
+        If this worker's fraction of that space holds all its new items, no gaps are needed.
     """
     if items <= PAGE_ITEMS * share:
         return 1

@@ -69,7 +69,7 @@ class ImpressionReader:
         return found
 
     def _read_unpacked_inputs(self, rows: InputRows, out: F32) -> None:
-        """Copy the model inputs into `out` if each was logged in its own column, as in Kafka. Reject invalid rows."""
+        """Read the model inputs into `out` from a log with one column per input, as in Kafka. Reject invalid rows."""
         for name, column in zip(self.inputs, out.T, strict=True):
             if rows.has_typed_column(name):
                 numbers = rows.numeric_column("feed", name)

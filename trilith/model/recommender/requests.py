@@ -22,7 +22,7 @@ class FeedRequests(NamedTuple):
     """The additional state that a feed's candidate sources need for r requests.
 
     views: The items that each user was recently shown, as rows of the @views table.
-    contexts: The feature IDs of each request's context, uint64[r, any].
+    contexts: The feature IDs of each request's context, as uint64 with one row per request.
     seeds: Each request's seed for random sampling, uint64[r].
     promising: The items with the highest click rates, best first, as the low 48 bits of their feature IDs.
     arrivals: The number that the next new item gets. It bounds the range from which new items are sampled.
@@ -43,7 +43,7 @@ class Requests:
     items: The low 48 bits of the items' feature IDs, int64[r, h], padded with -1. times_s, counts and weights
         have the same shape.
     events: Each user's total number of events, including those whose items no longer fit into the history.
-    forgotten: The number of those events whose items have left the history.
+    forgotten: Each user's number of events whose items no longer fit into the history.
     feed: The additional state that a feed needs, or None for a plain recommender.
     version: In serving, the model version that the requests read. It identifies cached results.
     """
@@ -64,7 +64,7 @@ class Requests:
         """Decode the users' rows of the @users table."""
         words = as_uint32(histories)
         r, width = histories.shape
-        # Keep at least two columns, because the time between a user's two latest events is an input.
+        # Decode at least two entries per user, because the model reads the time between the two latest events.
         most = max([2, *words[merges.HISTORY_USED :: width].tolist()])
         most = min(most, (width - merges.HISTORY_HEAD) // merges.ENTRY)
         entries, events = np.empty((3, r, most), np.int64), np.empty((2, r), np.int64)
@@ -81,8 +81,8 @@ class Requests:
     def excluded_items(self, *, repeats: bool) -> I64:
         """Return the items of each user's history that must not be recommended, with -1 in place of the others.
 
-        repeats: Whether an item may be recommended again. If so, only the user's latest item and items from the
-            same second as the request, or later, are excluded. Otherwise the whole history is.
+        repeats: Whether an item may be recommended again. If False, the whole history is excluded. If True, only the
+            user's latest item and the items with an event in or after the second of the request are excluded.
         """
         if not repeats:
             return self.items
@@ -92,7 +92,7 @@ class Requests:
 
 
 def matching_key_indices(keys: I64, wanted: I64) -> tuple[I64, I64]:
-    """Return the indices of the wanted numbers that are among the keys, and the indices of those keys."""
+    """Find the values of `wanted` in `keys`. Return index arrays (i, j) such that wanted[i] == keys[j]."""
     if not len(keys):
         return keys, keys
     order = np.argsort(keys)

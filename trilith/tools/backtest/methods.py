@@ -104,7 +104,7 @@ class WarmStart:
         return first_label_column(predict_batch(self._model, self._client, self._lookups, batch))
 
     def _reset_model(self) -> None:
-        """Start with new weights. The examples already have their statistics, so the learner adds none."""
+        """Start with new weights. The learner computes no statistics, because the examples already contain them."""
         plan = self._plan
         self._client = RoutingClient([Shard(spec) for spec in plan.shards])
         parts = ModelParts(plan.examples.features.layout, plan.shards)

@@ -49,12 +49,12 @@ if TYPE_CHECKING:
     # Yields the chunks of one file, starting at the given record offset.
     Read = Callable[[int], Iterator[EventChunk]]
 
-# Limits on the number of values (records times columns) that the sample keeps, and that are parsed to collect it.
+# The most values (records times columns) that the sample keeps, and the most that sampling parses.
 _KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
 _KEPT_RECORDS, _FILES = 130_000, 12
 # A file is normally sampled in many short runs of records, so that the sample is representative even of a sorted file.
 #
-# _LONG_RUNS: The number of runs in a file that is too long to parse whole. It is small, because each may need a scan.
+# _LONG_RUNS: The number of runs in a file too long to parse whole. It is small, because each run may rescan the file.
 # _SCANNED_BYTES: Text files that are larger than this in total are sampled only near their beginning.
 _LONG_RUNS, _SCANNED_BYTES = 6, 1 << 30
 # These formats are told apart by the file's content, whatever its extension.

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64
 
 _FORMAT = re.compile(r"\{:(\+?),?\.(\d)f\}(.*)")
-# Significant digits to keep. One pixel is 1/400 of a chart's range.
+# The significant digits of plotted values. More would not be visible, because one pixel is 1/400 of a chart's range.
 _DIGITS = 6
-# A histogram of this width cannot resolve more bars.
+# The number of bars in a histogram. The chart is too narrow to show more.
 _BARS = 48
 
 

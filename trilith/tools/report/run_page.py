@@ -60,7 +60,7 @@ def build_run_report(run: Run, found: Mapping[str, object], *, subtitle: str = "
             for name, value in found.items()
             if isinstance(value, int | float)
             and not isinstance(value, bool)
-            and (name != "event_ts_us" or run.record_us is None)  # simulated times mean nothing
+            and (name != "event_ts_us" or run.record_us is None)  # omit a simulated event time
         ),
         sources=(
             ("The model recipe", format_recipe(run.final.recipe)),

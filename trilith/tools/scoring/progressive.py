@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 PARTITION = "partition"
 _DROPPED = "its batch was dropped, because the gradient was not finite"
-# A temporary file's number is the partition's number shifted left by this many bits, plus the index of a range of
-# records.
+# Predictions are sorted in temporary files, each for SORTED_AT_ONCE consecutive records of one input file. A temporary
+# file's number has the input file's index above this many bits, so that the numbers follow the order of the input.
 _PARTITION_SHIFT = 44
 _NO_ITEM = -1
 
