@@ -218,12 +218,12 @@ class TrainingSettings(TrainSection):
 
     @property
     def stops_early(self) -> bool:
-        """Whether the last records are held out to decide when the extra passes end."""
+        """Whether the last records are held out, so that repeated passes can stop when the loss on them rises."""
         return self.early_stopping and self.passes > 1 and self.delay is None
 
     @property
     def full_batch_size(self) -> int:
-        """The batch size once it has stopped growing, however sparse the stream is."""
+        """The batch size after all growth. Growth that needs a dense stream may never occur, so it is left out."""
         if self.growth is None or self.density is not None:
             return self.batch_size
         return self.batch_size << self.growth.most_doublings

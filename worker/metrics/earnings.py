@@ -68,7 +68,7 @@ class Earnings:
         self.spec = spec
         self.catalog, self.reach = DistinctCount(), Reach()
         self.arms = ArmOutcomes()
-        self._periods: dict[int, Traffic] = {}  # by first second, ascending
+        self._periods: dict[int, Traffic] = {}  # keyed by start time in Unix seconds, oldest first
         self._seen_keys = self._saved_keys = np.zeros(0, np.uint64)
 
     def update(self, batches: Sequence[pa.RecordBatch]) -> None:
@@ -146,9 +146,9 @@ class Earnings:
         ]
 
     def _first_impression_mask(self, keys: U64, position: F64, is_impression: Bool) -> Bool:
-        """Mark the top impression of each new request. Clients may number positions in any way, or not at all."""
+        """Mark the top impression of each request that is not yet counted. Positions may start anywhere, or be NaN."""
         rows = np.flatnonzero(is_impression)
-        # Before sorting, drop the impressions that directly follow a higher-ranked one of the same request.
+        # To make the sort cheaper, drop each row whose previous row has the same request and a lower position.
         is_lower = (np.diff(keys[rows]) == 0) & (position[rows[1:]] > position[rows[:-1]])
         rows = np.append(rows[:1], rows[1:][~is_lower])
         rows = rows[np.argsort(position[rows], kind="stable")]
@@ -161,7 +161,7 @@ class Earnings:
     def _period_starts(self, seconds: list[int]) -> list[int]:
         """Return the start of the period that contains each of these seconds.
 
-        A period's length is a power of two and at most half its age. Its start is a multiple of that length.
+        A period lasts 2**k seconds, at most half the time since it ended. It starts at a multiple of its length.
         """
         known = [*seconds, *self._periods]
         latest = max(known, default=0)
@@ -220,8 +220,8 @@ class Earnings:
         counted, pending_s = self.recent if is_recent else self.total, self.spec.value_pending_s
         if any(label.weight for label in self.spec.labels):
             return counted(pending_s).value_lift(self.spec.value_weights)
-        # Requests whose clicks may still arrive are normally left out. In a new job they are the majority, and the rest
-        # show only the untrained model, so include them. Their missing clicks lower both sides of the ratio alike.
+        # Include requests whose clicks may still arrive only if they are the majority. The job is then so new that an
+        # untrained model served the older requests. Missing clicks lower the model's rate and the random rate alike.
         is_young = 2 * self.total(self.spec.pending_s).requests <= self.total().requests
         return counted(0.0 if is_young else self.spec.pending_s).lift
 
@@ -271,7 +271,7 @@ class Earnings:
         ]
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the entries that the state of ProgressiveMetrics has for a closed loop."""
+        """Return the counts as a dictionary, which ProgressiveMetrics adds to its own saved state."""
         periods = {
             str(at): [part.tobytes() for part in period[:3]] for at, period in self._periods.items()
         }

@@ -34,7 +34,7 @@ class LoopSpec(NamedTuple):
 
     label: The joined label that counts as clicks.
     pending_s: How long after an example the joiner may still send a late click for it, in event time.
-    adds_late: Whether such late labels are summed. It is False if they may replace a value that was already summed.
+    adds_late: Whether late clicks are added to the total. It is False if they may replace a value already counted.
     names_items: Whether impressions identify items, and not just their index in the request.
     logs_all: Whether the server logs all candidates of a request that asks for no slate.
     item_ttl_s: How long a recommended item stays in the catalog without an event, or None for no limit.
@@ -60,7 +60,7 @@ class LoopSpec(NamedTuple):
 
     @property
     def value_pending_s(self) -> float:
-        """How long after an example the labels that make up its value may still arrive."""
+        """The longest `pending_s` of the labels in `value_weights`. After that time, an example's value is final."""
         weights = self.value_weights
         return max(label.pending_s for label in self.summed_labels if label.name in weights)
 
@@ -172,7 +172,7 @@ class MetricsSpec(MetricsSection):
     ranks_by_value: bool = False
     # Whether the job supports train.initial_bias, so that a warning may suggest setting it.
     takes_initial_bias: bool = True
-    # Whether to run the frozen check (worker.lookahead), which predicts examples in advance. It needs no event times.
+    # Whether to detect label leaks by predicting examples early (worker.lookahead), which works without event times.
     checks_frozen: bool = False
 
     def __post_init__(self) -> None:
@@ -198,8 +198,8 @@ class MetricsSpec(MetricsSection):
             if found[name] == default:
                 del found[name]
         if self.loop is not None:
-            # Save only the first five fields of LoopSpec, because older releases reject the others. Of those others,
-            # merging saved metrics needs only item_ttl_s, and worker.metrics.reach saves its own copy of it.
+            # Save only the first five fields of LoopSpec, because older releases reject more. Merging saved metrics
+            # also needs item_ttl_s, but worker.metrics.reach saves its own copy of that field.
             found["loop"] = self.loop[:5]
         return {**found, "group_by": [*self.group_by]}
 

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.pacing import Pacing
 
-    # Takes the shards' client, the training thread's check for an interruption, and a thread-safe check of
-    # whether training is over.
+    # Creates a pacing from the shards' client and two callbacks. The first checks for an interruption, and is only for
+    # the training thread. The second returns whether training is over, and is thread-safe.
     StartPacing = Callable[[RoutingClient, Callable[[], object], Callable[[], bool]], Pacing]
 
 

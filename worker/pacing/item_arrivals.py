@@ -22,15 +22,15 @@ if TYPE_CHECKING:
 
 
 def number_arrivals_in_turn(client: RoutingClient, exposure: Exposure | None) -> None:
-    """Make a turn-taking client renumber a batch's new items after all earlier batches have been applied."""
+    """Install a hook in `client` that waits for all earlier batches, and then renumbers a push's new items."""
     if exposure is None or not isinstance(client, TurnTakingClient):
         return
     first_page = exposure.sampled_page_keys(np.zeros(1, np.uint64), 0)[0]
 
     def renumber(updates: StateUpdates) -> StateUpdates:
         arrivals = updates.get(ARRIVALS)
-        # Renumbering must wait for the other workers, so avoid it if possible. A row has PAGE_ITEMS spare places, which
-        # are enough if they could hold as many new items from each other worker as this batch has.
+        # Renumbering must wait for the other workers, so skip it if their new items fit into a row's PAGE_ITEMS spare
+        # places. Assume that each of those workers has as many new items as this batch.
         if arrivals is None or len(arrivals.fids) * (client.workers - 1) <= PAGE_ITEMS:
             return updates
         client.wait_for_others()

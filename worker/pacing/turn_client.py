@@ -72,7 +72,7 @@ class TurnTakingClient(RoutingClient):
                 after, self._token = self._token, token_of(self._token or self._seed, batch.spans)
                 is_own = self._batches % self.workers == self._rank
                 self._batches += 1
-                # Simultaneous events in different batches need different sort keys (ps.state.event_order).
+                # Number the batches cyclically, so that their simultaneous events sort apart (ps.state.event_order).
                 order = (order or batch.begin // _RECORDS_PER_RANK) % _RANKS + 1
                 if is_own:
                     turn = Turn(after, self._token, self._wait_ms)
@@ -82,7 +82,7 @@ class TurnTakingClient(RoutingClient):
             close_stream(stream)
 
     def begin_push(self, push: Push) -> CompletedCall[PushReceipt]:
-        """Wait until every shard has applied the push."""
+        """Send the push in its turn. Unlike the base method, this blocks until every shard has applied it."""
         with self._next_turn(push.spans) as turn:
             return CompletedCall(self._send(replace(push, state=self.revise(push.state)), turn))
 

@@ -61,7 +61,7 @@ class Turns(Pacing):
         # The workers already overlap each other's round trips, so pipelining would only add staleness.
         super().__init__(1 / member.stream.assignment.members, may_pipeline=False)
         self._member, self._stream, self._interruption = member, member.stream, interruption
-        # The number of recorded batches when the latest wait for a turn began, and the time at which it began.
+        # The latest wait for a turn, as (the number of batches that this worker had completed, the start time).
         self._waiting = -1, 0.0
 
     def run(self, client: RoutingClient, train: Callable[[RoutingClient], bool]) -> bool:
@@ -72,7 +72,7 @@ class Turns(Pacing):
             cast("AligningShard", client.shards[0]).meet,
         )
         arrival = member.next_arrival(token_of(stream.states))
-        # The coordinator replaces a worker that never arrives, which interrupts this one.
+        # This wait needs no timeout. If a worker never arrives, the coordinator replaces it and interrupts the others.
         while (rotation := meet(arrival, _MEETING_WAIT_S)) is None:
             member.stages.record_progress()
             if self._interruption():
@@ -103,7 +103,7 @@ class Turns(Pacing):
                 raise
             client.wait_for_others()
         except TurnMissedError:
-            stream.forget_uncertain_pushes()  # another worker may push and count the batch
+            stream.forget_uncertain_pushes()  # another worker may push the batch and add it to its metrics
             return False
         except RotationOverError:
             return False
@@ -111,13 +111,13 @@ class Turns(Pacing):
         return True
 
     def for_catching_up(self) -> Pacing:
-        # Every worker may resend these records to a lagging shard, but only the worker that first pushed them counts
-        # them.
+        # Any worker may resend records to a lagging shard. Only the worker that first pushed a record adds it to the
+        # metrics, so that it is not counted twice.
         self._stream.skip_counted_records(max_positions(self._stream.states))
         return super().for_catching_up()
 
     def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt | None:
-        del first  # each worker reads all records
+        del first  # each worker reads all records, so `place` already counts those of all workers
         workers = self._client.workers
         return (lambda place: batch_size_share(size_at(place), place, workers)) if divides else None
 
@@ -134,5 +134,5 @@ class Turns(Pacing):
             self._waiting = self._stream.batches, now_s
         if now_s - self._waiting[1] <= self._member.max_wait_s:
             return False
-        self._member.max_wait_s *= 2  # in case another worker needs this long to find its offset
+        self._member.max_wait_s *= 2  # another worker may just be slow to seek in the stream
         return True

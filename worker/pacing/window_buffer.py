@@ -69,10 +69,10 @@ class WindowBuffer:
         self._ticks = ticks
 
     def upcoming_time_buckets(self) -> tuple[list[int], int]:
-        """Return the event times of the next batch in ticks, from which shard 0 chooses the next window.
+        """Return the ticks that shard 0 needs to choose the next window.
 
-        The list has the times of the 1st, 2nd, 4th, 8th, ... example. The integer is the latest time up to which all
-        buffered records fit into one batch.
+        The list has the ticks of the next batch's 1st, 2nd, 4th, 8th, ... example. The integer is the latest tick at
+        which a window could end without holding more than one batch of the buffered records.
         """
         fitting = self._records_that_fit(self._current_batch_size())
         before = self._examples_before[: fitting + 1] - self._examples_before[0]

@@ -100,8 +100,8 @@ class Windows(Pacing):
         self._reported_s = 0.0
         self._is_idle = self._is_live = self._is_at_barrier = False
         self._trained = threading.Condition()
-        # The number of records passed to the training thread, in total and before the current window. `_counts` says
-        # for how many records training has started, and how many the shards have acknowledged.
+        # `_handed_over` counts the records passed to the training thread, and `_before_window` is its value when the
+        # current window began. `_counts` has the number of those records that have reached each RecordStage.
         self._handed_over = self._before_window = 0
         self._counts: dict[RecordStage, int] = {"started": 0, "acknowledged": 0}
 
@@ -117,7 +117,7 @@ class Windows(Pacing):
         Batches grow with the number of records that all workers have read. That total is estimated from this worker's
         own count and its share of the partitions.
         """
-        del divides  # shard 0 divides the batches, through the size that it grants with each window
+        del divides  # shard 0 makes early batches smaller instead, by setting Window.batch_size
         return lambda place: size_at(min(place, first) + int(max(place - first, 0) / self.share))
 
     def cut(
@@ -167,11 +167,11 @@ class Windows(Pacing):
             is_plain = not (window.has_barrier or (self.is_strict and window.is_behind))
             if is_plain and window.batch_size is None:
                 return window
-        if not self.is_strict:  # the next window is read while the last one is trained on
+        if not self.is_strict:  # read ahead, without waiting for training on the current window
             has_ended = self._drain(self._before_window)
         elif window is None or window.has_barrier or window.batch_size is not None:
             has_ended = self._drain()
-        else:  # once a batch has read its state, later events cannot leak into it
+        else:  # a started batch has already read its state, so the next window's events cannot leak into it
             has_ended = self._wait_for("started", self._handed_over)
         if not has_ended:
             return None

@@ -34,7 +34,7 @@ class OffsetSizes(NamedTuple):
 
     of_records: Returns the number of examples that each record becomes, at least 1, as int64[n].
     of_skipped: The size of an offset without a record. It must be above 0, or a batch could cover any number of
-        offsets. Its sums must have no rounding error, or batch boundaries would depend on the source's chunk sizes.
+        offsets. Adding it up must be exact in floating point, or batches would depend on the source's chunk sizes.
     """
 
     of_records: Callable[[pa.RecordBatch], I64] | None = None
@@ -51,7 +51,7 @@ class DensityLimit(NamedTuple):
     span_us: int
 
     def limit_size(self, most: int, records: MicroBatch, cuts: I64, before: I64 | F64) -> int:
-        """Return the next batch's size in examples: `least`, doubled for as long as the rule and `most` allow.
+        """Return the next batch's size in examples: `least`, doubled while the stream is dense enough, up to `most`.
 
         cuts: The stream position at which the batch begins, followed by those at which it may end.
         before: The cumulative number of examples at each of these positions.
@@ -66,8 +66,8 @@ class DensityLimit(NamedTuple):
             # Stop if the larger batch adds too much event time, or if the log has no event times (all are 0).
             if not 0 < since_us <= times_us[: small - first].max(initial=0):
                 break
-            # Also stop unless a quarter of the records lie within the last `span_us`, which rules out an unsorted log.
-            # Requiring all would rule out a joiner's stream too, whose examples are older than the views around them.
+            # An unsorted log can pass that test, so also require a quarter of the records to lie in the last `span_us`.
+            # Do not require all of them, because a joiner's stream mixes older examples with recent views.
             if 4 * np.count_nonzero(times_us >= since_us) < len(times_us):
                 break
             size = larger
@@ -75,9 +75,9 @@ class DensityLimit(NamedTuple):
 
 
 class BatchSizeGrowth(NamedTuple):
-    """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled.
+    """A batch size that doubles after 2 ** `after` records, again after twice as many records, and so on.
 
-    doubled_below: Once growth has begun, any batch size below this number of examples is doubled once more.
+    doubled_below: If the size has grown but is still below this number of examples, twice that size is used instead.
     density: If set, this rule keeps batches smaller where the stream has few records per unit of event time.
     """
 
@@ -126,8 +126,8 @@ def iter_batches(
     pieces: Consecutive chunks of records. None means that the stream is idle, and flushes a partial batch.
     size_at: Returns the maximum number of examples in the batch that starts at a position.
     sizes: If None, every offset counts as one example.
-    at_once: For speed, consecutive batches may be yielded as one, which the caller splits with split_every(). It has
-        at most at_once * size_at(0) records. This is ignored if `sizes` is set.
+    at_once: For speed, consecutive batches may be combined, up to at_once * size_at(0) records. The caller separates
+        them with split_every(). Batches are never combined if `sizes` is set.
     """
     batch_size = size_at(0)
     if batch_size < 1 or begin < 0:
@@ -188,7 +188,7 @@ def iter_slate_batches(
     size_at: Returns the maximum number of examples in the batch that starts at a position.
     stop: The end position. A slate that crosses it is left out, unless the stream starts with that slate.
     cut_at: Returns a position by which a batch must end, given the next records and the batch size.
-    at_once: With `density`, how many batches of `density.least` examples may be yielded as one. See iter_batches().
+    at_once: How many batches may be combined as in iter_batches(). It applies only to those that `density` keeps small.
     """
     if stop == 0:
         return

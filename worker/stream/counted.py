@@ -22,7 +22,7 @@ class CountedExamples(NamedTuple):
     groups: Each record's slate number.
     places: Each record's index in the worker's stream.
     learned: Each training example's index in `batch` (see `training_rows`), or None if both have the same rows.
-    numbers: The numeric values whose means the statistics track (model.assembly.assemble), if any.
+    numbers: Each record's values in the numeric columns whose per-ID averages are tracked, if there are such columns.
     has_drawn_negatives: Whether the negative examples were sampled at random, instead of shown to a user.
     is_late: Whether the stored state may include later events, so that no example may use that state.
     """
@@ -50,11 +50,11 @@ class CountedExamples(NamedTuple):
         return (np.asarray(batch.labels) > 0) | batch.is_kind(Kind.CATALOG_UPDATE)
 
     def with_training_rows(self, rows: I64) -> CountedExamples:
-        """Return a copy in which only the training examples `rows` remain. All records still update state."""
+        """Return a copy for a training batch that was reduced to `rows`. The dropped examples still update state."""
         return self._replace(learned=self.training_rows[rows])
 
     def select(self, rows: I64) -> CountedExamples:
-        """Return the records `rows` in that order. A training example that is left out reads no state."""
+        """Return the records `rows` in that order. A training example whose record is not among them reads no state."""
         index = np.full(self.batch.size + 1, -1)  # the extra entry maps -1 to itself
         index[rows] = np.arange(len(rows))
         return self._replace(
@@ -71,7 +71,7 @@ class CountedExamples(NamedTuple):
         return self.select(np.flatnonzero(~is_dropped)) if is_dropped.any() else self
 
     def followed_by(self, other: CountedExamples) -> CountedExamples:
-        """Append records that do not train."""
+        """Return a copy with the records of `other` appended. They update state, but are not training examples."""
         if not self.batch.size:
             return self._replace(
                 batch=other.batch,
@@ -101,9 +101,9 @@ class CountedExamples(NamedTuple):
         )
 
     def with_reads_at_slate_starts(self) -> CountedExamples:
-        """Duplicate each example, so that interleaved slates see statistics as of the slate's start.
+        """Make each example read the statistics as they were when its slate began, even if slates are interleaved.
 
-        One copy reads the counts where its slate begins, and the other updates them in stream order.
+        Each example becomes two records. One reads at the start of the slate, and the other updates in stream order.
         """
         size = self.batch.size
         _, firsts, slates = np.unique(self.groups, return_index=True, return_inverse=True)

@@ -1,7 +1,7 @@
 """Read a log as it would have arrived: each record once when it is shown, and again with its label (docs/design/joiner.md#replay).
 
-The second copies of a partition's records form a partition of their own. The usual merge by time, alignment
-and stream offsets then apply to both.
+Each source partition gets an extra "partition of labels", which holds the labeled copies of its records. Both are
+merged by event time, paced by windows and resumed from offsets like any other partition.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 
 # The memory for the waiting records of all open partitions.
 MEMORY_BYTES = 64 << 20
-# A whole batch is predicted before its labels are trained on, which adds to the simulated delay of those labels. A batch
-# therefore ends before it adds more than 1/_SLACK to any label's delay. It keeps at least _LEAST_RECORDS records anyway.
+# Batching delays a label further, because the label cannot affect predictions in the same batch. A batch ends early if
+# it would lengthen any label's delay by more than the fraction 1/_SLACK, but not before it has _LEAST_RECORDS records.
 _SLACK, _LEAST_RECORDS = 10, 64
 
 
@@ -68,7 +68,7 @@ class Arrivals(NamedTuple):
     places: Each row's index in the worker's stream.
     origins: Each row's partition, as an index into `partitions`.
     offsets: The offset of each row's record in the original log.
-    oldest: For each label, an offset in the original log before which all records have received their labels.
+    oldest: For each labeled row, an offset in the original log. All records before it got their labels earlier.
     is_timed_by_label: Whether metric windows use the labels' arrival times, because the event times are unordered.
     """
 
@@ -121,7 +121,7 @@ class DelayedReader(StreamReader):
     delay: LabelDelay
     folder: WaitingFolder | None
 
-    # Keep many partitions open, because reopening a partition of labels reads its source again from the start.
+    # Keep many partitions open, because the labels of a closed one can be rebuilt only by rereading it from the start.
     _most_open = 512
 
     def __post_init__(self) -> None:
@@ -129,7 +129,7 @@ class DelayedReader(StreamReader):
         self._keys_of = self.slate_keys
         if self.slate_keys is not None:
             self.slate_keys = self._slate_keys_by_arrival
-        # With windows, do not end batches early. A window must stay one batch, and is already short.
+        # With windows, do not apply _SLACK. A window's records must stay in one batch, and cover little time anyway.
         self._cut_at = None if self.pacing.cuts_batches else _batch_end_limit
         self._ends: dict[str, list[int]] = {}
         self._open_count = 0
@@ -146,7 +146,7 @@ class DelayedReader(StreamReader):
         """Yield batches as StreamReader.read() does, with each record once when shown and once with its label.
 
         partitions: The source's partitions. This method adds a partition of labels for each.
-        place, stop: The numbers of the first record and of the end. They count only the shown copies.
+        place, stop: As in StreamReader.read(), except that the labeled copies of records are not counted.
         """
         at, labels = (
             min_positions(states),
@@ -159,10 +159,10 @@ class DelayedReader(StreamReader):
                 else self.folder.safe_resume_offsets(name)
             )
             ends = [end for end in ends if end <= at.get(name, 0) or label in at]
-            # Without saved offsets, infer whether an earlier run left labels pending. If it did, the labels are read
-            # from the beginning. Otherwise they start at the current offset, as all earlier records are trained on.
+            # If `ends` is empty, the shards' offsets show whether an earlier run left labels pending. If so, rebuild
+            # the labels from offset 0. Otherwise all records so far were trained on, so start at the current offset.
             has_labels = at.get(label, 0) not in (0, at.get(name, 0))
-            # Without a folder, a label offset of 0 may mean that training was interrupted before the first label.
+            # Without `folder`, a label offset of 0 may mean that all labels are still pending after an interruption.
             has_labels |= self.folder is None and not at.get(label)
             self._ends[name] = ends or [0 if has_labels else at.get(name, 0)]
             if self.folder is not None:
@@ -175,7 +175,7 @@ class DelayedReader(StreamReader):
         return stream if stop is None or only_uneven else _limit_shown_records(stream, stop - place)
 
     def _slate_keys_by_arrival(self, columns: pa.RecordBatch) -> U64:
-        """Return slate keys that group the labels of a slate only if they arrive together."""
+        """Return slate keys that include the label's arrival time, so labels that arrive apart form separate slates."""
         assert self._keys_of is not None  # noqa: S101  # the constructor has checked
         return salted_hash(self._keys_of(columns), delay_column(columns, KNOWN).view(np.uint64))
 
@@ -241,8 +241,8 @@ class DelayedReader(StreamReader):
     def _read_label_partition(self, partition: str, begin: int) -> Iterator[TimedChunk]:
         """Yield a partition's labels in order of arrival, starting at or before the offset `begin`.
 
-        Whenever a run reaches the end of the source, it releases all pending labels. To reproduce that order after the
-        source has grown, each range between two such ends is read separately. Reading starts with the range of `begin`.
+        A run that reaches the end of the source releases all pending labels. If the source has grown since then, this
+        method releases them at the same offsets (`_ends`), so that the labels keep the order that they had in that run.
         """
         name = strip_pass_suffix(partition)
         ends = self._ends[name]
@@ -262,7 +262,7 @@ class DelayedReader(StreamReader):
     def _read_labels_between(
         self, partition: str, at: int, end: int | None, waiting: WaitingRecords
     ) -> Iterator[TimedChunk]:
-        """Yield the labels of the source's records from the offset `at` to `end`, at those same offsets."""
+        """Yield the labels of the records at offsets [at, end) in order of arrival, renumbered from offset `at`."""
         name, reached, clock_us = strip_pass_suffix(partition), at, BEFORE_ALL
 
         def release_labels(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
@@ -283,7 +283,7 @@ class DelayedReader(StreamReader):
             return
         if end is None and self.folder is not None:
             self.folder.set_safe_offsets(name, [*self._ends[name], reached])
-        # Labels after the end of the log must not move the model's clock, which would expire its state.
+        # Cap the remaining labels' event times at the end of the log. Later times would make the model's state expire.
         is_last = name == self._last_partition
         yield from release_labels(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
         for gap in chunks_for_lost_range(partition, at, reached, self.columns):

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MOST_OPEN = 32
-# Each step of the merge visits all its partitions, so more shuffled files than this are read in groups.
+# The maximum number of shuffled files to merge at once. It is limited because each merge step visits all of them.
 MOST_MIXED = 128
 _WAITING_RECORDS = 1 << 18
 
@@ -190,7 +190,7 @@ class _Buffer:
     def fill(self, budget: int | None) -> bool:
         """Read more if the buffer is empty. Return False if the partition has ended.
 
-        budget: Buffer this many records and close the file. If None, read one chunk and keep the file open.
+        budget: How many records to read before closing the file again. If None, read one chunk and keep the file open.
         """
         self.is_quiet = False
         while len(self.sort_keys) == 0:
@@ -222,7 +222,7 @@ class _Buffer:
         except SourceError:
             if not self._waiting:
                 raise
-            # The error recurs once the earlier records have been taken.
+            # Deliver the buffered records first. The next read will raise the same error again.
 
     def count_records_up_to(self, limit: tuple[int, int]) -> int:
         """Count the buffered records that sort at or before `limit`, an (event time, partition) pair."""

@@ -82,11 +82,11 @@ class MicroBatch:
         )
 
     def origins_at(self, at: I64) -> I32:
-        """Return the index into `partitions` of the records at the indices `at`, which count from `begin`."""
+        """Return the partition of each record in `at`, as an index into `partitions`. Record 0 is the batch's first."""
         return np.zeros(len(at), np.int32) if self.origins is None else self.origins[at]
 
     def partitions_at(self, places: I64) -> I64 | None:
-        """Return the value in `ranks` for the partition of each record at `places`, or None if there are no ranks."""
+        """Return the partition's rank (see `ranks`) for each record at `places`, or None if the batch has no ranks."""
         if self.ranks is None:
             return None
         ranks = np.array([self.ranks[name] for name in self.partitions], np.int64)
@@ -256,7 +256,7 @@ class MicroBatch:
     ) -> MicroBatch:
         """Return the batch with some records rejected. See ingest.stream.events.reject_rows.
 
-        If a record has several rows, all are removed, and the first with a reason is reported.
+        A rejected record loses all its rows. If several of them are in `reasons`, only the first is reported.
         """
         if not reasons:
             return self
@@ -275,7 +275,7 @@ class MicroBatch:
             found.append(InvalidRecord(place, record))
         kept = self.select_rows(np.flatnonzero(~np.isin(self.places, rejected)))
         invalid_records = sorted([*self.invalid_records, *found], key=attrgetter("place"))
-        items = None if self.items is None else kept.items  # the other records keep all their rows
+        items = None if self.items is None else kept.items  # no record lost only some of its rows
         return replace(kept, items=items, invalid_records=invalid_records)
 
     def reject_bad_rows(self, bad_rows: Sequence[BadRow]) -> MicroBatch:

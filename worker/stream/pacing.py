@@ -51,7 +51,7 @@ class Pacing:
     share: float = 1.0
     may_pipeline: bool = True
 
-    # Whether cut() decides where batches end. The reader then waits for the trainer and for the other workers.
+    # Whether cut() decides where batches end. If so, cut() blocks until training and the other workers catch up.
     cuts_batches = False
     # Whether select() leaves some batches to other workers, which must all cut the same batches.
     skips_batches = False
@@ -61,7 +61,7 @@ class Pacing:
         return train(client)
 
     def for_catching_up(self) -> Pacing:
-        """Return a pacing that never waits for other workers, for resending records that only some shards have."""
+        """Return the pacing to use while resending records to lagging shards. It never waits for other workers."""
         return Pacing(self.share, self.may_pipeline)
 
     def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt | None:

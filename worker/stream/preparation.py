@@ -56,10 +56,10 @@ class PreparedBatch:
         labels have arrived.
     raw: In a closed loop, the records as they were read, before any were rejected or sampled.
     notes: Warnings about how the labels and weights were read.
-    counts: Each record's weight in the metrics. It is set if a weight stands for a number of examples, and training
-        spreads that weight over several copies of the record (worker.stream.counts).
-    frozen: The predictions that the frozen check made in advance for some current or upcoming examples. Each key comes
-        from example_keys(), and each value has one prediction per label.
+    counts: Each record's full weight, for the metrics. It is set if worker.stream.counts has divided the weights in
+        `batch` among several copies of each record.
+    frozen: The predictions that worker.lookahead made in advance for some examples of this or later batches. It maps a
+        key from example_keys() to one prediction per label.
     """
 
     records: MicroBatch
@@ -90,7 +90,7 @@ class PreparedBatch:
         return replace(self, lookups=lookups)
 
     def mark_already_trained(self, first: int) -> PreparedBatch:
-        """Mark the examples from row `first` on as trained on before, so that they are not counted again."""
+        """Mark the examples from row `first` on as repeats, which do not update statistics or calibration again."""
         rows, seen = np.arange(self.batch.size), self.seen if first else None
         if seen is not None:
             replayed = np.full_like(rows[first:], -1)
@@ -201,7 +201,7 @@ def classify_records(
     if rule is None and arrivals is None and not is_tallied(columns):
         return None
     kinds = tally_kinds(columns)
-    if not examples.features.counts_actions:  # this job counts each example when it trains on it
+    if not examples.features.counts_actions:  # only examples update this job's state
         kinds[is_kind(kinds, Kind.JOINED)] = Kind.EXAMPLE
     may_be_update = ~is_count_only(kinds)
     if arrivals is not None:
@@ -209,8 +209,8 @@ def classify_records(
         kinds[may_be_update] = np.where(is_labeled, Kind.LATE_LABEL, Kind.UNLABELED)[may_be_update]
         may_be_update &= ~is_labeled
     if rule is not None and len(rows := np.flatnonzero(may_be_update & rule.matches(columns))):
-        # A matching record is a catalog update only if it is invalid as an example. An empty label does not prove that,
-        # because positive_if may list the empty value.
+        # The rule matches records with an empty label, but positive_if may accept an empty value as a label. So treat a
+        # match as a catalog update only if it cannot be assembled as an example.
         matched = records.select_rows(rows)
         bad_rows = examples.assemble(matched.columns, matched.event_ts_us).bad_rows
         kinds[rows[[bad.row for bad in bad_rows]]] = Kind.CATALOG_UPDATE
@@ -262,8 +262,8 @@ class _Preparer:
         has_counters = self._examples.features.is_stateful and is_tallied(raw.columns)
         if has_counters or (raw.event_ts_us < 0).any():
             return None
-        # The ranks, which order simultaneous events, can be dropped. Batches are prepared together only if the job has
-        # no state other than pair counts, and those do not depend on that order.
+        # Drop the ranks, which order simultaneous events. A job that prepares batches together has no state except pair
+        # counts, and pair counts do not depend on the order of events.
         whole = self._prepare(replace(raw, ranks=None))
         return whole if whole.seen is None or whole.seen.batch is whole.batch else None
 
@@ -303,8 +303,8 @@ class _Preparer:
     ) -> tuple[MicroBatch, U8, CountedExamples | None, CatalogUpdates | None]:
         """Separate the training examples from the records that only update state.
 
-        Returns the examples, their kinds, a joiner's views, actions and final labels, and the catalog updates. The
-        third value is None if the job does not count such records, and the fourth if there are no valid updates.
+        Returns (examples, their kinds, counters, catalog updates). The counters are a joiner's views, actions and final
+        labels, or None if the job does not count them. The catalog updates are None if there is no valid one.
         """
         from trilith.worker.stream import state_records
 
@@ -319,7 +319,7 @@ class _Preparer:
         features = examples.features
         has_state = features.is_stateful or features.selection or updates
         is_counted = has_state and features.counts_actions
-        # A replay with a label delay makes its own views and actions, so it ignores those of a joiner.
+        # With a label delay, a record's two copies already count its view and its action, so ignore the joiner's.
         if is_counted and is_tallied(records.columns) and self._delay is None:
             counters, checked = state_records.assemble_count_only_records(
                 records.select_rows(np.flatnonzero(is_counter)), kinds[is_counter], examples
@@ -372,8 +372,8 @@ class _Preparer:
         """
         if kinds is None or self._examples.label.has_events:
             return np.zeros(len(records.places), np.bool_)
-        # Read the joiner's original kinds, because a label delay overwrites them in `kinds`. The delay also reads each
-        # record twice, so leave out the second copy, or the record would be counted as skipped twice.
+        # A replay with a label delay overwrites `kinds`, so read the joiner's kinds from the columns. Such a replay has
+        # two copies of each record. Leave out the labeled copy, so that the record counts as skipped only once.
         is_outside = is_kind(tally_kinds(records.columns), Kind.OUTSIDE)
         return is_outside & ~is_kind(kinds, Kind.LATE_LABEL)
 
@@ -397,7 +397,7 @@ class _Preparer:
             seen = seen.with_reads_at_slate_starts()
         elif self._delay is None:
             return seen
-        # Hide the labels that must not be counted yet. A binary label becomes 0 (no click), and a numeric label NaN.
+        # Hide the labels of records that only read state or count a view. A binary label becomes 0, a numeric one NaN.
         is_numeric = features.pair_counts and features.pair_counts.shares
         return seen.with_outcomes_hidden(np.nan if is_numeric else 0.0)
 

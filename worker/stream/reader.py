@@ -1,8 +1,8 @@
 """The stream reader, which merges a source's partitions into one stream and resumes where the shards stopped.
 
 After a restore, shards may be at different stream offsets. A batch that only some shards have applied must be
-rebuilt identically, and no batch may cross a shard's offset. So the stream is read in stages, from the lowest
-offsets to those of each next shard, and then to its end.
+rebuilt identically, and no batch may cross a shard's offset. So reading starts at the offsets of the shard that is
+furthest behind, and ends a batch whenever it reaches the offsets of another shard.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class StreamRequest:
     only_uneven: Read only the records that some shards have applied and others have not.
     is_over: Returns whether to end a live stream.
     pacing: Keeps this worker in step with the others.
-    until: The offsets at which to end, by the partitions' names in each pass.
+    until: The offset at which to stop in each partition. Here, a partition's name includes the suffix of its pass.
     """
 
     partitions: Sequence[str]
@@ -144,7 +144,7 @@ class StreamReader:
 
     def __post_init__(self) -> None:
         self._size_at = self.size_at or (lambda _: self.batch_size)
-        # See worker.stream.batching.iter_slate_batches.
+        # A subclass may set this to end batches early. It is the `cut_at` argument of iter_slate_batches().
         self._cut_at: Callable[[MicroBatch, int], int] | None = None
         is_single = self.slate_keys or self.sizes or self.at_once == 1
         self._batching_rules = BatchingRules(
@@ -206,8 +206,8 @@ class StreamReader:
                     rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
                 )
         elif self.source.is_live and self.on_broken is not None:
-            # The job is only catching up before a pause. A live job continues without an unreadable partition, so
-            # report the failures instead of raising them.
+            # This call only brought all shards to the same offsets for a barrier. A live job must continue afterwards,
+            # even without an unreadable partition, so report the failures instead of raising them.
             while failures:
                 self.on_broken(failures.pop())
         if failures:
@@ -264,7 +264,7 @@ class StreamReader:
         if limits is None:
             pieces = self.pacing.cut(pieces, self._batching_rules)
             if self.pacing.cuts_batches and self._batching_rules.density is not None:
-                density = None  # a window's batch must not be split again
+                density = None  # cut() has already applied this limit, and its batches must not be split again
         try:
             size_at, sizes = self._size_at, self.sizes
             if self.slate_keys is not None or self._cut_at is not None or density is not None:
@@ -311,8 +311,8 @@ class StreamReader:
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
             # Go back to the short wait (_QUIET_S) in two cases:
-            # - The source's server does not respond. Its backoff is a number of waits, so long ones delay the retries.
-            # - Records have arrived, and other workers wait for this one's windows. They must soon learn if it is idle.
+            # - The source's server does not respond. Retries are a number of waits apart, so long waits delay them.
+            # - Records have arrived in a job with windows. Other workers now wait until this one reports being idle.
             # Otherwise a long wait is harmless, because new records end it early.
             if chunk.chunk.is_silent or (
                 self.pacing.cuts_batches and not chunk.chunk.is_idle_marker
@@ -323,7 +323,7 @@ class StreamReader:
                 return
 
     def _start_times(self, partitions: Sequence[str]) -> Positions:
-        """Return each partition's earliest plausible event time. The merge opens it only at that time."""
+        """Return each partition's earliest plausible event time, at which the merge will open the partition."""
         found = {name: self._earliest_time_bound(name) for name in partitions}
         before = BEFORE_ALL
         for name in sorted(found, key=found.__getitem__):
@@ -409,10 +409,10 @@ def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[Micr
 def catch_up_offsets(
     partitions: Sequence[str], states: Sequence[Mapping[str, int]]
 ) -> list[Positions]:
-    """Return the successive stream offsets to read up to when shards resume from different offsets.
+    """Return the offsets at which each stage of reading must end, if the shards resume from different offsets.
 
-    Stopping there keeps a batch from crossing the offset that any shard has reached. If different shards are
-    ahead in different stream partitions, the partitions are caught up one at a time.
+    The stages ensure that no batch crosses an offset that some shard has reached. If different shards are ahead in
+    different partitions, each stage advances only one partition.
     """
     own = [{name: state.get(name, 0) for name in partitions} for state in states]
     ordered = sorted(own, key=lambda state: sum(state.values()))

@@ -55,7 +55,7 @@ def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) 
         if records.origins is None:
             break
     for first, last in skips.get(EVENT_TIME, ()):
-        # A delayed label has the time of its arrival, but is skipped together with its record.
+        # A delayed label's event time is its arrival time. Use the time at which its record was shown, to skip both.
         is_delayed = SHOWN_AT in records.columns.schema.names
         times = (
             delay_column(records.columns, SHOWN_AT)

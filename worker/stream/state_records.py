@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 class CatalogUpdates(NamedTuple):
     """A batch's catalog updates, and the items that they make recommendable.
 
-    items: The feature IDs of those items and of their named attribute values, by embedding table.
-    names: Their original strings. notes: Warnings about the attributes' values.
+    items: By embedding table, the feature IDs of the items, and of their attributes whose ID strings are stored.
+    names: The original strings of these IDs. notes: Warnings about the attributes' values.
     """
 
     counted: CountedExamples
@@ -87,8 +87,8 @@ def assemble_count_only_records(
     usable = np.delete(np.arange(len(kinds)), [bad.row for bad in assembled.bad_rows])
     batch = replace(assembled.batch, event_ts_us=counted_us[usable])
     counted = CountedExamples(batch, records.slate_starts[usable], records.places[usable])
-    # A feed trains labels such as purchases only from FINAL_LABEL records, so hide these labels in its other records.
-    # Other models cannot use FINAL_LABEL records, and drop them.
+    # A feed trains on its further labels, such as purchases, only from FINAL_LABEL records, so hide those labels in
+    # views and actions. Other models cannot use FINAL_LABEL records, and drop them.
     is_final = is_useless = batch.is_kind(Kind.FINAL_LABEL)
     if batch.impressions is not None:
         batch.impressions.labels[~is_final] = np.nan
@@ -111,7 +111,7 @@ def _at_impression_time(
     if ACTION_DELAY not in columns.schema.names or isinstance(examples.event_time, OffsetClock):
         return columns, times_us, times_us
     delays_us = np.nan_to_num(parse_numbers(columns[ACTION_DELAY]).values).astype(np.int64)
-    if examples.event_time.column != TIME:  # the joiner copies other columns from the impression
+    if examples.event_time.column != TIME:  # that column already has the impression's time
         return columns, times_us, times_us + delays_us
     shown_us = times_us - delays_us
     at = columns.schema.get_field_index(TIME)
