@@ -301,7 +301,7 @@ class ServeSection:
 
 @dataclass(frozen=True, slots=True)
 class ServingConfig(ServeSection):
-    """The keys of `serve`, with the addresses and the process settings of a running server."""
+    """A server's settings: those of the job file's `serve` section, plus its addresses and processes."""
 
     # One server's addresses, from `listen`, `http` and `metrics`. Port 0 is any free port; None disables it.
     host: str = "127.0.0.1"

@@ -1,4 +1,4 @@
-"""Check the demo's last checkpoint against its history and its stream of examples."""
+"""Verify the counts in the demo's last checkpoint, by counting the demo's past and live records again."""
 
 from __future__ import annotations
 

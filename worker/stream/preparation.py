@@ -122,7 +122,7 @@ class PreparedBatch:
 
     @property
     def without_replayed(self) -> PreparedBatch:
-        """A view of the batch without its replayed examples."""
+        """A view of the batch without the older examples that train.replay appended."""
         if not self.replayed and self.counts is None:
             return self
         own = self.batch.slice(slice(0, self.batch.size - self.replayed), self.batch.spans)
@@ -195,7 +195,8 @@ def classify_records(
     """Return the kind of each record, or None if all are plain examples.
 
     A recommender's events and listings get the kind EXAMPLE here, and their own kinds when their labels are read.
-    rule: The job's test for catalog updates. arrivals: Set in a replay with delayed labels.
+    rule: The predicate that identifies catalog updates, if the job can have any.
+    arrivals: With a label delay, which records are the copies that carry their labels.
     """
     columns = records.columns
     if rule is None and arrivals is None and not is_tallied(columns):

@@ -48,8 +48,8 @@ _WIDE_IDS = 128
 # The batches of a wide DeepFM grow from 32 to 256 examples. They start small, because a new model changes quickly.
 _WIDE_EXAMPLES, _OF_WIDE = 32, BatchSizeGrowth(10, 3)
 _WIDE = Decision["Grain"]("batch", "the default for a DeepFM with this many IDs", "train.grain")
-# The growth of batches with per-example updates. Two doublings give most of the gain in speed, and larger
-# batches would take more memory while they are prefetched (docs/design/tables.md#row-cache).
+# A model that is updated per example doubles its batch size twice, from 2**16 examples on. That gives most of the gain in
+# speed. Larger batches would take more memory while they are prefetched (docs/design/tables.md#row-cache).
 _OF_EXAMPLES = BatchSizeGrowth(16, 2)
 # The growth of batches for a model with pair counts (label counts per pair of features). The regression on those counts
 # is updated only once per batch, so a new model needs frequent batches. Growth starts after 2**20 examples.

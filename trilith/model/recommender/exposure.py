@@ -57,8 +57,8 @@ _VIEWS_TTL_S = 365 * 86_400
 # number of views in which an average item gets _TRIAL_CLICKS clicks, but at most _MOST_TRIAL_VIEWS.
 _TRIAL_CLICKS, _MOST_TRIAL_VIEWS = 0.3, 10
 _PART = COUNTS + len(HALF_LIVES_S)
-# Each page (row) of @arrivals covers this many consecutive item numbers. It has space for twice as many items, because
-# workers that number new items at the same time may use the same numbers.
+# New items get consecutive numbers, and each page (row) of the table @arrivals lists the items of this many numbers.
+# A page has space for twice as many, because two workers may give the same number to different items.
 PAGE_ITEMS = 16
 # A request samples one page of @arrivals per exponent. The page's age, from 0 (newest) to 1 (oldest), is a uniform
 # random number raised to that exponent, which favors new items.
