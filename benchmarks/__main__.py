@@ -41,6 +41,7 @@ NAMES = (
     "idle",
     "feed",
     "coordinator",
+    "cluster",
     "scaling",
     "compare",
     "pytorch",

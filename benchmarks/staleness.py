@@ -1,6 +1,6 @@
 """Measure the delay from appending an event to serving its update, while training runs near full speed.
 
-    python -m benchmarks.staleness [--main] [--quick] [--json FILE]
+    python -m benchmarks.staleness [--main | --kafka] [--quick] [--json FILE]
 
 A subprocess trains a factorization machine on records with 30 IDs and serves one replica, which gets a request every 4 ms.
 Each round first measures the maximum training rate, and then appends records at 90% of that rate. Some records are probes
@@ -9,11 +9,16 @@ with a new ID. A probe has arrived once a response finds a row for its ID.
 These metrics are medians of five rounds. With --main, only they are measured, which takes about five minutes.
 
 log_p50_s, log_p99_s: the delay through the events service and embedded log at the default sync interval.
-kafka_p50_s, kafka_p99_s: the delay through a Kafka broker, at 90% of the maximum rate through that broker.
+kafka_p50_s, kafka_p99_s: the delay through a Kafka broker, at half of the maximum rate through that broker. The test
+broker shares the machine and is slow per message, so a higher load would measure its queue. --kafka measures only these.
+*_records_per_s, *_load_per_s: the maximum rate, and the rate at which records were appended during the probes.
 sync_cost: the fraction of training speed lost at the default interval compared with 5 s, with no requests other than
 progress checks. sync_cpu_cost: the same in records per CPU second of the job, which other programs disturb less.
 
 These metrics come from one round. log_half_*: at half speed. log_50ms_*: with serve.sync_interval: 50ms.
+
+A round sustains its load if the records are appended on schedule and the delay does not grow. *_sustained is the share of
+such rounds. The benchmark fails unless all of Kafka's rounds sustain their load.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ import numpy as np
 import psutil
 import pyarrow as pa
 
-from benchmarks.harness import finish, medians, notify, parse_options
+from benchmarks.harness import finish, median, medians, notify, parse_options
 from tests.ingest.kafka.broker import broker, make_topic
 from tests.ports import free_port
 from trilith.ingest.events_service.client import EventsClient
@@ -59,6 +64,10 @@ _STREAM = "clicks"
 _BEGIN_US = 1_700_000_000_000_000
 _TICK_S = 0.01
 _LOAD = 0.9
+# Tansu needs up to 9 ms of CPU time for each message, so it cannot accept one every 10 ms.
+_KAFKA_TICK_S, _KAFKA_LOAD = 0.05, 0.5
+# A sustained round appends this share of its planned records, and its delay grows by less than one sync interval.
+_MIN_APPENDED_SHARE, _MAX_GROWTH_S = 0.95, 0.25
 # While the speed is measured, so many records may wait: more than are learned between two epochs.
 _LEAD = 200_000
 # Enough records to create most rows, which costs more than updating them.
@@ -72,7 +81,9 @@ _NEW_ID = 1 << 40
 
 
 class Feeder(Protocol):
-    """Appends records to what the job reads."""
+    """Appends records to the job's source. Under a steady load, it is called every `tick_s` seconds."""
+
+    tick_s: float
 
     def append(self, records: pa.RecordBatch) -> None: ...
 
@@ -80,13 +91,16 @@ class Feeder(Protocol):
 @dataclass
 class LogFeeder:
     client: EventsClient
+    tick_s: float = _TICK_S
 
     def append(self, records: pa.RecordBatch) -> None:
         self.client.append(_STREAM, records)
 
 
 class KafkaFeeder:
-    """A message for each batch of Arrow."""
+    """Sends records as Arrow messages, each below Kafka's default limit of 1 MB."""
+
+    tick_s = _KAFKA_TICK_S
 
     def __init__(self, servers: str) -> None:
         from confluent_kafka import Producer
@@ -94,8 +108,8 @@ class KafkaFeeder:
         self._producer = Producer({"bootstrap.servers": servers, "linger.ms": 0, "log_level": 0})
 
     def append(self, records: pa.RecordBatch) -> None:
-        for at in range(0, records.num_rows, 4_000):
-            part, out = records.slice(at, 4_000), pa.BufferOutputStream()
+        for at in range(0, records.num_rows, _PART):
+            part, out = records.slice(at, _PART), pa.BufferOutputStream()
             with pa.ipc.new_stream(out, part.schema) as stream:
                 stream.write_batch(part)
             while True:
@@ -155,6 +169,27 @@ class Speed:
     per_cpu_s: float
 
 
+@dataclass(frozen=True, slots=True)
+class Probes:
+    """The delays of a round's probes in the order of sending, and the round's planned and actual records per second."""
+
+    delays_s: list[float]
+    planned_per_s: float
+    appended_per_s: float
+
+    @property
+    def growth_s(self) -> float:
+        """The median delay of the last third of the probes, minus that of the first third."""
+        third = max(1, len(self.delays_s) // 3)
+        return median(self.delays_s[-third:]) - median(self.delays_s[:third])
+
+    @property
+    def is_sustained(self) -> bool:
+        """Whether the sender kept its schedule, and no queue built up on the way to the served model."""
+        is_on_schedule = self.appended_per_s >= _MIN_APPENDED_SHARE * self.planned_per_s
+        return is_on_schedule and self.growth_s < _MAX_GROWTH_S
+
+
 class Site:
     """Appends to one job, and asks it."""
 
@@ -198,32 +233,36 @@ class Site:
         self._catch_up()
         return Speed(per_s, per_cpu_s)
 
-    def probe(self, per_s: float, turn_s: float) -> list[float]:
-        """Seconds that each probe takes to arrive, while records come at this rate and none waited before."""
+    def probe(self, per_s: float, turn_s: float) -> Probes:
+        """Append records at this rate, and measure the delay of each probe. No records may be waiting at the start."""
         waiting: deque[tuple[int, float]] = deque()
         rng = np.random.default_rng(self._probes)
-        end_s = time.perf_counter() + 1.0 + turn_s
+        tick_s = self._feeder.tick_s
+        made_before = self._stream.made
+        began_s = time.perf_counter()
+        end_s = began_s + 1.0 + turn_s
 
         def feed(over: threading.Event) -> None:
             due_s = time.perf_counter()
             probe_s = due_s + 1.0
             while not over.wait(max(0.0, due_s - time.perf_counter())):
-                due_s += _TICK_S
-                self._feeder.append(self._stream.records(max(1, round(per_s * _TICK_S))))
+                due_s += tick_s
+                self._feeder.append(self._stream.records(max(1, round(per_s * tick_s))))
                 if probe_s <= (now_s := time.perf_counter()) < end_s:
                     self._feeder.append(self._stream.probe(self._probes))
                     waiting.append((self._probes, now_s))
                     self._probes, probe_s = self._probes + 1, now_s + rng.exponential(_PROBE_S)
 
-        found = []
+        delays_s = []
         with _in_background(feed):
             while waiting or time.perf_counter() < end_s:
                 # They arrive in order, so the oldest is asked for.
                 if waiting and self._has_arrived(waiting[0][0]):
-                    found.append(time.perf_counter() - waiting.popleft()[1])
+                    delays_s.append(time.perf_counter() - waiting.popleft()[1])
                 else:
                     self._sleep_and_probe(_CALL_TIMEOUT_S, at_all=not waiting)
-        return found
+        appended_per_s = (self._stream.made - made_before) / (time.perf_counter() - began_s)
+        return Probes(delays_s, per_s, appended_per_s)
 
     def _cpu_s(self) -> float:
         times = self._process.cpu_times()
@@ -322,14 +361,28 @@ def site(kind: str, sync_interval: str | None) -> Iterator[Site]:
 
 
 def freshness(name: str, of: Site, load: float, rounds: int, turn_s: float) -> Figures:
-    """The medians of so many rounds."""
-    found = []
+    """Return the median delays and rates of the rounds, and the share of rounds that sustained their load."""
+    results = []
+    sustained = 0
     for _ in range(rounds):
         per_s = of.speed(turn_s / 2).per_s
-        p50, p99 = np.quantile(of.probe(load * per_s, turn_s), [0.5, 0.99]).tolist()
-        notify(f"{name:12} {per_s:10,.0f} records/s   p50 {p50:.3f} s   p99 {p99:.3f} s")
-        found.append({f"{name}_p50_s": p50, f"{name}_p99_s": p99, f"{name}_records_per_s": per_s})
-    return medians(found)
+        probes = of.probe(load * per_s, turn_s)
+        p50, p99 = np.quantile(probes.delays_s, [0.5, 0.99]).tolist()
+        sustained += probes.is_sustained
+        notify(
+            f"{name:12} {probes.appended_per_s:7,.0f} of {per_s:7,.0f} records/s   "
+            f"p50 {p50:.3f} s   p99 {p99:.3f} s   growth {probes.growth_s:+.3f} s"
+            f"{'' if probes.is_sustained else '   NOT SUSTAINED'}"
+        )
+        results.append(
+            {
+                f"{name}_p50_s": p50,
+                f"{name}_p99_s": p99,
+                f"{name}_records_per_s": per_s,
+                f"{name}_load_per_s": probes.appended_per_s,
+            }
+        )
+    return medians(results) | {f"{name}_sustained": sustained / rounds}
 
 
 def sync_cost(rounds: int) -> Figures:
@@ -351,22 +404,26 @@ def sync_cost(rounds: int) -> Figures:
 def main() -> None:
     """Run the benchmark and print its metrics."""
     options = parse_options(
-        __doc__ or "", main="measure only log_*, kafka_* and the sync cost, in about five minutes"
+        __doc__ or "",
+        main="measure only log_*, kafka_* and the sync cost, in about five minutes",
+        kafka="measure only kafka_*, in about two minutes",
     )
     rounds, turn_s = (1, 2.0) if options.quick else (5, 6.0)
-    is_full = "main" not in options.flags
-    metrics: Figures = {}
-    with site("log", None) as running:
-        metrics |= freshness("log", running, _LOAD, rounds, turn_s)
-        if is_full:
-            metrics |= freshness("log_half", running, 0.5, 1, turn_s)
+    with site("kafka", None) as running:
+        metrics = freshness("kafka", running, _KAFKA_LOAD, rounds, turn_s)
+    is_full = not options.flags
+    if "kafka" not in options.flags:
+        with site("log", None) as running:
+            metrics |= freshness("log", running, _LOAD, rounds, turn_s)
+            if is_full:
+                metrics |= freshness("log_half", running, 0.5, 1, turn_s)
+        metrics |= sync_cost(rounds)
     if is_full:
         with site("log", "50ms") as running:
             metrics |= freshness("log_50ms", running, _LOAD, 1, turn_s)
-    with site("kafka", None) as running:
-        metrics |= freshness("kafka", running, _LOAD, rounds, turn_s)
-    metrics |= sync_cost(rounds)
     finish(options, metrics)
+    if metrics["kafka_sustained"] < 1:
+        sys.exit("Kafka's load was not sustained, so its delay is invalid; use an idle machine")
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from benchmarks.peers import __main__ as peers
 from benchmarks.peers.ranker import HISTORY, ranker_job
 from benchmarks.peers.ranker.log import ranker_log, with_row_numbers
 from benchmarks.peers.rows import job_of, parse_row, steady_us
+from benchmarks.staleness import Probes
 from tests.conditions import until
 from trilith.job import parse_job
 
@@ -54,6 +55,21 @@ def test_deletion_benchmark_runs_without_a_failed_request(tmp_path: Path) -> Non
     figures = deletion.measure(tmp_path, items=500, users=50, least_s=0.0)
     assert figures["failed_requests"] == 0
     assert min(figures["requests"], figures["withdrawals"], figures["max_weights_age_s"]) > 0
+
+
+@pytest.mark.parametrize(
+    ("delays_s", "appended_per_s", "is_sustained"),
+    [
+        ([0.3, 0.2, 0.4, 0.3, 0.9, 0.2, 0.3, 0.9, 0.3], 990, True),
+        ([0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0, 1.1], 990, False),
+        ([0.3] * 9, 800, False),
+    ],
+    ids=["steady", "growing queue", "slow sender"],
+)
+def test_load_is_sustained_only_on_schedule_and_without_a_growing_delay(
+    delays_s: list[float], appended_per_s: float, *, is_sustained: bool
+) -> None:
+    assert Probes(delays_s, 1_000, appended_per_s).is_sustained == is_sustained
 
 
 def test_steady_state_time_excludes_the_warm_up() -> None:
