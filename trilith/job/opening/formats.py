@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ReadOptions:
-    """What to read from files, besides the keys of their source section.
+    """The options for reading files that are not keys of their source section.
 
     columns: The columns to read, or None for all.
     numbers: The columns to parse as numbers.
