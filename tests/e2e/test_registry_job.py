@@ -37,7 +37,6 @@ from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.kafka import open_producer
 from trilith.job.planner import resolve_plan
-from trilith.job.schema.document import ErrorLocations
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -288,9 +287,7 @@ def test_avro_actions_are_joined_with_served_impressions(
     job, begin_us = load_job(file), int(BEGIN.timestamp()) * 1_000_000
     assert job.settings.join is not None
     assert job.settings.join.kafka is not None
-    append = open_producer(
-        job.settings.join.kafka, "impressions", tmp_path, ErrorLocations(job.document)
-    )
+    append = open_producer(job.settings.join.kafka, "impressions", job.document)
     append(
         pa.record_batch({"request_id": ["r"] * 3, "item": [1, 2, 3], "event_ts_us": [begin_us] * 3})
     )

@@ -126,7 +126,7 @@ def resolve(text):
 @cache
 def settings(text):
     config = resolve(text)
-    return contents([config, resolve_join_spec(config.task.job, config.task.errors)])
+    return contents([config, resolve_join_spec(config.task.job)])
 
 
 @cache

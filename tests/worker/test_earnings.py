@@ -26,7 +26,6 @@ from trilith.ingest.joiner.outputs import choose_output_partitions
 from trilith.ingest.joiner.records import AFTER_ALL
 from trilith.job import load_job
 from trilith.job.opening.join import resolve_join_spec
-from trilith.job.schema.document import ErrorLocations
 from trilith.tools.report.outcome import run_results
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import build_run_report
@@ -84,7 +83,7 @@ def clicked(rate, places=1):
 
 def joined(folder, log):
     job = load_job(folder / "job.yaml")
-    joiner = Joiner(resolve_join_spec(job, ErrorLocations(job.document)))
+    joiner = Joiner(resolve_join_spec(job))
     acted = filter_rows(log, log["click"].to_numpy() == 1).to_pylist()
     actions = [
         record | {"action": name, "event_ts_us": record["event_ts_us"] + (at % 50 + wait) * SECOND}

@@ -24,7 +24,6 @@ from trilith.job.planner import resolve_plan
 from trilith.job.recipe.examples import resolve_event_time
 from trilith.job.schema.columns import used_columns
 from trilith.job.schema.compatibility import has_traits
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.assembly.explode import LABEL
@@ -201,7 +200,7 @@ class TableData:
         ]
 
     def _build_source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
-        table, time = self.frame.table(names), resolve_event_time(job, ErrorLocations(job.document))
+        table, time = self.frame.table(names), resolve_event_time(job)
         if (
             isinstance(time, EventTimeSpec)
             and self._order is None
@@ -259,7 +258,7 @@ def with_metrics_window(
 ) -> Keys:
     """Return the keys with a metrics window that suits the time span of the data, unless they have one."""
     job, train = job_from_keys(with_in_memory_source(keys), folder), keys.get("train", {})
-    time = resolve_event_time(job, ErrorLocations(job.document))
+    time = resolve_event_time(job)
     if not isinstance(time, EventTimeSpec):
         span_s = rows * time.step_us / 1e6
     elif records is not None and time.column in records.schema.names and records.num_rows > 1:

@@ -69,7 +69,6 @@ def validate(
     from trilith.job.plan import Plan
     from trilith.job.planner import resolve_job_config, resolve_plan
     from trilith.job.replica_memory import check_replica_memory
-    from trilith.job.schema.document import ErrorLocations
     from trilith.ps.store.resume import ResumeSpec
 
     with exit_on_error(str(job_file), as_json=as_json):
@@ -81,8 +80,8 @@ def validate(
         except SourceError as error:  # describe the job before reporting this
             plan, missing = resolve_job_config(job, store=store), error
         fitted = check_plan(plan, ResumeSpec(None, tuple(reset or ())))
-        check_feedback_path(job, ErrorLocations(job.document))
-        check_replica_memory(fitted.plan, fitted.rows or {}, ErrorLocations(job.document))
+        check_feedback_path(job)
+        check_replica_memory(job, fitted.plan, fitted.rows or {})
         screen = make_console(quiet=as_json)
         _print_plan(screen, fitted.plan, job.settings.model)
         for line in (*fitted.changes, *fitted.plan.warnings):

@@ -72,7 +72,7 @@ def load_job_for_serving(
     from trilith.job.opening.runtime import resolve_serve_section
     from trilith.job.opening.serving import threaded_serving_reason
     from trilith.job.schema.compatibility import require_compatible
-    from trilith.job.schema.document import ErrorLocations, read_document
+    from trilith.job.schema.document import read_document
     from trilith.job.schema.job_file import validate_job
     from trilith.serving.server.startup import serve_startup_health
 
@@ -81,10 +81,10 @@ def load_job_for_serving(
         document = document.with_value(("serve", "http"), http)
     job = validate_job(document, os.environ)
     require_compatible(job.document)
-    config = resolve_serve_section(job, ErrorLocations(job.document), replicas)
+    config = resolve_serve_section(job, replicas)
     if config.is_multiprocess and not has_memory_files():
         why = "several serving processes need Linux's memory files; leave this key out"
-        ErrorLocations(job.document).reject(("serve", "processes"), why)
+        job.reject(("serve", "processes"), why)
     with ExitStack() as stack:
         if config.is_multiprocess or (trains and not threaded_serving_reason(job.settings)):
             from trilith.serving.multiprocess.early_fork import (

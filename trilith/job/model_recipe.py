@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.job.data_sample import DataSample
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.worker.learning.grain import Grain
     from trilith.worker.settings import TrainingSettings
@@ -149,7 +148,6 @@ class RecipeInputs:
     """
 
     job: LoadedJob
-    errors: ErrorLocations
     data: DataSample | None
     stored: ModelRecipe | None
     base: ModelRecipe | None

@@ -27,7 +27,6 @@ from trilith.job.opening.runtime import (
 from trilith.job.plan import AnyConfig, JobConfig, Plan
 from trilith.job.recipe.delay import check_delay_folder
 from trilith.job.schema.compatibility import require_compatible
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.sources import CsvSource, TsvSource
 from trilith.job.spec_builder import JobSpecBuilder, adapt_spec_to_stream, build_spec
 
@@ -84,12 +83,10 @@ def resolve_plan(
             return source
         from trilith.job.opening.stages import open_staged_source
 
-        errors = ErrorLocations(job.document)
         if not is_unsorted:
-            return open_staged_source(job, columns, errors, follow=follow, events_at=events_at)
+            return open_staged_source(job, columns, follow=follow, events_at=events_at)
         files = settings.source.model_copy(update={"order_by": None, "follow": False})  # type: ignore[union-attr]
-        unsorted = replace(job, settings=settings.model_copy(update={"source": files}))
-        return open_staged_source(unsorted, columns, errors, follow=False)
+        return open_staged_source(job.with_source(files), columns, follow=False)
 
     sample = DataSample(open_sample)
     config = _build_job_config(job, options, sample=sample, reads_own_source=source is None)
@@ -135,7 +132,7 @@ def open_for_training(
     from trilith.job.recipe.shuffle import shuffle_rule
 
     examples, train, shuffle = spec.examples, spec.train, shuffle_rule(job, spec)
-    needed, errors = source_columns(examples, train), ErrorLocations(job.document)
+    needed = source_columns(examples, train)
     optional = dict.fromkeys(examples.optional_columns)
     if train.metrics.loop is not None:
         from trilith.worker.metrics.earnings import loop_traffic_columns
@@ -147,18 +144,16 @@ def open_for_training(
         of_events = () if train.unique is None else (train.unique.column,)
         names = examples.id_columns.difference(optional, train.metrics.columns, of_events)
         opened = partial(open_source, ids=IdColumns(names, examples.features.missing))
-    return opened(
-        job, needed, errors, also=also, follow=follow, events_at=events_at, shuffle=shuffle
-    )
+    return opened(job, needed, also=also, follow=follow, events_at=events_at, shuffle=shuffle)
 
 
 def _build_job_config(
     job: LoadedJob, options: RunOptions, *, sample: DataSample | None, reads_own_source: bool
 ) -> JobConfig:
-    settings, errors = job.settings, ErrorLocations(job.document)
+    settings = job.settings
     spread, follow = options.get("spread"), options.get("follow", False)
     require_compatible(job.document)
-    cluster = resolve_cluster_section(job, errors, spread)
+    cluster = resolve_cluster_section(job, spread)
     shards = options.get("shards") if spread is None else cluster.shards
     builder = JobSpecBuilder.of(
         job, shards=shards, base=options.get("base"), is_local=spread is None
@@ -175,23 +170,23 @@ def _build_job_config(
             loop=resolve_closed_loop_spec(job, spec.examples.features.recommended),
         )
         spec = replace(spec, train=replace(spec.train, metrics=metrics))
-    store = resolve_store_section(job, errors, options.get("store"))
-    serve = resolve_serve_section(job, errors, None if spread is None else cluster.replicas)
+    store = resolve_store_section(job, options.get("store"))
+    serve = resolve_serve_section(job, None if spread is None else cluster.replicas)
     if follow:
-        check_feedback_path(job, errors)
+        check_feedback_path(job)
     init_from = resolve_init_section(job, options.get("init_from"))
-    check_warm_start(init_from, store, errors)
+    check_warm_start(job, init_from, store)
     workers = spec.train.workers if spread is None else cluster.workers
     return JobConfig(
         **vars(spec),
         serve=serve,
         store=store,
         init_from=init_from,
-        admin=resolve_admin_section(job, errors),
-        status_page=resolve_status_page_section(job, errors),
+        admin=resolve_admin_section(job),
+        status_page=resolve_status_page_section(job),
         tracing=settings.tracing,
-        guard=resolve_guard(job, errors),
-        events=resolve_events_section(job, errors),
+        guard=resolve_guard(job),
+        events=resolve_events_section(job),
         streams=streams_folder(job) if settings.events or settings.join else None,
         actions="actions" if settings.join is None else settings.join.actions,
         has_separate_joiners=settings.join is not None and settings.join.joiners is not None,
@@ -199,7 +194,7 @@ def _build_job_config(
         open_join=None
         if settings.join is None
         else partial(open_join, job, workers=workers, store_url=store.url if store else None),
-        open_topic=impressions_producer_factory(job, errors),
+        open_topic=impressions_producer_factory(job),
         follow_model=partial(
             _describe_followed_model, host=job, store=None if store is None else store.url
         ),
@@ -214,7 +209,7 @@ def _validate_config(
     if on_cluster:
         if config.needs_local_shard:
             require_compatible(job.document, "cluster without Kalman")
-        check_cluster(config, ErrorLocations(job.document))
+        check_cluster(job, config)
     config = adapt_spec_to_stream(config, job, is_live=is_live, on_cluster=on_cluster)
     check_delay_folder(config, job)
     return config

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.job.plan import JobConfig
-    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
 
 # The approximate memory of a process without rows.
 _EMPTY_PROCESS_BYTES = 300_000_000
@@ -42,9 +42,7 @@ def shared_rows_budget(
     return min(budgets, default=None)
 
 
-def check_replica_memory(
-    plan: JobConfig, stored: Mapping[str, int], errors: ErrorLocations
-) -> None:
+def check_replica_memory(job: LoadedJob, plan: JobConfig, stored: Mapping[str, int]) -> None:
     """Raise JobFileError unless replicas hold the `stored` rows by table, and the model at its limits."""
     cluster, needs = plan.cluster, plan.cluster.resources
     if not needs.replica.memory_bytes or cluster.replicas == 0:
@@ -78,7 +76,7 @@ def check_replica_memory(
         enough = next(
             (n for n in range(parts, cluster.shards) if model <= budget_bytes(n) * n), enough
         )
-        errors.reject(
+        job.reject(
             ("cluster", "resources", "replica", "memory"),
             f"a replica has room for {format_bytes(budget_bytes(parts))} of rows, but the served model "
             f"{'has' if model == now else 'can grow to'} {format_bytes(model)}; raise this memory, set serve.parts "

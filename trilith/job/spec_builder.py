@@ -35,7 +35,6 @@ from trilith.job.recipe.slate_roles import slate_item_feature
 from trilith.job.recipe.state import with_enrichers, with_state_tables
 from trilith.job.recipe.training_mode import decide_training_mode
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.tasks import task_of
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.features.spec import FeatureSpec, describe_features
@@ -106,19 +105,18 @@ class JobSpecBuilder:
         is_local: bool = True,
     ) -> Self:
         """Check the keys that concern the model, and open its base model. Raises JobFileError."""
-        errors = ErrorLocations(job.document)
         task_of(job).check()
-        resolve_join_spec(job, errors)
+        resolve_join_spec(job)
         if job.settings.stages is not None:
             from trilith.job.opening.stages import check_stages
 
-            check_stages(job, errors)
+            check_stages(job)
         return cls(
             # The environment may hold secrets, and the model needs none.
             replace(job, environment={}),
-            resolve_training(job, errors),
+            resolve_training(job),
             job.settings.train.shards if shards is None else shards,
-            open_base_models(job, errors, build_spec, base),
+            open_base_models(job, build_spec, base),
             is_local,
         )
 
@@ -130,13 +128,12 @@ class JobSpecBuilder:
         return replace(spec, train=replace(spec.train, metrics=replace(metrics, shown=shown)))
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
-        job, errors, bases = self.job, ErrorLocations(self.job.document), self.bases
+        job, bases = self.job, self.bases
         task = task_of(job)
         own = None if learned is None else learned.description
         base = None if bases is None else bases.snapshots()[0].manifest.description
         given = RecipeInputs(
             job,
-            errors,
             data=sample,
             stored=None if own is None else stored_recipe(own, job),
             base=None if base is None else stored_recipe(base, job),
@@ -145,33 +142,33 @@ class JobSpecBuilder:
         )
         stored = described.features if (described := own or base) else None
         slots = assign_slots(job.settings.features, stored)
-        features = build_feature_spec(job, slots, errors, learned, stored)
-        with errors.located_at("label"):
+        features = build_feature_spec(job, slots, learned, stored)
+        with job.located_at("label"):
             label = task.target()
         recipe, features = resolve_recipe(given, features)
         features = with_enrichers(job, features)
         defaults = Defaults(job, learned, recipe)
         if bases is not None:
-            with errors.located_at("base"):
+            with job.located_at("base"):
                 bases = bases.with_features(describe_features(features))
                 bases.check()
         stages: dict[str, object] = {
             BASE: bases,
-            SCALING: resolve_calibration(job, features, errors),
+            SCALING: resolve_calibration(job, features),
         }
-        with errors.located_at("model"):
+        with job.located_at("model"):
             layout = with_item_attributes(features, recipe)
             make_model = defaults.model_factory(layout, features.statistics, stages)
             model = make_model()
-        weight, checks = job.settings.weight, column_checks(job, errors)
+        weight, checks = job.settings.weight, column_checks(job)
         wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
         wanted += [] if weight is None else [weight.column]
         wanted += [*checks, *features.averaged_columns]
-        explode = resolve_explode(job, wanted, features, errors)
+        explode = resolve_explode(job, wanted, features)
         examples = ExampleSpec(
             features,
             label,
-            resolve_event_time(job, errors),
+            resolve_event_time(job),
             explode,
             features_with_stored_names(job, features),
             weight,

@@ -16,7 +16,7 @@ from trilith.job.opening.events import resolve_events_section
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.plan import JobConfig, with_cli_overrides
 from trilith.job.planner import resolve_job_config, resolve_plan
-from trilith.job.schema.document import ErrorLocations, referenced_variables, url_or_path
+from trilith.job.schema.document import referenced_variables, url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
@@ -68,7 +68,7 @@ class JobText:
 
         job = load_job(job_file)
         text = job_file.read_text(encoding="utf-8")
-        base = read_base_model_source(job, ErrorLocations(job.document))
+        base = read_base_model_source(job)
         variables = [*referenced_variables(text), *token_env_variables(job.settings)]
         variables += () if base is None else referenced_variables(base.text)
         store, init_from = _absolute_url(store), _absolute_url(init_from)
@@ -102,7 +102,7 @@ class JobText:
         from trilith.job.opening.source import is_events_stream
 
         job = self._parse()
-        events = events_at and resolve_events_section(job, ErrorLocations(job.document))
+        events = events_at and resolve_events_section(job)
         stages = job.settings.stages
         inputs: list[tuple[PathKind, str]] = []
         for section in (job.settings.source, stages and stages.history, stages and stages.items):

@@ -15,7 +15,6 @@ from trilith.ingest.joiner.records import AFTER_ALL
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.job import parse_job
 from trilith.job.opening.join import resolve_join_spec
-from trilith.job.schema.document import ErrorLocations
 
 VALUES = [1.0, 0.0, -1.0, 0.25]
 SHOWN = [Impression("r", item, 0) for item in range(len(VALUES))]
@@ -29,7 +28,7 @@ def test_each_label_applies_its_own_action_value_mode():
         for name in ("occurred", "ignored", "last")
     }
     job = parse_job(job_text(join={"labels": labels}))
-    labels = resolve_join_spec(job, ErrorLocations(job.document)).labels
+    labels = resolve_join_spec(job).labels
     joiner = Joiner(JoinSpec(labels))
     found = joiner.step(records(SHOWN), records(ACTED), AFTER_ALL).examples.to_pydict()
     assert (found["occurred"], found["ignored"], found["last"]) == ([1, 0, 0, 1], [1] * 4, VALUES)

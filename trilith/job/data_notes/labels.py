@@ -11,7 +11,6 @@ import numpy as np
 from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.recipe.delay import resolve_delay
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
@@ -110,7 +109,7 @@ def check_feed_label(preview: DataPreview) -> Iterator[str]:
 
 def check_label_delays(preview: DataPreview) -> Iterator[str]:
     """Yield a warning if one class's labels arrive much later, so that a replay ends with only that class."""
-    delay = resolve_delay(preview.job, ErrorLocations(preview.job.document))
+    delay = resolve_delay(preview.job)
     time = preview.examples.event_time
     if (
         not (delay and delay.known_at and isinstance(time, EventTimeSpec))

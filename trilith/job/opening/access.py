@@ -11,7 +11,7 @@ from trilith.base.rpc.tokens import TokenSource
 
 if TYPE_CHECKING:
     from trilith.base.rpc.service_keys import TlsSection, TokenSection
-    from trilith.job.schema.document import ErrorLocations, KeyPath
+    from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.operator_sections import AdminSection, StatusPageSection
     from trilith.job.schema.settings import JobSettings
@@ -19,14 +19,12 @@ if TYPE_CHECKING:
 LAST_PORT = 65_535
 
 
-def resolve_tls_and_tokens(
-    job: LoadedJob, errors: ErrorLocations, service: str, section: Any
-) -> dict[str, Any]:
+def resolve_tls_and_tokens(job: LoadedJob, service: str, section: Any) -> dict[str, Any]:
     """Return the TLS settings and tokens of the job file section `service`. Raises JobFileError."""
     return {
         "tls": None if section.tls is None else _resolve_tls(job, section.tls),
         "tokens": tuple(
-            _resolve_token(job, errors, (service, "tokens", number), token)
+            _resolve_token(job, (service, "tokens", number), token)
             for number, token in enumerate(section.tokens)
         ),
     }
@@ -39,21 +37,19 @@ def _resolve_tls(job: LoadedJob, section: TlsSection) -> Tls:
     return Tls(path(section.cert), path(section.private_key), ca)
 
 
-def _resolve_token(
-    job: LoadedJob, errors: ErrorLocations, place: KeyPath, section: TokenSection
-) -> TokenSource:
+def _resolve_token(job: LoadedJob, place: KeyPath, section: TokenSection) -> TokenSource:
     if (section.file is None) == (section.env is None):
-        errors.reject(place, "a token needs exactly one source; give either file or env")
+        job.reject(place, "a token needs exactly one source; give either file or env")
     if section.feedback_only and place[0] != "events":
-        errors.reject(place, "this service takes no feedback; move the token to events.tokens")
+        job.reject(place, "this service takes no feedback; move the token to events.tokens")
     text = None if section.env is None else job.environment.get(section.env)
     if section.env is not None and not text:
-        errors.reject(
+        job.reject(
             # Do not quote the name, which may be the token itself.
             (*place, "env"),
             "this key names an environment variable that is not set; set it, or correct the name",
         )
-    with errors.located_at(*place):
+    with job.located_at(*place):
         file = None if section.file is None else job.document.resolve_path(section.file)
         return TokenSource(text, file, section.calls_per_s, section.feedback_only)
 
@@ -64,48 +60,46 @@ def token_env_variables(settings: JobSettings) -> list[str]:
     return [token.env for token in tokens if token.env is not None]
 
 
-def _parse_listen_address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, int]:
+def _parse_listen_address(job: LoadedJob, section: str, listen: str) -> tuple[str, int]:
     host, port = host_and_port(listen)
     if port > LAST_PORT:
-        errors.reject(
+        job.reject(
             (section, "listen"),
             f"found port {port}; ports end at {LAST_PORT}: choose a lower one, or 0 for any free one",
         )
     return host, port
 
 
-def resolve_admin_section(job: LoadedJob, errors: ErrorLocations) -> AdminSection | None:
+def resolve_admin_section(job: LoadedJob) -> AdminSection | None:
     """Return the resolved admin section, or None if it is off. Raises JobFileError."""
     section = job.settings.admin
     if section is None:
         return None
-    host, port = _parse_listen_address(errors, "admin", section.listen)
+    host, port = _parse_listen_address(job, "admin", section.listen)
     missing = [name for name in ("tokens", "tls") if not getattr(section, name)]
     if missing and not is_loopback(host):
-        errors.reject(
+        job.reject(
             ("admin", "listen"),
             f"found {section.listen}, which other machines reach, so anyone could roll the model back: "
             f"add admin.{' and admin.'.join(missing)}, or listen on 127.0.0.1:{port}",
         )
-    return replace(
-        section, host=host, port=port, **resolve_tls_and_tokens(job, errors, "admin", section)
-    )
+    return replace(section, host=host, port=port, **resolve_tls_and_tokens(job, "admin", section))
 
 
-def resolve_status_page_section(job: LoadedJob, errors: ErrorLocations) -> StatusPageSection | None:
+def resolve_status_page_section(job: LoadedJob) -> StatusPageSection | None:
     """Return the resolved status_page section, or None if it is off. Raises JobFileError."""
     section = job.settings.status_page
     if section is None:
         return None
-    host, port = _parse_listen_address(errors, "status_page", section.listen)
+    host, port = _parse_listen_address(job, "status_page", section.listen)
     if not section.tokens and not is_loopback(host):
-        errors.reject(
+        job.reject(
             ("status_page", "listen"),
             f"found {section.listen}, which other machines reach: add status_page.tokens, or listen on "
             f"127.0.0.1:{port}",
         )
     return replace(
-        section, host=host, port=port, **resolve_tls_and_tokens(job, errors, "status_page", section)
+        section, host=host, port=port, **resolve_tls_and_tokens(job, "status_page", section)
     )
 
 

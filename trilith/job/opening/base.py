@@ -9,7 +9,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import NoStoreError
 from trilith.job.opening.runtime import resolve_store_section
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.job.schema.document import url_or_path
 from trilith.job.schema.job_file import parse_job
 
 if TYPE_CHECKING:
@@ -21,26 +21,25 @@ if TYPE_CHECKING:
     from trilith.ps.store.serving_record import ModelSource
 
 
-def read_base_model_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
+def read_base_model_source(job: LoadedJob) -> ModelSource | None:
     """Read the base model's job file, or return None if there is no base. Raises JobFileError."""
     section = job.settings.base
     if section is None:
         return None
     from trilith.ps.store.serving_record import ModelSource
 
-    with errors.located_at("base", "job"):
+    with job.located_at("base", "job"):
         file = job.document.resolve_path(section.job)
     try:
         text = file.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
-        errors.reject(("base", "job"), f"{file} cannot be read: {error}")
+        job.reject(("base", "job"), f"{file} cannot be read: {error}")
     store = None if section.store is None else url_or_path(section.store, job.document.folder)
     return ModelSource("", text, str(file), str(file.parent), store)
 
 
 def open_base_models(
     job: LoadedJob,
-    errors: ErrorLocations,
     build_spec: Callable[[LoadedJob], ModelSpec],
     source: ModelSource | None = None,
 ) -> StoredBases | None:
@@ -50,26 +49,24 @@ def open_base_models(
     there is no snapshot yet.
     """
     section = job.settings.base
-    source = source or read_base_model_source(job, errors)
+    source = source or read_base_model_source(job)
     if section is None or source is None:
         return None
     other = parse_job(
         source.text, file=source.file, folder=Path(source.folder), environment=job.environment
     )
     if other.settings.base is not None:
-        errors.reject(("base", "job"), f"base job {other.name} must not have a base itself")
-    spec, store = (
-        build_spec(other),
-        resolve_store_section(other, ErrorLocations(other.document), source.store),
-    )
+        job.reject(("base", "job"), f"base job {other.name} must not have a base itself")
+    spec = build_spec(other)
+    store = resolve_store_section(other, source.store)
     if spec.examples.label.loss.name != Defaults(job).loss.name or other.settings.labels:
-        errors.reject(
+        job.reject(
             ("base", "job"),
             f"job {other.name} predicts something else: both jobs need a single label with the same loss",
         )
     from trilith.job.opening.base_models import StoredBases
 
-    with errors.located_at("base"):
+    with job.located_at("base"):
         if store is None:
             raise NoStoreError("a base model")
         bases = StoredBases(spec, store.url, SystemClock(), section.look_every)

@@ -18,7 +18,6 @@ from trilith.job.opening.source import open_source
 from trilith.job.recipe.examples import build_feature_spec, resolve_availability
 from trilith.job.recipe.feature_slots import assign_slots
 from trilith.job.schema.columns import attribute_columns
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.sources import CatalogRowsSection, SourceSection
 
 if TYPE_CHECKING:
@@ -28,19 +27,20 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.ingest.stream.events import Source
+    from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
 
 
 def open_catalog(
-    job: LoadedJob, section: SourceSection, errors: ErrorLocations, events_at: str | None = None
+    job: LoadedJob, section: SourceSection, key: KeyPath = ("source",), events_at: str | None = None
 ) -> tuple[Source, ItemRows]:
-    """Open a catalog. Raises the same errors as open_source().
+    """Open a catalog. Raises the same errors as open_source(), and reports those about `section` at `key`.
 
     Returns the source of its raw rows, and the rules that turn those rows into items.
     """
-    spec = build_feature_spec(job, assign_slots(job.settings.features, None), errors)
+    spec = build_feature_spec(job, assign_slots(job.settings.features, None))
     if spec.recommended is None:
-        errors.reject(("serve",), "the job recommends no items; set serve.recommend")
+        job.reject(("serve",), "the job recommends no items; set serve.recommend")
     item = next(feature.columns[0] for feature in spec.features if feature.name == spec.recommended)
     stages = job.settings.stages
     keys = (stages.catalog_rows if stages else None) or CatalogRowsSection()
@@ -59,9 +59,9 @@ def open_catalog(
     others = attribute_columns(job)
     if keys.export or keys.hidden or keys.sold_out:
         others.discard(LISTED)
-    listed = replace(job, settings=job.settings.model_copy(update={"source": section}))
     also = sorted(others.union(keys.published, rows.export.column_names()) - {rows.id})
-    return open_source(listed, [rows.id], errors, also=also, events_at=events_at), rows
+    listed = job.with_source(section, key)
+    return open_source(listed, [rows.id], also=also, events_at=events_at), rows
 
 
 def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJob) -> ShopExport:
@@ -69,12 +69,12 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
 
     They are the built-in rules that `keys.export` names, extended or overridden by the other keys.
     """
-    errors, place = ErrorLocations(job.document), ("stages", "catalog_rows")
+    place = ("stages", "catalog_rows")
     export = shop_exports().get(keys.export) if keys.export else ShopExport()
     if export is None:
-        errors.reject((*place, "export"), f"unknown export; use one of {', '.join(shop_exports())}")
+        job.reject((*place, "export"), f"unknown export; use one of {', '.join(shop_exports())}")
     if (keys.hidden or keys.sold_out) and not stock:
-        errors.reject(place, "no attribute can withdraw these rows; set serve.recommend.available")
+        job.reject(place, "no attribute can withdraw these rows; set serve.recommend.available")
 
     def rules(values: Mapping[str, Sequence[str]] | None) -> list[dict[str, str]]:
         return [{name: re.escape(value)} for name, own in (values or {}).items() for value in own]
@@ -100,7 +100,7 @@ def count_catalog(job: LoadedJob) -> dict[str, Any] | None:
     stages = job.settings.stages
     if stages is None or (section := stages.history if stages.catalog else stages.items) is None:
         return None
-    source, rows = open_catalog(job, section, ErrorLocations(job.document))
+    source, rows = open_catalog(job, section)
     for name in source.partitions():
         if batches := [chunk.columns for chunk in source.read(name, 0)]:
             rows.merge(concat_batches(batches))
@@ -115,7 +115,7 @@ def read_catalog(job: LoadedJob, path: Path, *, may_skip: bool = True) -> Iterat
     may_skip: Whether to skip malformed rows with a warning, instead of raising RecordsError.
     Raises JobFileError if the item's column is missing, and SourceError if the file cannot be read.
     """
-    source, rows = open_catalog(job, _export_section(job, path), ErrorLocations(job.document))
+    source, rows = open_catalog(job, _export_section(job, path))
     chunks = [chunk for name in source.partitions() for chunk in source.read(name, 0)]
     if rejected := [record for chunk in chunks for record in chunk.rejected]:
         problem = f"{len(rejected):,} rows of {path} cannot be read: {rejected[0].reason}"

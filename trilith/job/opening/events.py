@@ -21,38 +21,33 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.connection import EventsAddress
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.events_service.settings import EventsServiceSection
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
 
 
-def resolve_events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSection | None:
+def resolve_events_section(job: LoadedJob) -> EventsServiceSection | None:
     """Return the resolved events section, or None if the job has none. Raises JobFileError."""
     section = job.settings.events
     if section is None:
         return None
     if not is_host_port(section.listen):
-        errors.reject(("events", "listen"), f"invalid port in {section.listen}; use 0 to 65535")
+        job.reject(("events", "listen"), f"invalid port in {section.listen}; use 0 to 65535")
     if not section.tokens and not is_loopback(host_of(section.listen)):
-        errors.reject(
+        job.reject(
             ("events", "listen"),
             f"found {section.listen}, which other machines reach, so anyone could send training data: "
             "add events.tokens, or listen on 127.0.0.1",
         )
     limited, at = [token.feedback_only for token in section.tokens], ("events", "tokens")
     if limited and all(limited):
-        errors.reject(at, "the job itself needs a token without feedback_only; add a secret one")
+        job.reject(at, "the job itself needs a token without feedback_only; add a secret one")
     if any(limited) and job.settings.join is None and job.settings.serve.impressions is None:
-        errors.reject(at, "the job takes no feedback; add join, or remove feedback_only")
+        job.reject(at, "the job takes no feedback; add join, or remove feedback_only")
     if section.sync_every_s == 0:
-        errors.reject(("events", "sync_every"), "the interval must be above 0, or omitted")
+        job.reject(("events", "sync_every"), "the interval must be above 0, or omitted")
     folder = job.document.resolve_path(str(section.folder))
-    rules = resolve_stream_rules(job, errors)
-    return replace(
-        section,
-        folder=folder,
-        rules=rules,
-        **resolve_tls_and_tokens(job, errors, "events", section),
-    )
+    rules = resolve_stream_rules(job)
+    access = resolve_tls_and_tokens(job, "events", section)
+    return replace(section, folder=folder, rules=rules, **access)
 
 
 def events_address(section: EventsServiceSection, target: str) -> EventsAddress:

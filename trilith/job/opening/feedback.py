@@ -29,7 +29,6 @@ from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import OffsetClock
 
 if TYPE_CHECKING:
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.join import JoinSection
 
@@ -37,20 +36,20 @@ if TYPE_CHECKING:
 _ACTIONS = "actions"
 
 
-def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
+def check_feedback_path(job: LoadedJob) -> None:
     """Raise JobFileError if a serving job would accept impressions or feedback but never train on them."""
     settings = job.settings
     events, join, impressions = settings.events, settings.join, settings.serve.impressions
     others = () if events is None else events.other_streams
     if join is not None and impressions is not None and impressions.stream not in others:
-        _check_impressions_are_joined(job, join, impressions.stream, errors)
+        _check_impressions_are_joined(job, join, impressions.stream)
     # Without an events service, the job has no key to declare other readers, and takes no feedback itself.
     if join is None or events is None or join.examples in others:
         return
     if not reads_joined_examples(job, join):
         path = os.path.relpath(streams_folder(job) / join.examples, job.document.folder)
         wanted = f"log, path: {path}" if join.kafka is None else f"kafka, topic: {join.examples}, …"
-        errors.reject(
+        job.reject(
             ("source",),
             "the source does not read the examples that join writes, so feedback would never be "
             f"trained on; set source: {{format: {wanted}}}, or, if another program reads them, add "
@@ -62,7 +61,7 @@ def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
     }
     labels = _label_columns(job)
     if impressions is not None and labels and made.isdisjoint(labels):
-        errors.reject(
+        job.reject(
             ("label" if settings.labels is None else "labels",),
             f"found {', '.join(labels)}, but the joined examples have only the labels {', '.join(join.labels)}; use "
             "one of these, or add it to join.labels",
@@ -85,31 +84,29 @@ def missing_join_reason(job: LoadedJob) -> str | None:
     )
 
 
-def _check_impressions_are_joined(
-    job: LoadedJob, join: JoinSection, stream: str, errors: ErrorLocations
-) -> None:
+def _check_impressions_are_joined(job: LoadedJob, join: JoinSection, stream: str) -> None:
     key = "serve", "impressions"
     otherwise = f"If another job joins the impressions, or you only log them, add {stream} to events.other_streams"
     if stream != join.impressions:
-        errors.reject(
+        job.reject(
             (*key, "stream"),
             f"found {stream}, but the joiner reads {join.impressions}; set join.impressions to the same. {otherwise}",
         )
     elif join.kafka is None and not _is_events_folder(job, streams_folder(job)):
-        errors.reject(
+        job.reject(
             ("join", "path"),
             "join.path differs from events.path, where impressions and feedback are written; leave it "
             f"out. {otherwise}",
         )
 
 
-def resolve_stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
+def resolve_stream_rules(job: LoadedJob) -> StreamRules:
     """Derive the rules by which the job's events service checks records. Raises JobFileError."""
     events, join = job.settings.events, job.settings.join
     source_rules, join_rules, misplaced = None, None, {}
     source = _source_folder(job)
     if source is not None and _is_events_folder(job, source.parent):
-        source_rules = _source_rules(job, source.name, errors)
+        source_rules = _source_rules(job, source.name)
     elif source is not None:
         misplaced[source.name] = (
             f"the job reads {source.name!r} from source.path, which is not in events.path; correct one of the two"
@@ -171,7 +168,7 @@ def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldR
     return FieldRules(stream, known, attributes, updates, events)
 
 
-def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> SourceRules:
+def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
     settings, explode = job.settings, job.settings.explode
     features = {name for feature in settings.features for name in feature.to_feature().columns}
     features |= {name for column in (settings.computed or {}).values() for name in column.of}
@@ -186,7 +183,7 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
         features = features - explode.lists.keys() | {*explode.lists.values()}
         columns = columns - explode.lists.keys() | features
         columns |= {name for name in (explode.positive_in, explode.positive_at) if name}
-    time = resolve_event_time(job, errors)
+    time = resolve_event_time(job)
     spec = None if isinstance(time, OffsetClock) else time
     read = frozenset(columns if spec is None else {*columns, spec.column})
     return SourceRules(

@@ -16,7 +16,6 @@ from trilith.job.opening.runtime import resolve_store_section
 from trilith.job.recipe.definition import MODEL_KEYS, model_definition
 from trilith.job.recipe.examples import resolve_value
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.job_file import parse_job
 from trilith.job.tasks import task_of
 from trilith.model.columns.computed import conflicting_source_path
@@ -57,7 +56,7 @@ def describe_followed_model(
     Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
-    store = resolve_store_section(job, ErrorLocations(job.document), source.store)
+    store = resolve_store_section(job, source.store)
     own = job.settings.serve.recommend
     if host is not None and own is not None and own.available is not None:
         served = host.settings.serve.recommend or replace(own, available=None)
@@ -159,7 +158,7 @@ def _check_imports_allowed(job: LoadedJob, allowed: Collection[str]) -> None:
 def _base_model_source(job: LoadedJob) -> ModelSource | None:
     """Return the job file of the base model, if any. Errors never reveal the contents of local files."""
     try:
-        source = read_base_model_source(job, ErrorLocations(job.document))
+        source = read_base_model_source(job)
         if source is not None:
             base = parse_job(
                 source.text, file=source.file, folder=Path(source.folder), environment={}

@@ -11,7 +11,6 @@ from trilith.model.assembly.event_time import OffsetClock
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.checks import ColumnCheckSection
     from trilith.worker.guard.settings import GuardSection
@@ -19,31 +18,31 @@ if TYPE_CHECKING:
 _LEAST_WINDOW_S = 1.0
 
 
-def resolve_guard(job: LoadedJob, errors: ErrorLocations) -> GuardSection | None:
+def resolve_guard(job: LoadedJob) -> GuardSection | None:
     """Return the data guard's settings, or None if it is off or events have no time. Raises JobFileError."""
     section = job.settings.guard
-    if section is None or isinstance(resolve_event_time(job, errors), OffsetClock):
+    if section is None or isinstance(resolve_event_time(job), OffsetClock):
         return None
     if section.window_s < _LEAST_WINDOW_S:
-        errors.reject(("guard", "window"), "the guard's window must be 1s or more, such as 5m")
+        job.reject(("guard", "window"), "the guard's window must be 1s or more, such as 5m")
     if section.webhook is not None:
         url = urlsplit(section.webhook)
         if url.scheme not in ("http", "https") or not url.hostname:
             # Do not quote the URL, which may be a secret.
-            errors.reject(("guard", "webhook"), "the webhook must be an https:// or http:// URL")
+            job.reject(("guard", "webhook"), "the webhook must be an https:// or http:// URL")
     return section
 
 
-def column_checks(job: LoadedJob, errors: ErrorLocations) -> Mapping[str, ColumnCheckSection]:
+def column_checks(job: LoadedJob) -> Mapping[str, ColumnCheckSection]:
     """Return the data guard's range and presence checks, keyed by column. Raises JobFileError."""
     section = job.settings.guard
     checks = {} if section is None else section.columns
     for name, check in checks.items():
         if check.min is not None and check.max is not None and check.min > check.max:
-            errors.reject(
+            job.reject(
                 ("guard", "columns", name, "min"),
                 f"found {check.min:g}, above max ({check.max:g}); lower min or raise max",
             )
         if check.min is None and check.max is None and not check.required:
-            errors.reject(("guard", "columns", name), "the rule is empty; set min, max or required")
+            job.reject(("guard", "columns", name), "the rule is empty; set min, max or required")
     return checks

@@ -17,7 +17,7 @@ from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import join_bypass_rule, resolve_event_time
 from trilith.job.recipe.state import counter_record_columns
-from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.job.schema.document import url_or_path
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.job.tasks import task_of
@@ -43,21 +43,19 @@ JOINER_STATE = ".joined"
 _LEAST_COMMIT_S = 0.05
 
 
-def resolve_join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
+def resolve_join_spec(job: LoadedJob) -> JoinSpec | None:
     """Return the job's join specification, or None if it has no join. Raises JobFileError."""
     section = job.settings.join
     if section is None:
         return None
     streams = [section.impressions, section.actions, section.examples]
     if len({*streams}) < len(streams):
-        errors.reject(
-            ("join",), "impressions, actions and examples share a stream; give each its own"
-        )
+        job.reject(("join",), "impressions, actions and examples share a stream; give each its own")
     if section.kafka is not None:
         from trilith.job.opening.kafka import check_registry
 
-        check_registry(section.kafka, errors, "join", "kafka")
-    with errors.located_at("join"):
+        check_registry(section.kafka, job.document, "join", "kafka")
+    with job.located_at("join"):
         return JoinSpec(
             tuple(
                 task_of(job).joined_label(
@@ -159,14 +157,14 @@ def open_join(
     from trilith.ps.store.opening import LazyStore, open_location
 
     settings = job.settings
-    errors, section = ErrorLocations(job.document), settings.join
+    section = settings.join
     if not 0 <= part < parts:
         raise JoinSpecError(f"joiner part {part + 1} of {parts} does not exist; count from 1")
-    spec = resolve_join_spec(job, errors)
+    spec = resolve_join_spec(job)
     if section is None or spec is None:
-        errors.reject(("join",), "the job file has no join section; add join: {labels: {click: …}}")
+        job.reject(("join",), "the job file has no join section; add join: {labels: {click: …}}")
     if section.joiners not in (None, parts):
-        errors.reject(
+        job.reject(
             ("join", "joiners"),
             f"the job has {section.joiners} joiner(s), not {parts}; start each with --part K/{section.joiners}",
         )
@@ -191,7 +189,7 @@ def open_join(
         # busy server writes. Wait for the next impressions a little longer than gather_s, because a write may be late.
         commit_every_s = max(0.4 * settings.serve.gather_s, _LEAST_COMMIT_S)
         await_s = max(1.2 * settings.serve.gather_s, commit_every_s)
-    with opened(job, section, errors, own) as streams:
+    with opened(job, section, own) as streams:
         yield JoinPlan(
             spec,
             streams.impressions,
@@ -210,7 +208,7 @@ def open_join(
             partitioned_by=_partition_column(job),
             partitioner=streams.partitioner,
             updates=join_bypass_rule(job),
-            event_time=_logged_event_time(job, errors),
+            event_time=_logged_event_time(job),
             is_feed=task_of(job).is_feed,
             before_append=streams.before_append,
             store=LazyStore(partial(open_location, url), consumer) if url else None,
@@ -224,24 +222,23 @@ def _partition_column(job: LoadedJob) -> str:
     return job.settings.slate_column or REQUEST
 
 
-def _logged_event_time(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | None:
+def _logged_event_time(job: LoadedJob) -> EventTimeSpec | None:
     """Return the job's event time settings if its servers log the time in an extra column, or else None."""
     section = impression_settings(job)
     if section is None or section.time_column in (None, TIME):
         return None
-    time = resolve_event_time(job, errors)
+    time = resolve_event_time(job)
     return time if isinstance(time, EventTimeSpec) else None
 
 
 @contextmanager
 def _open_log_streams(
-    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _JoinerPartSettings
+    job: LoadedJob, section: JoinSection, part: _JoinerPartSettings
 ) -> Iterator[_JoinerStreams]:
     from trilith.ingest.joiner.process import joiner_consumer_name
     from trilith.ingest.log.streams import LogStreams
     from trilith.ingest.sources.log_source import LogSource
 
-    del errors
     folder, name = streams_folder(job), joiner_consumer_name(part.number, part.parts)
     source = partial(
         LogSource, follow=part.follow, skip_lost=section.on_lost == "skip", is_timed=True
@@ -266,7 +263,7 @@ def _open_log_streams(
 
 @contextmanager
 def _open_kafka_streams(
-    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _JoinerPartSettings
+    job: LoadedJob, section: JoinSection, part: _JoinerPartSettings
 ) -> Iterator[_JoinerStreams]:
     from trilith.ingest.joiner.process import joiner_consumer_name
     from trilith.ingest.kafka.claim import Claim, JoinerClaim, joiners_group, other_joiner_error
@@ -278,13 +275,13 @@ def _open_kafka_streams(
 
     kafka = section.kafka
     assert kafka is not None  # noqa: S101  # the caller has checked
-    settings = kafka_client_settings(kafka, job.document.folder, errors, "join", "kafka")
+    settings = kafka_client_settings(kafka, job.document, "join", "kafka")
     view = KafkaSettings(
         kafka.payload,
         follow=part.follow,
         skip_lost=section.on_lost == "skip",
         vouch=part.follow,
-        registry=resolve_registry(kafka, job.document.folder, errors, "join", "kafka"),
+        registry=resolve_registry(kafka, job.document, "join", "kafka"),
         counted_us=TIME,
         section="join",
     )

@@ -6,7 +6,6 @@ import re
 import ssl
 from typing import TYPE_CHECKING
 
-from trilith.base.local_path import resolve_local_path
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
@@ -15,12 +14,11 @@ from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pathlib import Path
 
     import pyarrow as pa
 
     from trilith.ingest.kafka.payload import PayloadFormat
-    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.document import Document
     from trilith.job.schema.join import JoinKafkaSection
     from trilith.job.schema.live_sources import KafkaSourceSection as KafkaSection
     from trilith.job.schema.live_sources import KafkaTlsSection
@@ -32,12 +30,7 @@ _TOKEN = re.compile(r"[!-~]+")
 
 
 def open_kafka(
-    section: KafkaSection,
-    folder: Path,
-    columns: Sequence[str],
-    errors: ErrorLocations,
-    *,
-    follow: bool,
+    section: KafkaSection, document: Document, columns: Sequence[str], *, follow: bool
 ) -> KafkaTopicSource:
     """Open the topic as a source of the given columns. `follow` applies unless the job file sets it.
 
@@ -45,7 +38,7 @@ def open_kafka(
     """
     return KafkaTopicSource(
         KafkaTopic(
-            section.servers, section.topic, kafka_client_settings(section, folder, errors, "source")
+            section.servers, section.topic, kafka_client_settings(section, document, "source")
         ),
         KafkaSettings(
             payload=section.payload,
@@ -53,19 +46,19 @@ def open_kafka(
             follow=follow if section.follow is None else section.follow,
             begin=section.begin,
             skip_lost=section.on_lost == "skip",
-            registry=resolve_registry(section, folder, errors, "source"),
+            registry=resolve_registry(section, document, "source"),
         ),
     )
 
 
 def open_producer(
-    section: JoinKafkaSection, topic: str, folder: Path, errors: ErrorLocations
+    section: JoinKafkaSection, topic: str, document: Document
 ) -> Callable[[pa.RecordBatch], None]:
     """Return a function that appends records to a topic of the joiner's broker. Raises JobFileError.
 
     The function raises SinkError if the broker rejects the records.
     """
-    settings = kafka_client_settings(section, folder, errors, "join", "kafka")
+    settings = kafka_client_settings(section, document, "join", "kafka")
     # Trilith registers no schemas, and its Avro and Protobuf readers also accept JSON.
     payload: PayloadFormat = "json"
     if section.payload == "msgpack" or section.payload == "arrow":
@@ -76,10 +69,10 @@ def open_producer(
 
 
 def resolve_registry(
-    section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
+    section: KafkaSection | JoinKafkaSection, document: Document, *place: str
 ) -> Registry | None:
     """Return the schema registry of the section at key path `place`, or None. Raises JobFileError."""
-    check_registry(section, errors, *place)
+    check_registry(section, document, *place)
     own, place = section.registry, (*place, "registry")
     if own is None:
         return None
@@ -87,7 +80,7 @@ def resolve_registry(
     machine = ssl.get_default_verify_paths()
     authorities = machine.cafile or machine.capath
     settings = {"ssl.ca.location": authorities} if authorities else {}
-    settings |= _tls_files(own.tls, folder, errors, place)
+    settings |= _tls_files(own.tls, document, place)
     if own.username is not None:
         settings["basic.auth.user.info"] = f"{own.username}:{own.password}"
     if own.token is not None:
@@ -102,50 +95,50 @@ def resolve_registry(
 
 
 def check_registry(
-    section: KafkaSection | JoinKafkaSection, errors: ErrorLocations, *place: str
+    section: KafkaSection | JoinKafkaSection, document: Document, *place: str
 ) -> None:
     """Raise JobFileError if the payload and registry settings at key path `place` are inconsistent."""
     own, at = section.registry, (*place, "registry")
     has_schemas = section.payload in ("avro", "protobuf")
     if own is None:
         if has_schemas:
-            errors.reject(
+            document.reject(
                 (*place, "payload"),
                 f"{section.payload} messages need a schema registry; add registry: {{url: …}}",
             )
         return
     if not has_schemas:
-        errors.reject(
+        document.reject(
             at,
             f"a schema registry is for payload: avro and payload: protobuf, not {section.payload}; "
             "change the payload, or remove the registry",
         )
     urls = [part.strip() for part in own.url.split(",")]
     if not all(map(_URL.fullmatch, urls)):
-        errors.reject(
+        document.reject(
             (*at, "url"),
             "the registry URL should be like https://HOST:PORT, with an optional path; give "
             "credentials as username and password, or token",
         )
     if own.tls is not None and not all(url.startswith("https:") for url in urls):
-        errors.reject((*at, "tls"), "TLS settings need an https URL; change url, or remove tls")
+        document.reject((*at, "tls"), "TLS settings need an https URL; change url, or remove tls")
     if (own.username is None) != (own.password is None):
-        errors.reject(at, "the registry has only one of username and password; give both")
+        document.reject(at, "the registry has only one of username and password; give both")
     if own.username is not None and own.token is not None:
-        errors.reject(at, "the registry has both a username and a token; leave one of them out")
+        document.reject(at, "the registry has both a username and a token; leave one of them out")
     # Secret files usually end with a newline.
     if own.token is not None and not _TOKEN.fullmatch(own.token.strip()):
-        errors.reject(
+        document.reject(
             (*at, "token"),
             "the token contains spaces or non-ASCII characters; give only the token, without `Bearer`",
         )
 
 
 def kafka_client_settings(
-    section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
+    section: KafkaSection | JoinKafkaSection, document: Document, *place: str
 ) -> dict[str, str]:
     """Return the librdkafka settings of the job file section at key path `place`. Raises JobFileError."""
-    found = _tls_files(section.tls, folder, errors, place)
+    found = _tls_files(section.tls, document, place)
     if section.sasl is not None:
         found["sasl.mechanism"] = section.sasl.mechanism
         found["sasl.username"] = section.sasl.username
@@ -159,7 +152,7 @@ def kafka_client_settings(
 
 
 def _tls_files(
-    tls: KafkaTlsSection | None, folder: Path, errors: ErrorLocations, place: Sequence[str]
+    tls: KafkaTlsSection | None, document: Document, place: Sequence[str]
 ) -> dict[str, str]:
     if tls is None:
         return {}
@@ -172,8 +165,8 @@ def _tls_files(
     for name, file in files.items():
         if file is None:
             continue
-        path = resolve_local_path(file, folder)
+        path = document.resolve_path(file)
         found[name] = str(path)
         if not path.is_file():
-            errors.reject((*place, "tls"), f"there is no file {path}")
+            document.reject((*place, "tls"), f"there is no file {path}")
     return found

@@ -22,7 +22,7 @@ from trilith.job.recipe.examples import (
 from trilith.job.recipe.slates import has_ranking_metrics
 from trilith.job.schema.columns import position_column
 from trilith.job.schema.compatibility import require_compatible
-from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.job.schema.document import url_or_path
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import OffsetClock
@@ -59,13 +59,13 @@ class ProcessCounts:
     replicas: int | None = None
 
 
-def resolve_training(job: LoadedJob, errors: ErrorLocations) -> TrainingSettings:
+def resolve_training(job: LoadedJob) -> TrainingSettings:
     """Derive the training settings from the train section and the rest of the job. Raises JobFileError."""
-    timed = not isinstance(resolve_event_time(job, errors), OffsetClock)
+    timed = not isinstance(resolve_event_time(job), OffsetClock)
     train, loss, task = job.settings.train, Defaults(job).loss, task_of(job)
     heads = tuple((head.name, head.loss.of_numbers) for head in task.heads())
     heads = heads or (("", loss.of_numbers),)
-    with errors.located_at("train", "metrics"):
+    with job.located_at("train", "metrics"):
         metrics = replace(
             extend_section(train.metrics, MetricsSpec),
             impressions=has_ranking_metrics(job),
@@ -84,11 +84,11 @@ def resolve_training(job: LoadedJob, errors: ErrorLocations) -> TrainingSettings
             heads=heads if loss.heads else (),
         )
     if train.max_wait_s < 1:
-        errors.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
+        job.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
     if train.memory_bytes == 0:
-        errors.reject(("train", "memory"), "the limit must be above 0, such as 8GiB")
+        job.reject(("train", "memory"), "the limit must be above 0, such as 8GiB")
     if train.max_jump_s == 0:
-        errors.reject(("train", "max_jump"), "the limit must be above 0, or null for any jump")
+        job.reject(("train", "max_jump"), "the limit must be above 0, or null for any jump")
     stages, source = job.settings.stages, job.settings.source
     share: Any = train.replay
     sources = {"history": stages and stages.history, "live": source}
@@ -109,14 +109,12 @@ def resolve_training(job: LoadedJob, errors: ErrorLocations) -> TrainingSettings
         quarantine=train.quarantine and job.document.folder / train.quarantine,
         lateness_us=None if lateness_s is None else round(lateness_s * 1e6),
         replay=None if share is None else ReplaySpec(share),
-        unique=resolve_deduplication(job, errors),
-        delay=resolve_delay(job, errors),
+        unique=resolve_deduplication(job),
+        delay=resolve_delay(job),
     )
 
 
-def resolve_serve_section(
-    job: LoadedJob, errors: ErrorLocations, replicas: int | None = None
-) -> ServingConfig:
+def resolve_serve_section(job: LoadedJob, replicas: int | None = None) -> ServingConfig:
     """Resolve the job file's `serve` section into a serving configuration. Raises JobFileError.
 
     replicas: Overrides the job's total number of replicas.
@@ -124,7 +122,7 @@ def resolve_serve_section(
     serve = job.settings.serve
     replicas = serve.replicas * serve.parts if replicas is None else replicas
     if serve.sync_interval_s == 0:
-        errors.reject(("serve", "sync_interval"), "the interval must be above 0, such as 1s")
+        job.reject(("serve", "sync_interval"), "the interval must be above 0, such as 1s")
     host, port = host_and_port(serve.listen)
     metrics_host, metrics_port = (
         ("127.0.0.1", None) if serve.metrics is None else host_and_port(serve.metrics)
@@ -132,14 +130,14 @@ def resolve_serve_section(
     http_host, http_port = ("127.0.0.1", None) if serve.http is None else host_and_port(serve.http)
     for key, first in (("listen", port), ("http", http_port or 0), ("metrics", metrics_port or 0)):
         if first + replicas - 1 > LAST_PORT:
-            errors.reject(
+            job.reject(
                 ("serve", key),
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
                 "choose a lower one, or 0 for any free ones",
             )
-    _check_split_columns(job, errors)
-    reached = resolve_tls_and_tokens(job, errors, "serve", serve)
-    with errors.located_at("serve"):
+    _check_split_columns(job)
+    reached = resolve_tls_and_tokens(job, "serve", serve)
+    with job.located_at("serve"):
         found = replace(
             extend_section(serve, ServingConfig),
             replicas=replicas,
@@ -155,11 +153,11 @@ def resolve_serve_section(
             impressions=impression_settings(job),
             **reached,
         )
-    _check_impressions(job, errors)
+    _check_impressions(job)
     return found
 
 
-def _check_split_columns(job: LoadedJob, errors: ErrorLocations) -> None:
+def _check_split_columns(job: LoadedJob) -> None:
     """Raise JobFileError unless serve.split_by names only columns with IDs that requests carry."""
     settings = job.settings
     for column in settings.serve.split_columns:
@@ -167,7 +165,7 @@ def _check_split_columns(job: LoadedJob, errors: ErrorLocations) -> None:
         ids = {f.columns[0] for f in features if f.kind == "categorical" and not f.attribute_of}
         allowed = sorted(ids.difference(settings.computed or ()))
         if column not in allowed:
-            errors.reject(
+            job.reject(
                 ("serve", "split_by"),
                 f"found {column}, which is not the column of a categorical feature that requests "
                 f"carry{did_you_mean(column, allowed)}; allowed: {', '.join(allowed) or 'none'}",
@@ -192,7 +190,7 @@ def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
     return replace(section, time_column=time.column)
 
 
-def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
+def _check_impressions(job: LoadedJob) -> None:
     """Raise JobFileError if impressions cannot be logged as configured."""
     section = impression_settings(job)
     if section is None:
@@ -201,7 +199,7 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
         getattr(feature, "column", None) or feature.name for feature in job.settings.features
     }
     if section.item is not None and section.item not in columns:
-        errors.reject(
+        job.reject(
             ("serve", "impressions", "item"),
             f"no feature reads a column {section.item}{did_you_mean(section.item, sorted(columns))}",
         )
@@ -210,7 +208,7 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
     reserved = RESERVED | {SERVED_RANDOMLY} if job.settings.serve.random_share else RESERVED
     taken = sorted(reserved & columns) or ([ITEM] if ITEM in columns - {section.item} else [])
     if taken:
-        errors.reject(
+        job.reject(
             ("serve", "impressions"),
             f"a feature reads a column {taken[0]}, which is a reserved name in a stream of impressions; "
             + ("set item: item, or rename it" if taken == [ITEM] else "rename it"),
@@ -218,7 +216,7 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
 
 
 def impressions_producer_factory(
-    job: LoadedJob, errors: ErrorLocations
+    job: LoadedJob,
 ) -> Callable[[], Callable[[pa.RecordBatch], None]] | None:
     """Return a factory for the Kafka producer of impressions, or None if they do not go to Kafka."""
     section, join = job.settings.serve.impressions, job.settings.join
@@ -226,12 +224,10 @@ def impressions_producer_factory(
         return None
     from trilith.job.opening.kafka import open_producer
 
-    return partial(open_producer, join.kafka, section.stream, job.document.folder, errors)
+    return partial(open_producer, join.kafka, section.stream, job.document)
 
 
-def resolve_store_section(
-    job: LoadedJob, errors: ErrorLocations, url: str | None = None
-) -> StoreSection | None:
+def resolve_store_section(job: LoadedJob, url: str | None = None) -> StoreSection | None:
     """Resolve the store section, or return None if the job has no store. Raises JobFileError.
 
     url: Overrides the job's store. A path is relative to the working directory.
@@ -239,17 +235,17 @@ def resolve_store_section(
     section = job.settings.store
     if url is not None:
         if not url:
-            errors.reject(("store", "url"), "the store's URL is empty; give a folder or URL")
+            job.reject(("store", "url"), "the store's URL is empty; give a folder or URL")
         url_or_path(url, Path.cwd())  # rejects an invalid path before it enters the section
         section = StoreSection(url) if section is None else replace(section, url=url)
     if section is None:
         return None
     if is_malformed_credential_url(section.url):
-        errors.reject(("store", "url"), f"found {redact_url(section.url)}, which {ALMOST_A_URL}")
+        job.reject(("store", "url"), f"found {redact_url(section.url)}, which {ALMOST_A_URL}")
     interval_s = job.settings.serve.sync_interval_s
     every_s = section.interval_s(interval_s)
     if every_s < interval_s or every_s == 0:
-        errors.reject(
+        job.reject(
             ("store", "checkpoint_every"),
             f"found {format_duration(every_s)}; a checkpoint saves a model version, and there is one "
             f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
@@ -258,14 +254,14 @@ def resolve_store_section(
         section = replace(section, keep=replace(section.keep, copies=None))
     for name, limit in section_to_dict(section.keep).items():
         if limit == 0:
-            errors.reject(
+            job.reject(
                 ("store", "keep", name),
                 "found 0, but the newest checkpoint is always kept: set it above 0, or to null for no "
                 + ("history" if name == "history" else "limit"),
             )
     memory_bytes = section.compact_after.memory_bytes
     if memory_bytes < _LEAST_COMPACTOR_BYTES:
-        errors.reject(
+        job.reject(
             ("store", "compact_after", "memory"),
             f"found {memory_bytes} bytes; set it to 1MiB or more, 512MiB is usual",
         )
@@ -291,35 +287,33 @@ def resolve_init_section(job: LoadedJob, url: str | None = None) -> InitFromSect
 
 
 def check_warm_start(
-    init_from: InitFromSection | None, store: StoreSection | None, errors: ErrorLocations
+    job: LoadedJob, init_from: InitFromSection | None, store: StoreSection | None
 ) -> None:
     """Raise JobFileError if a job cannot copy the weights of `init_from` into its own store."""
     if init_from is None:
         return
     if store is None:
-        errors.reject(
+        job.reject(
             ("init_from",),
             "a warm start needs a store to copy the initial weights into; add store: {url: ...}",
         )
     if init_from.url and os.path.realpath(init_from.url) == os.path.realpath(store.url):
-        errors.reject(
+        job.reject(
             ("init_from", "store"),
             "init_from is the job's own store, from which it resumes automatically; give the new model "
             "a store of its own, or leave init_from out",
         )
 
 
-def resolve_cluster_section(
-    job: LoadedJob, errors: ErrorLocations, spread: ProcessCounts | None = None
-) -> ClusterSection:
+def resolve_cluster_section(job: LoadedJob, spread: ProcessCounts | None = None) -> ClusterSection:
     """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError."""
     section, train = job.settings.cluster, job.settings.train
     if spread is not None:
         require_compatible(job.document, "--cluster")
     wanted = spread or ProcessCounts()
     if section.start_timeout_s == 0:
-        errors.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
-    _check_resources(section, errors)
+        job.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
+    _check_resources(job, section)
     copies = section.replicas if wanted.replicas is None else wanted.replicas
     return replace(
         section,
@@ -330,28 +324,28 @@ def resolve_cluster_section(
     )
 
 
-def check_cluster(plan: Deployment, errors: ErrorLocations) -> None:
+def check_cluster(job: LoadedJob, plan: Deployment) -> None:
     """Raise JobFileError if the job cannot run on a cluster."""
     if plan.store is None:
-        errors.reject(
+        job.reject(
             ("store",),
             "is missing; on a cluster, failed processes recover from the checkpoint store: add store: "
             "{url: ...} that every machine reaches, or give --store URL",
         )
     if plan.store.url.startswith("memory:"):
-        errors.reject(
+        job.reject(
             ("store", "url"),
             f"found {redact_url(plan.store.url)}, which is in the memory of one process; on a cluster every "
             "machine must reach the store: name a shared folder, s3://... or the like",
         )
     if plan.needs_ingest_process and plan.events is not None and plan.events.listen.endswith(":0"):
-        errors.reject(
+        job.reject(
             ("events", "listen"),
             f"found {plan.events.listen}; on a cluster the service must keep its port across restarts: "
             "give it a port, 8600 is usual",
         )
     if plan.events is not None and plan.streams != plan.events.folder:
-        errors.reject(
+        job.reject(
             ("join", "path"),
             f"join.path differs from events.path, {plan.events.folder}, which the job's processes read "
             "on a cluster: leave it out",
@@ -363,12 +357,12 @@ def _store_url(folder: Path, text: str) -> str:
     return found if found == text else os.path.normpath(found)
 
 
-def _check_resources(section: ClusterSection, errors: ErrorLocations) -> None:
+def _check_resources(job: LoadedJob, section: ClusterSection) -> None:
     for role in fields(section.resources):
         needs: ResourcesSection = getattr(section.resources, role.name)
         for name in needs.custom:
             if name in _NAMED_RESOURCES:
-                errors.reject(
+                job.reject(
                     ("cluster", "resources", role.name, "custom", name),
                     f"this name is not a custom resource; give it as {_NAMED_RESOURCES[name]}",
                 )

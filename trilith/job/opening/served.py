@@ -10,7 +10,6 @@ from trilith.job.opening.join import resolve_join_spec
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import draws_negatives, resolve_value
 from trilith.job.schema.columns import position_column, used_columns
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.tasks import task_of
 from trilith.job.tasks.labels import model_heads
 from trilith.model.assembly.served_scores import ServedScores
@@ -101,7 +100,7 @@ def _loop_labels(job: LoadedJob) -> tuple[LoopLabel, ...]:
 
 def _late_arrival(job: LoadedJob, column: str) -> tuple[float, bool]:
     """Return `pending_s` and `adds_late` of a label (see LoopSpec)."""
-    join = resolve_join_spec(job, ErrorLocations(job.document))
+    join = resolve_join_spec(job)
     if join is None or column not in (names := [label.name for label in join.labels]):
         return 0.0, False
     number, written_us = names.index(column), join.write_delay_us or 0

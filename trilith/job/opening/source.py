@@ -67,14 +67,12 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.shuffled import ShuffleRule
     from trilith.ingest.sources.tables.lake_table import LakeTable
     from trilith.ingest.stream.events import Source
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
 
 
 def open_source(
     job: LoadedJob,
     columns: Sequence[str],
-    errors: ErrorLocations,
     *,
     also: Sequence[str] = (),
     follow: bool = False,
@@ -93,7 +91,7 @@ def open_source(
     section = job.settings.source
     order_by = getattr(section, "order_by", None)
     wanted = [*columns, *filter(None, [order_by])]
-    with errors.located_at("source"):
+    with job.located_at("source"):
         path = source_path(job) or ""
         match section:
             case MovieLensSource():
@@ -106,7 +104,7 @@ def open_source(
                 return WideSyntheticClicks(section)
             case EmbeddedLogSource():
                 return _open_log(
-                    job, section, wanted, errors, also=also, follow=follow, events_at=events_at
+                    job, section, wanted, also=also, follow=follow, events_at=events_at
                 )
             case KafkaSourceSection():
                 from trilith.job.opening.kafka import open_kafka
@@ -114,10 +112,10 @@ def open_source(
                 # Kafka messages have one field per statistic, so replace each packed column with its statistics' names.
                 also = [part for name in also for part in packed_statistic_names(name) or [name]]
                 both = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
-                topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
-                _check_columns(job, wanted, topic.known_columns(), errors)
+                topic = open_kafka(section, job.document, both, follow=follow)
+                _check_columns(job, wanted, topic.known_columns())
                 return topic
-        _check_no_output_overlap(job, path, errors)
+        _check_no_output_overlap(job, path)
         wanted = list(dict.fromkeys(wanted))
         plain = _make_job_reader(
             job, wanted, ids, sorted(attribute_columns(job).intersection(also))
@@ -125,7 +123,7 @@ def open_source(
         if isinstance(section, ParquetSource):
             table = _try_open_table(section, path, wanted)
             if table is not None:
-                return _open_table_source(job, section, table, wanted, errors, also, shuffle)
+                return _open_table_source(job, section, table, wanted, also, shuffle)
         find = DataFileFinder(path)
         if also:
             present = {*_existing_columns(plain, find(), also), *_optional_impression_columns(job)}
@@ -136,7 +134,7 @@ def open_source(
             )
         if section.follow:
             require_compatible(job.document, "followed source")
-        keys = _essential_columns(job, wanted, errors)
+        keys = _essential_columns(job, wanted)
         # A followed source finds new files as it runs, so the callback returns its current list.
         reader: Reader = RelatedFilesReader(
             plain, wanted, keys, lambda: files if live is None else live.files
@@ -159,12 +157,12 @@ def open_source(
                 path, *map(tuple, find_missing_columns(files, plain, attributes))
             )
     if missing:
-        reject_missing_column(job, missing[0], known, errors)
+        reject_missing_column(job, missing[0], known)
     if job.settings.train.metrics.group_by and job.settings.explode is None and files:
-        _check_group_by(job, reader, files[0], errors)
+        _check_group_by(job, reader, files[0])
     if live is not None:
         return live
-    return FileSource(files, _apply_order_by(job, reader, errors), find, shuffle)
+    return FileSource(files, _apply_order_by(job, reader), find, shuffle)
 
 
 def _make_job_reader(
@@ -198,11 +196,11 @@ def _required_columns(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
     return [name for name in wanted if name not in optional]
 
 
-def _apply_order_by(job: LoadedJob, reader: Reader, errors: ErrorLocations) -> Reader:
+def _apply_order_by(job: LoadedJob, reader: Reader) -> Reader:
     order_by = getattr(job.settings.source, "order_by", None)
     if order_by is None:
         return reader
-    time = resolve_event_time(job, errors)
+    time = resolve_event_time(job)
     by_time = time if isinstance(time, EventTimeSpec) and time.column == order_by else None
     return OrderedReader(reader, order_by, by_time)
 
@@ -225,7 +223,6 @@ def _open_table_source(
     section: ParquetSource,
     table: LakeTable,
     wanted: Sequence[str],
-    errors: ErrorLocations,
     also: Sequence[str],
     shuffle: ShuffleRule | None,
 ) -> Source:
@@ -236,14 +233,14 @@ def _open_table_source(
         require_compatible(job.document, "Delta or Iceberg table")
     known = column_names(table.schema)
     for name in table.missing_columns(_required_columns(job, wanted)):
-        reject_missing_column(job, name, known, errors)
+        reject_missing_column(job, name, known)
     wanted = [*wanted, *(name for name in also if name in known)]
-    time = resolve_event_time(job, errors)
+    time = resolve_event_time(job)
     return TableSource(
         table,
         wanted,
         opener=cast("ColumnarReader", make_reader(section, ReadOptions(wanted))).opener,
-        ordered=lambda reader: _apply_order_by(job, reader, errors),
+        ordered=lambda reader: _apply_order_by(job, reader),
         event_time=time if isinstance(time, EventTimeSpec) else None,
         reopen=partial(_try_open_table, section, source_path(job) or "", wanted),
         shuffle=shuffle,
@@ -269,10 +266,8 @@ def _optional_impression_columns(job: LoadedJob) -> list[str]:
     return [POSITION] if label is None else [POSITION, label.column]
 
 
-def _essential_columns(
-    job: LoadedJob, wanted: Sequence[str], errors: ErrorLocations
-) -> Sequence[str]:
-    time = resolve_event_time(job, errors)
+def _essential_columns(job: LoadedJob, wanted: Sequence[str]) -> Sequence[str]:
+    time = resolve_event_time(job)
     names = {
         *task_of(job).target().columns,
         *([time.column] if isinstance(time, EventTimeSpec) else []),
@@ -280,19 +275,19 @@ def _essential_columns(
     return [name for name in wanted if name in names] or wanted
 
 
-def _check_no_output_overlap(job: LoadedJob, source: str, errors: ErrorLocations) -> None:
+def _check_no_output_overlap(job: LoadedJob, source: str) -> None:
     """Raise JobFileError if the source's path also matches the job's quarantine file or checkpoint store."""
     settings, folder = job.settings, job.document.folder
     quarantine, store = settings.train.quarantine, settings.store
     if quarantine is not None and would_include(source, folder / quarantine):
-        errors.reject(
+        job.reject(
             ("train", "quarantine"),
             "the quarantine file is among the files that source reads, so the next run would train on "
             "it; name a file elsewhere",
         )
     url = "" if store is None else url_or_path(store.url, folder)
     if url and "://" not in url and would_include(source, Path(url, "blocks", "block")):
-        errors.reject(
+        job.reject(
             ("store", "url"),
             "the store is among the files that source reads, so checkpoints would be read as events; "
             "name a folder elsewhere",
@@ -303,7 +298,6 @@ def _open_log(
     job: LoadedJob,
     section: EmbeddedLogSource,
     columns: list[str],
-    errors: ErrorLocations,
     *,
     also: Sequence[str],
     follow: bool,
@@ -311,13 +305,13 @@ def _open_log(
 ) -> LogSource | ServedLogSource:
     path = source_path(job) or ""
     if "://" in path:
-        errors.reject(("source", "path"), "an event log must be a local folder, not a URL")
+        job.reject(("source", "path"), "an event log must be a local folder, not a URL")
     follow = follow if section.follow is None else section.follow
     if follow:
         require_compatible(job.document, "followed source")
     names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]))
     skip_lost = section.on_lost == "skip"
-    events = resolve_events_section(job, errors)
+    events = resolve_events_section(job)
     source: LogSource | ServedLogSource
     if events_at is None or events is None or not is_events_stream(path, events):
         from trilith.ingest.sources.log_source import LogSource
@@ -344,7 +338,7 @@ def _open_log(
             begin=section.begin,
             skip_lost=skip_lost,
         )
-    _check_columns(job, columns, source.known_columns(), errors)
+    _check_columns(job, columns, source.known_columns())
     return source
 
 
@@ -353,9 +347,7 @@ def is_events_stream(path: str, events: EventsServiceSection) -> bool:
     return Path(os.path.normpath(path)).parent == Path(os.path.normpath(events.folder))
 
 
-def _check_columns(
-    job: LoadedJob, columns: Sequence[str], known: Sequence[str], errors: ErrorLocations
-) -> None:
+def _check_columns(job: LoadedJob, columns: Sequence[str], known: Sequence[str]) -> None:
     """Raise JobFileError if the job reads a column that no record of a non-empty stream has.
 
     These columns may be absent:
@@ -385,10 +377,10 @@ def _check_columns(
         if known and name not in known and name not in sent and not is_metadata_column(name)
     ]
     if missing:
-        reject_missing_column(job, missing[0], known, errors)
+        reject_missing_column(job, missing[0], known)
 
 
-def _check_group_by(job: LoadedJob, reader: Reader, file: DataFile, errors: ErrorLocations) -> None:
+def _check_group_by(job: LoadedJob, reader: Reader, file: DataFile) -> None:
     """Reject a metrics group_by column that holds lists in the file's first records."""
     try:
         head = reader.head(file)
@@ -399,7 +391,7 @@ def _check_group_by(job: LoadedJob, reader: Reader, file: DataFile, errors: Erro
     kinds = {field.name: field.type for field in head.columns.schema}
     for name in job.settings.train.metrics.group_by:
         if name in kinds and is_list(kinds[name]):
-            errors.reject(
+            job.reject(
                 ("train", "metrics", "group_by"),
                 f"found {name}, which holds lists; name a column with one value for each example",
             )

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from contextlib import contextmanager
-from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 from trilith.base.redaction import redact_url
 from trilith.base.units import timestamp_us
@@ -23,7 +21,7 @@ from trilith.job.recipe.examples import (
     resolve_event_time,
 )
 from trilith.job.recipe.feature_slots import assign_slots
-from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.job.schema.document import url_or_path
 from trilith.job.schema.event_source import FilesSource
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.tasks import task_of
@@ -32,11 +30,10 @@ from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.explode import LABEL
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from trilith.ingest.sources.shuffled import ShuffleRule
     from trilith.ingest.stream.events import Source
-    from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.sources import StagesSection
     from trilith.model.assembly.event_time import EventTimeSpec
@@ -45,31 +42,9 @@ _US = 1_000_000
 _HISTORY = ("stages", "history")
 
 
-class _HistoryErrors(ErrorLocations):
-    """An error locator that reports problems with the historical source under the key stages.history."""
-
-    key = _HISTORY
-
-    @contextmanager
-    def located_at(self, *path: str | int) -> Iterator[None]:
-        with super().located_at(*self._key_path(path)):
-            yield
-
-    def reject(self, path: KeyPath, message: str) -> NoReturn:
-        super().reject(self._key_path(path), message)
-
-    def _key_path(self, path: KeyPath) -> KeyPath:
-        return (*self.key, *path[1:]) if path[:1] == ("source",) else path
-
-
-class _ItemsErrors(_HistoryErrors):
-    key = ("stages", "items")
-
-
 def open_staged_source(
     job: LoadedJob,
     columns: Sequence[str],
-    errors: ErrorLocations,
     *,
     also: Sequence[str] = (),
     follow: bool,
@@ -82,25 +57,25 @@ def open_staged_source(
         open_with_negatives, job, also=also, follow=follow, events_at=events_at, shuffle=shuffle
     )
     if section is None:
-        return open_live(columns, errors)
-    event_time = check_stages(job, errors)
+        return open_live(columns)
+    event_time = check_stages(job)
     # Always read the event time, because it decides where the historical data ends and the live data begins.
     columns = [*dict.fromkeys([*columns, event_time.column])]
-    source = open_live(columns, errors)
-    since_us, until_us = (_parse_stage_time_us(job, errors, name) for name in ("since", "until"))
-    past, of_past = _with_history_as_source(job, section), _HistoryErrors(job.document)
+    source = open_live(columns)
+    since_us, until_us = (_parse_stage_time_us(job, name) for name in ("since", "until"))
+    past = job.with_source(section.history, _HISTORY)
 
     def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
         open_events = partial(
-            open_with_negatives, past, wanted, of_past, also=also, follow=False, events_at=events_at
+            open_with_negatives, past, wanted, also=also, follow=False, events_at=events_at
         )
         listed = section.history if section.catalog else section.items
         if listed is None or until_us is None:
             return open_events()
-        of_items = of_past if section.catalog else _ItemsErrors(job.document)
+        key = _HISTORY if section.catalog else ("stages", "items")
         from trilith.job.opening.catalog import open_catalog  # lazy: it imports all file readers
 
-        items, rows = open_catalog(job, listed, of_items, events_at)
+        items, rows = open_catalog(job, listed, key, events_at)
         path = redact_url(url_or_path(getattr(listed, "path", "FILE"), job.document.folder))
         if_changed = (
             f"{path} has changed since the job first loaded it, and a restart does not load it again. "
@@ -127,59 +102,51 @@ def open_staged_source(
     return StagedSource(history, source, event_time, since_us=since_us, until_us=boundary_us)
 
 
-def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
+def check_stages(job: LoadedJob) -> EventTimeSpec:
     """Validate the `stages` section, and return the event time settings. Raises JobFileError."""
     section = job.settings.stages
     assert section is not None  # noqa: S101  # else there is nothing to check
-    event_time = resolve_event_time(job, errors)
+    event_time = resolve_event_time(job)
     assert not isinstance(event_time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
-    past = _with_history_as_source(job, section)
-    if resolve_event_time(past, errors) != event_time:
-        errors.reject(
+    past = job.with_source(section.history, _HISTORY)
+    if resolve_event_time(past) != event_time:
+        job.reject(
             _HISTORY,
             "the history has its event time in another column than source; add event_time: {column: "
             "...}, which applies to both",
         )
     has_list = section.catalog or section.items is not None
     list_key = ("stages", "catalog" if section.catalog else "items")
-    if not _item_columns(past, _HistoryErrors(job.document)) and has_list:
-        errors.reject(list_key, "the job recommends no items; set serve.recommend")
+    if not _item_columns(past) and has_list:
+        job.reject(list_key, "the job recommends no items; set serve.recommend")
     if has_list and section.until is None:
-        errors.reject(list_key, "a list of items has no times; set stages.until")
+        job.reject(list_key, "a list of items has no times; set stages.until")
     if section.items is not None:
         if section.catalog:
-            errors.reject(
-                list_key, "stages.items is already the list of items; leave one of them out"
-            )
+            job.reject(list_key, "stages.items is already the list of items; leave one of them out")
         if not isinstance(section.items, FilesSource) or section.items.follow:
-            errors.reject(
-                list_key, "a list of items must be finite; name files, and leave follow out"
-            )
+            job.reject(list_key, "a list of items must be finite; name files, and leave follow out")
     if _is_same_stream(section, job):
-        errors.reject(
+        job.reject(
             _HISTORY,
             "the history is the stream that source reads, so late events would be in neither stage; "
             "leave stages out, since source already starts at the oldest retained record",
         )
-    since_us, until_us = (_parse_stage_time_us(job, errors, name) for name in ("since", "until"))
+    since_us, until_us = (_parse_stage_time_us(job, name) for name in ("since", "until"))
     if since_us is not None and until_us is not None and since_us >= until_us:
-        errors.reject(("stages", "since"), "stages.since is not before until, so history is empty")
+        job.reject(("stages", "since"), "stages.since is not before until, so history is empty")
     return event_time
 
 
-def _item_columns(job: LoadedJob, errors: ErrorLocations) -> list[str]:
+def _item_columns(job: LoadedJob) -> list[str]:
     """Validate the job's features, and return the columns of the item that it recommends, if any."""
-    spec = build_feature_spec(job, assign_slots(job.settings.features, None), errors)
+    spec = build_feature_spec(job, assign_slots(job.settings.features, None))
     return [
         name
         for feature in spec.features
         if feature.name == spec.recommended
         for name in feature.columns
     ]
-
-
-def _with_history_as_source(job: LoadedJob, section: StagesSection) -> LoadedJob:
-    return replace(job, settings=job.settings.model_copy(update={"source": section.history}))
 
 
 def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
@@ -190,14 +157,14 @@ def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
     return is_live and getattr(past, "path", None) == getattr(source, "path", "")
 
 
-def _parse_stage_time_us(job: LoadedJob, errors: ErrorLocations, name: str) -> int | None:
+def _parse_stage_time_us(job: LoadedJob, name: str) -> int | None:
     text = getattr(job.settings.stages, name)
     if text is None:
         return None
     try:
         found = datetime.fromisoformat(text)
     except ValueError:
-        errors.reject(
+        job.reject(
             ("stages", name),
             f"found {text}; it should be a date or a time, such as 2026-12-01T00:00:00Z",
         )
@@ -207,7 +174,6 @@ def _parse_stage_time_us(job: LoadedJob, errors: ErrorLocations, name: str) -> i
 def open_with_negatives(
     job: LoadedJob,
     columns: Sequence[str],
-    errors: ErrorLocations,
     *,
     also: Sequence[str] = (),
     follow: bool,
@@ -218,9 +184,9 @@ def open_with_negatives(
     draw = None if job.settings.negatives is None else job.settings.negatives.draw
     open_plain = partial(open_source, follow=follow, events_at=events_at, shuffle=shuffle)
     if draw is None:
-        return open_plain(job, columns, errors, also=also)
+        return open_plain(job, columns, also=also)
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
     rule = None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
-    source = open_plain(job, list(wanted), errors, also=() if rule is None else (MARK, CLEARED))
+    source = open_plain(job, list(wanted), also=() if rule is None else (MARK, CLEARED))
     return NegativeSampler(source, draw, rule)

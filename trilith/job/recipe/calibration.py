@@ -13,20 +13,17 @@ from trilith.model.features.rows import InputRows
 from trilith.model.stages.platt import PlattScaling
 
 if TYPE_CHECKING:
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
 
 
-def resolve_calibration(
-    job: LoadedJob, features: FeatureSpec, errors: ErrorLocations
-) -> PlattScaling | None:
+def resolve_calibration(job: LoadedJob, features: FeatureSpec) -> PlattScaling | None:
     """Return the settings of the calibration stage, if the job has one. Raises JobFileError."""
     section = job.settings.calibration
     if section is None:
         return None
     if (section.by is None) != (not section.values):
-        errors.reject(
+        job.reject(
             ("calibration",),
             "calibration needs both `by` and `values` to calibrate per segment; set both, or neither",
         )
@@ -37,7 +34,7 @@ def resolve_calibration(
     }
     feature = plain.get(section.by)
     if feature is None:
-        errors.reject(
+        job.reject(
             ("calibration", "by"),
             f"found {section.by}, which is not a categorical "
             f"feature{did_you_mean(section.by, sorted(plain))}",
@@ -51,5 +48,5 @@ def resolve_calibration(
             ).fids.tolist()
         )
     if len(fids) < len(section.values):
-        errors.reject(("calibration", "values"), "this list has a value twice; remove one")
+        job.reject(("calibration", "values"), "this list has a value twice; remove one")
     return PlattScaling(section.by, tuple(sorted(fids)), section.memory)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, get_args
 from trilith.base.section import Scope, declared_keys
 from trilith.job.recipe.examples import resolve_event_time
 from trilith.job.recipe.slates import configured_slates
-from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.job.schema.document import url_or_path
 from trilith.job.schema.settings import JobSettings
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
@@ -67,11 +67,11 @@ def _scope(section: str, name: str) -> Scope:
 
 def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str, Any]:
     """Return a job's model definition: the keys of a valid job file with the same model and a placeholder source."""
-    root, settings, errors = job.document.root, job.settings, ErrorLocations(job.document)
+    root, settings = job.document.root, job.settings
     definition: dict[str, Any] = {"job": job.name}
     definition["source"] = {"format": "parquet", "path": DATA_FOLDER}
     # The job's source may imply the time and label columns. The placeholder source does not, so state them explicitly.
-    time = resolve_event_time(job, errors)
+    time = resolve_event_time(job)
     if isinstance(time, EventTimeSpec):
         definition["event_time"] = {"column": time.column, "unit": time.format}
     task = task_of(job)

@@ -16,12 +16,11 @@ from trilith.worker.stream.waiting_folder import WaitingFolder
 
 if TYPE_CHECKING:
     from trilith.job.plan import Deployment, JobConfig
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.worker.settings import TrainingSettings
 
 
-def resolve_delay(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
+def resolve_delay(job: LoadedJob) -> LabelDelay | None:
     """Return when the job's labels arrive, or None if they are known at once. Raises JobFileError.
 
     An example with several labels waits for the longest delay, as it does in the joiner.
@@ -32,7 +31,7 @@ def resolve_delay(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
     columns = {label.known_at for label in labels if label.known_at is not None}
     if not (delays_s or columns):
         return None
-    time = resolve_event_time(job, errors)
+    time = resolve_event_time(job)
     assert not isinstance(time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
     return LabelDelay(
         round(max(delays_s) * 1e6) if delays_s else None,

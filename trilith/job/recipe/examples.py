@@ -9,7 +9,6 @@ from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.ingest.sources.passes import strip_pass_suffix
 from trilith.job.recipe.pooling import DefaultPooling
 from trilith.job.recipe.recommender import selection_rules
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks import task_of
@@ -45,7 +44,6 @@ _INHERITED |= dict.fromkeys(("last", "oldest_first", "padding"), "aligned_with")
 def build_feature_spec(
     job: LoadedJob,
     slots: FeatureSlots,
-    errors: ErrorLocations,
     learned: TrainedModel | None = None,
     stored: Features | None = None,
 ) -> FeatureSpec:
@@ -71,14 +69,14 @@ def build_feature_spec(
     for place, section in enumerate(sections):
         path = ("features", place)
         if section.name in names[:place]:
-            errors.reject(
+            job.reject(
                 (*path, "name"), f"found {section.name} twice; give every feature a name of its own"
             )
-        with errors.located_at(*path):
+        with job.located_at(*path):
             feature = section.to_feature(slots.slots[place], is_unscaled=section.name in unscaled)
         for unknown in (name for name in feature.member_names if name not in names):
             key = next((key for key, value in section if value == unknown), "of")
-            errors.reject(
+            job.reject(
                 (*path, key),
                 f"found {unknown}, which is not a feature{did_you_mean(unknown, names)}; allowed: "
                 f"{', '.join(name for name in names if name != section.name)}",
@@ -89,7 +87,7 @@ def build_feature_spec(
             and feature.separator is None
             and job.settings.source.format in _WITHOUT_LISTS
         ):
-            errors.reject(
+            job.reject(
                 path,
                 f"{section.name} has no separator, and {job.settings.source.format} files have no "
                 'lists; set one, such as separator: "|", or separator: "," for lists written by '
@@ -97,7 +95,7 @@ def build_feature_spec(
             )
         feature = feature.with_folder(job.code_folder)
         if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
-            with errors.located_at(*path):
+            with job.located_at(*path):
                 feature = feature.with_pinned_encoder(known.get(feature.name))
         if "pooling" not in section.model_fields_set:
             feature = pooling.apply(feature)
@@ -107,24 +105,24 @@ def build_feature_spec(
         if isinstance(feature, IdSequence):
             for key in sorted(section.model_fields_set & _INHERITED.keys()):
                 if other := getattr(feature, _INHERITED[key]):
-                    errors.reject((*path, key), f"{other} decides this setting; set it there")
+                    job.reject((*path, key), f"{other} decides this setting; set it there")
             feature = replace(feature, keeps_gaps=job.settings.model.kind == "torch")
         features[place] = feature
     missing = job.settings.missing
-    with errors.located_at("features"):
+    with job.located_at("features"):
         spec = FeatureSpec(
             tuple(features[place] for place in slots.order),
             USUAL_MISSING if missing is None else MissingStrings(missing, ()),
-            _computed_columns(job, errors),
+            _computed_columns(job),
             held={
                 section.name: value
                 for section in sections
                 if (value := getattr(section, "in_requests", None)) is not None
             },
-            recommended=_recommended_feature_name(job, features.values(), errors),
+            recommended=_recommended_feature_name(job, features.values()),
             item=_item_feature_name(job, features.values()),
             drawn=drawn_negative_settings(job),
-            selection=selection_rules(job, errors),
+            selection=selection_rules(job),
             value=resolve_value(job),
         )
     if draw := job.settings.negatives and job.settings.negatives.draw:
@@ -133,7 +131,7 @@ def build_feature_spec(
             read = [name for name in feature.columns if name not in (job.settings.computed or {})]
             if len({name in draw.columns for name in read}) > 1:
                 problem = f"{' and '.join(read)} are parallel lists; draw all of them or none"
-                errors.reject(("negatives", "draw", "columns"), problem)
+                job.reject(("negatives", "draw", "columns"), problem)
     return spec
 
 
@@ -146,13 +144,11 @@ def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | N
     return next((name for column in columns for name in ids if ids[name] == column), None)
 
 
-def _recommended_feature_name(
-    job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
-) -> str | None:
+def _recommended_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
     """Return the name of the item feature for top-k retrieval, or None without retrieval. Raises JobFileError."""
     settings = job.settings
     path = ("serve", "recommend") if settings.serve.recommend else ("candidates",)
-    _check_availability_key(job, features, errors)
+    _check_availability_key(job, features)
     item = task_of(job).item
     # A recommender or feed names its item feature in model.item, and its task already validates that key.
     if item is None or item == job.document.value_at(("model", "item")):
@@ -171,7 +167,7 @@ def _recommended_feature_name(
         and feature.columns[0] not in (settings.computed or {})
     ]
     if item not in allowed:
-        errors.reject(
+        job.reject(
             (*path, "item"),
             f"found {item}, which is not a categorical feature that requests "
             f"carry{did_you_mean(item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
@@ -190,20 +186,18 @@ def resolve_availability(job: LoadedJob, features: FeatureSpec) -> Availability 
     return Availability(feature, section.unavailable)
 
 
-def _check_availability_key(
-    job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
-) -> None:
+def _check_availability_key(job: LoadedJob, features: Collection[Feature]) -> None:
     """Raise JobFileError unless serve.recommend.available is unset, or names a suitable attribute."""
     section = job.settings.serve.recommend
     if section is not None and section.available is None and section.unavailable is not None:
         why = "no attribute has these values; set serve.recommend.available too"
-        errors.reject(("serve", "recommend", "unavailable"), why)
+        job.reject(("serve", "recommend", "unavailable"), why)
     if section is None or section.available is None:
         return
     own = (feature for feature in features if feature.attribute_of == section.item)
     allowed = [feature.name for feature in own if not (feature.is_vector or feature.has_many)]
     if section.available not in allowed:
-        errors.reject(
+        job.reject(
             ("serve", "recommend", "available"),
             f"found {section.available}, which is not a categorical or numeric feature with "
             f"attribute_of: {section.item}{did_you_mean(section.available, allowed)}; allowed: "
@@ -253,10 +247,10 @@ def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
     return rule.with_feed_events(label.column, users, {REQUEST, ACTION} - {label.event or ""})
 
 
-def _computed_columns(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
+def _computed_columns(job: LoadedJob) -> tuple[ComputedColumn, ...]:
     found = []
     for name, section in (job.settings.computed or {}).items():
-        with errors.located_at("computed", name):
+        with job.located_at("computed", name):
             function = import_function(section.function, job.document.folder)
             found.append(ComputedColumn(name, function, dict(section.of)))
     return tuple(found)
@@ -298,11 +292,11 @@ def resolve_value(job: LoadedJob) -> ValueFormula | None:
 
     Returns None if the job ranks by its first label.
     """
-    serve, errors = job.settings.serve, ErrorLocations(job.document)
+    serve = job.settings.serve
     weights, path = serve.value, ["serve", "value"]
     if serve.recommend is not None and serve.recommend.value is not None:
         if weights is not None:
-            errors.reject((*path,), "serve.recommend.value is set too; keep one of them")
+            job.reject((*path,), "serve.recommend.value is set too; keep one of them")
         weights, path = serve.recommend.value, ["serve", "recommend", "value"]
     if weights is None:
         return None
@@ -310,22 +304,22 @@ def resolve_value(job: LoadedJob) -> ValueFormula | None:
 
     conditions = {head.name: head.conditions for head in model_heads(job)}
     if not conditions:
-        errors.reject(
+        job.reject(
             (*path,), "a value weights several labels; list them in labels, or leave value out"
         )
     for name in weights:
         if name not in conditions:
             hint = f"{did_you_mean(name, conditions)}; allowed: {', '.join(conditions)}"
-            errors.reject((*path, name), f"{name} is not a label{hint}")
+            job.reject((*path, name), f"{name} is not a label{hint}")
     if not any(weights.values()):
-        errors.reject((*path,), "every item would have the value 0; give a label another weight")
+        job.reject((*path,), "every item would have the value 0; give a label another weight")
     return ValueFormula(
         tuple(weights.get(name, 0.0) for name in conditions), (*conditions.values(),)
     )
 
 
 def resolve_explode(
-    job: LoadedJob, wanted: Sequence[str], features: FeatureSpec, errors: ErrorLocations
+    job: LoadedJob, wanted: Sequence[str], features: FeatureSpec
 ) -> ExplodeSpec | None:
     """Return the rule for expanding a record into several examples, or None. Raises JobFileError.
 
@@ -336,7 +330,7 @@ def resolve_explode(
         return None
     source = job.settings.source.format
     if section.separator is None and source in _WITHOUT_LISTS:
-        errors.reject(
+        job.reject(
             ("explode",),
             f'explode has no separator, and {source} files have no lists; set one, such as separator: "|"',
         )
@@ -357,7 +351,7 @@ def resolve_explode(
     return replace(spec, repeated=tuple(shared))
 
 
-def resolve_event_time(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
+def resolve_event_time(job: LoadedJob) -> EventTimeSpec | OffsetClock:
     """Return how event time is determined: from a timestamp column, or else from the record order."""
     section = job.settings.event_time
     if section is None:
@@ -365,19 +359,19 @@ def resolve_event_time(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec 
         return OffsetClock() if known is None else EventTimeSpec(*known)
     path = ("event_time",)
     if section.unit is not None and section.format is not None:
-        errors.reject((*path, "format"), "format cannot be combined with unit; keep one of them")
+        job.reject((*path, "format"), "format cannot be combined with unit; keep one of them")
     if (section.column is None) == (section.records_per_s is None):
-        errors.reject(
+        job.reject(
             path,
             "give either column, or records_per_s to use the order of the records as time",
         )
     if section.records_per_s is not None:
         if (section.unit, section.format, section.zone) != (None, None, None):
-            errors.reject(
+            job.reject(
                 path, "unit, format and zone describe a column; leave them out, or give column"
             )
         return OffsetClock(step_us=max(1, round(1e6 / section.records_per_s)))
-    with errors.located_at(*path):
+    with job.located_at(*path):
         return EventTimeSpec(
             section.column or "", section.format or section.unit or "auto", section.zone
         )
@@ -391,18 +385,16 @@ def has_event_time(job: LoadedJob) -> bool:
 _KEY = ("source", "unique")
 
 
-def resolve_deduplication(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None:
+def resolve_deduplication(job: LoadedJob) -> UniqueEvents | None:
     """Return the deduplication settings, or None if it is off. Raises JobFileError."""
     settings = job.settings
     section: UniqueSection | None = getattr(settings.source, "unique", None)
     if section is None:
         return None
     if section.column in (settings.computed or {}):
-        errors.reject(
-            _KEY, f"found {section.column}, which is computed; name a column of the records"
-        )
+        job.reject(_KEY, f"found {section.column}, which is computed; name a column of the records")
     if section.within < 1:
-        errors.reject((*_KEY, "within"), "the window is below a second; set it to 1s or more")
+        job.reject((*_KEY, "within"), "the window is below a second; set it to 1s or more")
     draw = None if settings.negatives is None else settings.negatives.draw
     return UniqueEvents(
         section.column,

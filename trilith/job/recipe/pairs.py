@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.job.model_recipe import RecipeInputs
-    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.features.pair_counts import Member
 
@@ -37,24 +37,24 @@ def with_cross_counts(
     given: RecipeInputs, features: FeatureSpec
 ) -> tuple[FeatureSpec, Decision[int | None]]:
     """Add the job's pair counts to its features, and return the number of pairs. Raises JobFileError."""
-    wanted, errors = given.job.settings.pairs, given.errors
-    loss = Defaults(given.job).loss
+    job, wanted = given.job, given.job.settings.pairs
+    loss = Defaults(job).loss
     if wanted is None:
         reason = "weighted rows may be aggregates, whose counts would leak labels"
-        is_weighted = given.job.settings.weight and loss.logistic_labels
+        is_weighted = job.settings.weight and loss.logistic_labels
         return features, Decision(None, reason if is_weighted else "", "pairs")
-    if loss.of_numbers and given.job.settings.base is not None:
+    if loss.of_numbers and job.settings.base is not None:
         advice = "set pairs: off, also in the base model's job"
-        errors.reject(("pairs",), f"a regression with a base model has no pair counts; {advice}")
-    if loss.of_numbers and Defaults(given.job).initial_bias(given.stored).value is not None:
-        errors.reject(
+        job.reject(("pairs",), f"a regression with a base model has no pair counts; {advice}")
+    if loss.of_numbers and Defaults(job).initial_bias(given.stored).value is not None:
+        job.reject(
             ("pairs",),
             "a regression with raw logits or an initial bias has no pair counts; set pairs: off",
         )
     section = wanted if isinstance(wanted, PairsSection) else PairsSection()
-    members = _countable_features(features, section.boundaries or {}, errors)
+    members = _countable_features(job, features, section.boundaries or {})
     if not members:
-        errors.reject(("pairs",), "no feature has one ID or number per example; leave pairs out")
+        job.reject(("pairs",), "no feature has one ID or number per example; leave pairs out")
     if section.of is None:
         crosses = {feature.name for feature in features.fid_features if feature.member_names}
         names = [name for name in members if name not in crosses]
@@ -64,7 +64,7 @@ def with_cross_counts(
         reason = reason if next(every, None) else "all pairs of features"
     else:
         pairs, reason = section.of, "the job lists them"
-        _check_feature_pairs(pairs, members, errors)
+        _check_feature_pairs(job, pairs, members)
     pairs = list(dict.fromkeys(tuple(sorted(pair)) for pair in pairs))
     singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
     counted: list[tuple[Member, ...]] = [
@@ -87,14 +87,14 @@ def with_cross_counts(
         section.max_rows,
         shares,
     )
-    with errors.located_at("pairs"):
+    with job.located_at("pairs"):
         inputs = (*features.features, *counts.features)
         features = replace(features, features=inputs, enrichers=(counts,))
     return features, Decision(len(pairs), reason, "pairs.of")
 
 
 def _countable_features(
-    features: FeatureSpec, boundaries: Mapping[str, Sequence[float]], errors: ErrorLocations
+    job: LoadedJob, features: FeatureSpec, boundaries: Mapping[str, Sequence[float]]
 ) -> dict[str, Member]:
     """Return the features that can be counted, by name. Those with `in_requests` differ in serving."""
     layout = features.layout
@@ -102,7 +102,7 @@ def _countable_features(
     numbers = {feature.name: feature for feature in features.dense if isinstance(feature, Numeric)}
     for name in sorted(boundaries.keys() - numbers.keys()):
         problem = f"{name} is not a numeric feature{did_you_mean(name, numbers)}; remove this entry"
-        errors.reject(("pairs", "boundaries", name), problem)
+        job.reject(("pairs", "boundaries", name), problem)
     for name, feature in numbers.items():
         with np.errstate(all="ignore"):
             edges = feature.to_model_input(
@@ -134,13 +134,13 @@ def _subdivide_buckets(member: Member, bits: int) -> Member:
 
 
 def _check_feature_pairs(
-    pairs: Sequence[Sequence[str]], members: Mapping[str, Member], errors: ErrorLocations
+    job: LoadedJob, pairs: Sequence[Sequence[str]], members: Mapping[str, Member]
 ) -> None:
     for at, pair in enumerate(pairs):
         if len(pair) != 2 or pair[0] == pair[1]:
-            errors.reject(("pairs", "of", at), "give two different features; one may be a cross")
+            job.reject(("pairs", "of", at), "give two different features; one may be a cross")
         for name in (name for name in pair if name not in members):
-            errors.reject(
+            job.reject(
                 ("pairs", "of", at),
                 f"found {name}, which is not a feature with one ID or number per example and "
                 f"no in_requests{did_you_mean(name, members)}; correct or remove this pair",

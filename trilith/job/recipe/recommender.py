@@ -10,7 +10,6 @@ from trilith.model.features import Cross, History
 
 if TYPE_CHECKING:
     from trilith.job.model_recipe import ModelRecipe
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.tasks.task import Task
     from trilith.model.features import FeatureLayout, FeatureSpec
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 _NO_CONTEXT_KINDS = (Cross.kind, History.kind)
 
 
-def selection_rules(job: LoadedJob, errors: ErrorLocations) -> SelectionRules | None:
+def selection_rules(job: LoadedJob) -> SelectionRules | None:
     """Return the job's selection rules with their user, or None if it has none. Raises JobFileError."""
     task, path = task_of(job), ("serve", "recommend", "selection")
     if (rules := task.selection) is None:
@@ -40,7 +39,7 @@ def selection_rules(job: LoadedJob, errors: ErrorLocations) -> SelectionRules | 
     if rules.user not in users:
         found = f"found {rules.user}" if rules.user else "is missing"
         allowed = ", ".join(users) or "none"
-        errors.reject(
+        job.reject(
             (*path, "user"), f"{found}; name the feature that identifies the user: {allowed}"
         )
     return rules

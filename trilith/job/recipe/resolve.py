@@ -51,7 +51,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     was_set_by = given.stored.initial_bias.key if given.stored and not given.is_new else None
     if was_set_by and initial_bias.value is None and given.job.settings.model.dependencies:
         problem = f"the stored model was trained with {was_set_by}, and its predictions need it"
-        given.errors.reject(("model",), f"{problem}; restore that key, or use another store")
+        given.job.reject(("model",), f"{problem}; restore that key, or use another store")
     floor = Defaults(given.job).shrinks_to_base_rate(given.stored)
     recipe = ModelRecipe(given.version, slates, statistics, stacking, initial_bias, pairs, floor)
     labels = _label_encodings(given, features)

@@ -50,17 +50,13 @@ _SORTED_SHARE = 0.9
 def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[InferredSlates | None]:
     """Return the slates of a job that declares none. They only delay labels, and add no input to the model."""
     job, label = given.job, task_of(given.job).target()
-    if (
-        job.settings.slates == "off"
-        or task_of(job).presets.slates
-        or resolve_delay(job, given.errors)
-    ):
+    if job.settings.slates == "off" or task_of(job).presets.slates or resolve_delay(job):
         return Decision(None)
     weight = job.settings.weight
     is_counted = has_traits(job.document, "pair counts, stateful feature")
     if weight and weight.counts is not False and not is_counted:
         return Decision(None)  # the rows may be totals, which slates would reduce to their ratios
-    time = resolve_event_time(job, given.errors)
+    time = resolve_event_time(job)
     clock = [time.column] if isinstance(time, EventTimeSpec) else []
     if given.stored and not given.is_new:
         kept = given.stored.inferred_slates
@@ -147,7 +143,7 @@ def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision
     events, source = task_of(given.job).events, given.job.settings.source
     if events is None or not isinstance(source, FilesSource):
         return Decision(False)
-    is_timed = isinstance(resolve_event_time(given.job, given.errors), EventTimeSpec)
+    is_timed = isinstance(resolve_event_time(given.job), EventTimeSpec)
     if is_timed or source.order_by or source.follow or source.shuffle is not None:
         return Decision(False)
     if given.stored and not given.is_new:

@@ -14,7 +14,6 @@ import numpy as np
 from trilith.job.recipe.examples import features_with_stored_names
 from trilith.job.recipe.training_mode import initial_batch_size
 from trilith.job.schema.compatibility import require_compatible
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import InitializerSection, TableSection
 from trilith.job.schema.problems import did_you_mean
@@ -60,8 +59,8 @@ def build_shard_specs(
 
     The ID namespaces of a stored model's removed features stay reserved.
     """
-    job, errors, learned = defaults.job, ErrorLocations(defaults.job.document), defaults.learned
-    _check_tables(job, features, errors)
+    job, learned = defaults.job, defaults.learned
+    _check_tables(job, features)
     described = describe_features(features)
     reserved: Features = ()
     if learned is not None and learned.description.features is not None:
@@ -69,7 +68,7 @@ def build_shard_specs(
         described = (*described, *reserved)
     tables = tuple(
         _with_reserved_slots(
-            _table_spec(job, features, name, model, shards, errors, defaults), learned, reserved
+            _table_spec(job, features, name, model, shards, defaults), learned, reserved
         )
         for name in features.tables
     )
@@ -84,7 +83,7 @@ def build_shard_specs(
         if policy.slot in items
     }
     kept = name_table_specs({slot: ttl_s.get(slot) for slot in named}) if named else ()
-    with errors.located_at("dense"):
+    with job.located_at("dense"):
         dense = [
             DenseSpec(
                 name,
@@ -103,9 +102,9 @@ def build_shard_specs(
         optional = {HISTOGRAM: job.settings.weight, WARM_UP: job.settings.dense.warm_up_steps}
         stored = learned.description.dense if learned else {}
         dense += [spec for spec, setting in optional.items() if setting or spec.name in stored]
-    _check_sizes(initial_batch_size(job, defaults.recipe), features, tables, dense, errors)
+    _check_sizes(job, initial_batch_size(job, defaults.recipe), features, tables, dense)
     fingerprint = f"{job.name}@{_model_fingerprint(defaults, features, tables, dense)}"
-    with errors.located_at("tables"):
+    with job.located_at("tables"):
         whole = ShardSpec(
             model=fingerprint,
             tables=(*tables, *kept),
@@ -116,21 +115,21 @@ def build_shard_specs(
             evicts=job.settings.train.on_full == "evict",
             recipe=msgspec.json.encode(defaults.recipe).decode(),
         )
-    with errors.located_at("train", "shards"):
+    with job.located_at("train", "shards"):
         return specs_by_shard(whole, shards)
 
 
 def _check_sizes(
+    job: LoadedJob,
     batch_size: int,
     features: FeatureSpec,
     tables: Sequence[TableSpec],
     dense: Sequence[DenseSpec],
-    errors: ErrorLocations,
 ) -> None:
     """Reject models and batches that are too large for any machine, even if each setting is valid."""
     weights = sum(variable.size for variable in dense)
     if weights > _MOST_DENSE_FLOATS:
-        errors.reject(
+        job.reject(
             ("model",),
             f"the model has layers of {weights:,} floats in all; at most {_MOST_DENSE_FLOATS:,} are "
             "possible: lower hidden, rank or dim",
@@ -139,18 +138,18 @@ def _check_sizes(
     layers = sum(variable.shape[-1] for variable in dense if len(variable.shape) > 1)
     floats = batch_size * (tabled + layers)
     if floats > _MOST_BATCH_FLOATS:
-        errors.reject(
+        job.reject(
             ("train", "batch_size"),
             f"found {batch_size:,}; a batch of this model would take "
             f"{floats:,} floats, and at most {_MOST_BATCH_FLOATS:,} are possible: lower it",
         )
 
 
-def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations) -> None:
+def _check_tables(job: LoadedJob, features: FeatureSpec) -> None:
     known = {*job.settings.tables, "default"}
     for place, section in enumerate(job.settings.features):
         if isinstance(section, FidFeatureSection) and section.table not in known:
-            errors.reject(
+            job.reject(
                 ("features", place, "table"),
                 f"found {section.table}, which is not a table"
                 f"{did_you_mean(section.table, known)}; add it to tables, or use one of "
@@ -158,13 +157,13 @@ def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations)
             )
     for name in job.settings.tables:
         if filter_name_tables([name]):
-            errors.reject(
+            job.reject(
                 ("tables", name),
                 "this name is reserved for the table that stores original ID strings; choose "
                 "another name",
             )
         if name not in features.tables:
-            errors.reject(
+            job.reject(
                 ("tables", name),
                 f"no feature is in this table; give a feature table: {name}, or leave the table out",
             )
@@ -193,13 +192,12 @@ def _table_spec(
     name: str,
     model: Model,
     shards: int,
-    errors: ErrorLocations,
     defaults: Defaults,
 ) -> TableSpec:
     section = job.settings.tables.get(name, _NO_SETTINGS)
     path: KeyPath = ("tables", name)
-    _check_table(section, path, errors)
-    with errors.located_at(*path, "initializer"):
+    _check_table(job, section, path)
+    with job.located_at(*path, "initializer"):
         initializer = _initializer(section.initializer, defaults, model.leading_zeros)
     optimizer = defaults.row_optimizer(name, features.layout)
     if not isinstance(optimizer, Kalman):
@@ -211,14 +209,14 @@ def _table_spec(
     state = np.ones((1, optimizer.state_width(1)), np.float32)
     if job.settings.serve.uncertainty and optimizer.evidence(state) is None:
         require_compatible(job.document, "optimizer without confidence")
-    slots = _slot_policies(job, features, name, errors)
+    slots = _slot_policies(job, features, name)
     capacity = section.capacity_rows
     optional: dict[str, Any] = {}
     if section.remembered_fids is not None:
         optional["remembered_fids"] = section.remembered_fids
     if section.admission_window_s is not None:
         optional["admission_window_s"] = math.ceil(section.admission_window_s)
-    with errors.located_at(*path):
+    with job.located_at(*path):
         return TableSpec(
             name=name,
             width=_row_width(job, name, model),
@@ -239,9 +237,9 @@ def _row_width(job: LoadedJob, table: str, model: Model) -> int:
     return job.settings.model.table_widths().get(table, model.row_width)
 
 
-def _check_table(section: TableSection, path: KeyPath, errors: ErrorLocations) -> None:
+def _check_table(job: LoadedJob, section: TableSection, path: KeyPath) -> None:
     if section.admission_window_s is not None and section.admission_window_s < 2:
-        errors.reject(
+        job.reject(
             (*path, "admission_window"),
             "the admission window is below 2s; set it to 2s or more, or leave it out",
         )
@@ -257,9 +255,7 @@ def _initializer(
     return Initializer(section.kind, section.scale or 0.0, leading_zeros)
 
 
-def _slot_policies(
-    job: LoadedJob, features: FeatureSpec, table: str, errors: ErrorLocations
-) -> tuple[SlotPolicy, ...]:
+def _slot_policies(job: LoadedJob, features: FeatureSpec, table: str) -> tuple[SlotPolicy, ...]:
     slot_of = {field.name: field.slot for field in features.layout.fields if field.table == table}
     policies: dict[int, SlotPolicy] = {}
     plain: dict[int, SlotPolicy] = {}
@@ -267,20 +263,20 @@ def _slot_policies(
         if not isinstance(section, FidFeatureSection) or section.name not in slot_of:
             continue
         path: KeyPath = ("features", place)
-        _check_feature(section, path, errors)
+        _check_feature(job, section, path)
         on_full = job.settings.tables.get(table, _NO_SETTINGS).on_full, job.settings.train.on_full
         if section.learning_rate == 0 and (section.ttl or "evict" in on_full):
             problem = "frozen embeddings cannot be relearned; leave out ttl and on_full: evict"
-            errors.reject((*path, "learning_rate"), problem)
+            job.reject((*path, "learning_rate"), problem)
         if 0 < (section.learning_rate or 0) < 1e-9:
-            errors.reject((*path, "learning_rate"), "it is too small; use 0, or at least 1e-9")
-        with errors.located_at(*path):
+            job.reject((*path, "learning_rate"), "it is too small; use 0, or at least 1e-9")
+        with job.located_at(*path):
             policy = _slot_policy(section, slot_of[section.name])
         plain.setdefault(policy.slot, SlotPolicy(policy.slot))
         if policy == plain[policy.slot]:
             continue
         if policies.setdefault(policy.slot, policy) != policy:
-            errors.reject(
+            job.reject(
                 path,
                 f"this feature shares slot {policy.slot} with another feature that has another ttl, "
                 "admission or learning_rate; set these in one of them only, or give it a slot of its "
@@ -289,14 +285,14 @@ def _slot_policies(
     return tuple({**plain, **policies}.values())
 
 
-def _check_feature(section: FidFeatureSection, path: KeyPath, errors: ErrorLocations) -> None:
+def _check_feature(job: LoadedJob, section: FidFeatureSection, path: KeyPath) -> None:
     if section.ttl is not None and section.ttl < 1:
-        errors.reject(
+        job.reject(
             (*path, "ttl"), "the TTL is below a second; set it to 1s or more, or leave it out"
         )
     admission = section.admission
     if admission is not None and (admission.after is None) == (admission.probability is None):
-        errors.reject(
+        job.reject(
             (*path, "admission"), "give either after: N or probability: P, or leave admission out"
         )
 

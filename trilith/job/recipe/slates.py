@@ -34,7 +34,7 @@ def decide_slates(given: RecipeInputs, missing: MissingStrings) -> Decision[Slat
     kept = trained.slates if trained and trained.statistics.value else None
     if settings.slates is not None and not (kept and given.is_loaded):
         if settings.slates != "off" and own.value is None:
-            given.errors.reject((_KEY,), "no column identifies the slates; set slates.column")
+            given.job.reject((_KEY,), "no column identifies the slates; set slates.column")
         return NO_SLATES if settings.slates == "off" else own
     if kept is not None:
         if own.value and kept.value:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
     from trilith.job.model_recipe import RecipeInputs, Slates
-    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.features.statistic import Context, Measure
 
@@ -37,7 +37,7 @@ def with_statistics(
     given: RecipeInputs, features: FeatureSpec, slates: Slates | None
 ) -> tuple[FeatureSpec, Decision[StatisticsSet | None]]:
     """Add the job's statistics to its features, and return the decision too. Raises JobFileError."""
-    job, errors, wanted = given.job, given.errors, given.job.settings.statistics
+    job, wanted = given.job, given.job.settings.statistics
     if wanted is None:
         return features, Decision(None)
     section = StatisticsSection() if wanted == "auto" else wanted
@@ -46,16 +46,16 @@ def with_statistics(
         for feature, field in zip(features.fid_features, features.layout.fields, strict=True)
         if field.pooling is None
     }
-    _check_names(section.of or (), known, (*_PATH, "of"), errors)
+    _check_names(job, section.of or (), known, (*_PATH, "of"))
     labels = task_of(job).counted_labels()
     for at, window_s in enumerate(section.windows):
         if window_s % TICK_S:
-            errors.reject(
+            job.reject(
                 (*_PATH, "windows", at),
                 f"the window is {window_s:g} s; give an even number of seconds, 10 or more",
             )
     windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
-    measured = _counted_outcomes(section.count, labels, errors)
+    measured = _counted_outcomes(job, section.count, labels)
     has_slates, is_reduced = slates is not None, False
     if section.of is not None:
         roles, reason = SlateRoles(tuple(section.of)), "the full set for each listed feature"
@@ -70,7 +70,7 @@ def with_statistics(
         }
         known = {name: feature for name, feature in known.items() if name not in skipped}
         if isinstance(job.settings.slates, SlatesSection):
-            _check_names(job.settings.slates.items, known, ("slates", "items"), errors)
+            _check_names(job, job.settings.slates.items, known, ("slates", "items"))
         roles = decide_slate_roles(given, features, known, slates)
         is_legacy = given.version == LEGACY_VERSION
         if has_slates and (roles.items or is_legacy):
@@ -94,7 +94,7 @@ def with_statistics(
     used = {statistic.of for statistic in inputs}
     counted = tuple(key for key in counted if key in used)
     statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
-    with errors.located_at(*_PATH):
+    with job.located_at(*_PATH):
         _ = statistics.rule
         features = replace(
             features,
@@ -107,11 +107,11 @@ def with_statistics(
 
 
 def _check_names(
-    names: Sequence[str], known: Collection[str], path: tuple[str, ...], errors: ErrorLocations
+    job: LoadedJob, names: Sequence[str], known: Collection[str], path: tuple[str, ...]
 ) -> None:
     for at, name in enumerate(names):
         if name not in known:
-            errors.reject(
+            job.reject(
                 (*path, at),
                 f"found {name}, which is not a feature with one ID per "
                 f"example{did_you_mean(name, known)}; allowed: {', '.join(known)}",
@@ -147,13 +147,13 @@ def _mean_statistics(
 
 
 def _counted_outcomes(
-    names: Sequence[str] | None, labels: Sequence[str], errors: ErrorLocations
+    job: LoadedJob, names: Sequence[str] | None, labels: Sequence[str]
 ) -> Collection[str]:
     """Return the event types (views and labels) that the job file key statistics.count selects."""
     outcomes = {VIEWS: VIEW, **{name: name for name in labels}}
     for at, name in enumerate(names or ()):
         if name not in outcomes:
-            errors.reject(
+            job.reject(
                 (*_PATH, "count", at),
                 f"found {name}, which is not a label{did_you_mean(name, outcomes)}; allowed: "
                 f"{', '.join(outcomes)}",

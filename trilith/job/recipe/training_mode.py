@@ -86,14 +86,14 @@ def decide_training_mode(
             is_grouped = recipe.slates.value and features.slate_columns
             # Large batches do little harm if embeddings are updated after every example. With a label delay, however,
             # the whole batch is predicted before any of those updates.
-            is_fresh = grain.value == "example" and resolve_delay(job, given.errors) is None
+            is_fresh = grain.value == "example" and resolve_delay(job) is None
             if is_fresh or (settings.statistics and is_grouped):
                 values = features.layout.values_per_example
                 growth = _layer_growth(first, values, is_fast=recipe.fast_layers and is_fresh)
         elif per_example and _is_batch_size_invariant(given, features, tables):
             growth = _OF_EXAMPLES
         elif grain.value == "example" and features.pair_counts is not None:
-            growth = _OF_PAIRS if resolve_delay(job, given.errors) is None else None
+            growth = _OF_PAIRS if resolve_delay(job) is None else None
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
     if growth:
         reason += f", which grows in long{', dense' if growth.density else ''} streams"
@@ -193,7 +193,7 @@ def _is_batch_size_invariant(
     per_batch = (
         settings.calibration,
         given.base,
-        resolve_delay(given.job, given.errors),
+        resolve_delay(given.job),
         settings.explode,
         settings.train.replay,
         settings.serve.recommend,

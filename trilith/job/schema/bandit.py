@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from trilith.job.schema.compatibility import require_compatible
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import TableSection
 from trilith.job.schema.problems import did_you_mean
@@ -42,9 +41,8 @@ class _Added(FidFeatureSection):
 
 def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document) -> JobSettings:
     """Return the settings with the bandit as their model, and with its features. Raises JobFileError."""
-    errors = ErrorLocations(document)
     require_compatible(document, "bandit")
-    _check_features(settings.features, bandit, errors)
+    _check_features(settings.features, bandit, document)
     roles = _assign_roles(settings.features, bandit)
     added = list(_generate_features(settings.features, roles))
     roles |= {feature.name: "head" if feature.table == HEADS else "cross" for feature in added}
@@ -135,12 +133,12 @@ def _combined_feature(name: str, kind: str, table: str, *members: FidFeatureSect
 
 
 def _check_features(
-    features: Sequence[FeatureSection], bandit: BanditSection, errors: ErrorLocations
+    features: Sequence[FeatureSection], bandit: BanditSection, document: Document
 ) -> None:
     sent = [feature for feature in features if getattr(feature, "in_requests", "") is None]
     allowed = [feature.name for feature in sent if feature.kind == "categorical"]
     if bandit.item not in allowed:
-        errors.reject(
+        document.reject(
             ("bandit", "item"),
             f"found {bandit.item}, which is not a categorical feature that requests "
             f"carry{did_you_mean(bandit.item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
@@ -148,7 +146,7 @@ def _check_features(
     allowed = [feature.name for feature in sent if feature.name != bandit.item]
     for at, name in enumerate(bandit.attributes):
         if name not in allowed:
-            errors.reject(
+            document.reject(
                 ("bandit", "attributes", at),
                 f"found {name}, which is not another feature that requests "
                 f"carry{did_you_mean(name, allowed)}; allowed: {', '.join(allowed) or 'none'}",

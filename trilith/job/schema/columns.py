@@ -12,7 +12,7 @@ from trilith.job.schema.sources import CsvSource, TsvSource
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.job.schema.document import ErrorLocations, KeyPath
+    from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
 
 
@@ -86,9 +86,7 @@ def serving_columns(job: LoadedJob) -> set[str]:
     return names
 
 
-def reject_missing_column(
-    job: LoadedJob, column: str, known: Sequence[str], errors: ErrorLocations
-) -> NoReturn:
+def reject_missing_column(job: LoadedJob, column: str, known: Sequence[str]) -> NoReturn:
     """Raise JobFileError for a column that the data lacks, at the key that refers to it."""
     settings = job.settings
     key: KeyPath = ("source",)
@@ -122,7 +120,7 @@ def reject_missing_column(
         others = [sign for sign in ",;|\t" if len(known) == 1 and sign in known[0]]
         if others:
             hint = f"; fields seem to be separated by {others[0]!r}: set source.delimiter"
-    errors.reject(
+    job.reject(
         key,
         f"no {'record' if settings.source.format in ('log', 'kafka') else 'file'} has a column {column}{did_you_mean(column, known)}; there are "
         f"{', '.join(known)}{hint}",

@@ -78,6 +78,7 @@ class Document:
     file: The file name shown in messages.
     folder: The base folder for relative paths.
     written: Maps each value expanded from environment variables to its unexpanded text.
+    source_key: The key at which errors about `source` are reported. See LoadedJob.with_source().
     """
 
     file: str
@@ -85,6 +86,7 @@ class Document:
     root: dict[str, Any] = field(repr=False)
     lines: Mapping[KeyPath, int] = field(repr=False)
     written: Mapping[str, str] = field(default_factory=dict, repr=False)
+    source_key: KeyPath = ("source",)
 
     def line_number(self, path: KeyPath) -> int | None:
         """Return the line number of a key, or of its nearest ancestor in the file."""
@@ -122,14 +124,9 @@ class Document:
                 break
             below = here.get(found) if isinstance(here, dict) else here[found]
             if below is not None and not isinstance(below, dict | list):
-                raise JobFileError(
-                    [
-                        self.make_problem(
-                            at,
-                            f"this value is not a mapping, so it has no key {path[end]}; set it as "
-                            "a whole",
-                        )
-                    ]
+                self.reject(
+                    at,
+                    f"this value is not a mapping, so it has no key {path[end]}; set it as a whole",
                 )
             here[found] = list(below) if isinstance(below, list) else dict(below or {})
             here = here[found]
@@ -145,9 +142,7 @@ class Document:
         if str(key).isdecimal() and int(key) < len(here):
             return int(key)
         known = ", ".join(str(name) for name in names if name is not None)
-        raise JobFileError(
-            [self.make_problem(at, f"this list has no item {key}; allowed: {known}")]
-        )
+        raise self._error_at(at, f"this list has no item {key}; allowed: {known}")
 
     def format_path(self, path: KeyPath) -> str:
         """Format a key path such as features[user].ttl, using the names of list items if they have one."""
@@ -168,6 +163,23 @@ class Document:
                 message = message.replace(value, written)
         return JobFileProblem(self.file, self.line_number(path), self.format_path(path), message)
 
+    def reject(self, path: KeyPath, message: str) -> NoReturn:
+        """Raise JobFileError at a key path. The message should explain what to change."""
+        raise self._error_at(path, message)
+
+    @contextmanager
+    def located_at(self, *path: str | int) -> Iterator[None]:
+        """Re-raise specification errors as a JobFileError at this key path."""
+        try:
+            yield
+        except _SPEC_ERRORS as error:
+            raise self._error_at(path, str(error)) from error
+
+    def _error_at(self, path: KeyPath, message: str) -> JobFileError:
+        if path[:1] == ("source",):
+            path = (*self.source_key, *path[1:])
+        return JobFileError([self.make_problem(path, message)])
+
     def redact(self, value: Any, key: str | int = "") -> Any:
         """Return a job file value with secrets redacted, for error messages. `key` is the key that holds it."""
         if value is None or isinstance(value, bool):
@@ -183,25 +195,6 @@ class Document:
         if str(value) in self.written:
             return self.written[str(value)]
         return redact_value(value) if isinstance(value, str) else value
-
-
-class ErrorLocations:
-    """Converts errors raised while validating a job into errors that point to a line of the job file."""
-
-    def __init__(self, document: Document) -> None:
-        self._document = document
-
-    @contextmanager
-    def located_at(self, *path: str | int) -> Iterator[None]:
-        """Re-raise specification errors as a JobFileError at this key path."""
-        try:
-            yield
-        except _SPEC_ERRORS as error:
-            raise JobFileError([self._document.make_problem(path, str(error))]) from error
-
-    def reject(self, path: KeyPath, message: str) -> NoReturn:
-        """Raise JobFileError at a key path. The message should explain what to change."""
-        raise JobFileError([self._document.make_problem(path, message)])
 
 
 def read_document(file: Path, environment: Mapping[str, str]) -> Document:

@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from pydantic import ValidationError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
@@ -21,6 +21,7 @@ from trilith.job.schema.settings import JobSettings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from contextlib import AbstractContextManager
 
     from trilith.job.schema.document import KeyPath
 
@@ -53,6 +54,17 @@ class LoadedJob:
     @property
     def name(self) -> str:
         return self.settings.job
+
+    def reject(self, path: KeyPath, message: str) -> NoReturn:
+        self.document.reject(path, message)
+
+    def located_at(self, *path: str | int) -> AbstractContextManager[None]:
+        return self.document.located_at(*path)
+
+    def with_source(self, section: object, key: KeyPath = ("source",)) -> LoadedJob:
+        """Return a copy that reads another source section. Errors about that section are reported at `key`."""
+        settings = self.settings.model_copy(update={"source": section})
+        return replace(self, settings=settings, document=replace(self.document, source_key=key))
 
 
 def load_job(
@@ -147,7 +159,7 @@ def _with_ranges_expanded(document: Document) -> Document:
         for expanded in _expand_feature_entry(document, old, entry):
             if len(features) == _MOST_FEATURES:
                 message = f"is feature {_MOST_FEATURES + 1:,}; a job has at most {_MOST_FEATURES:,}"
-                raise JobFileError([document.make_problem(old, message)])
+                document.reject(old, message)
             new: KeyPath = (_FEATURES, len(features))
             lines |= {(*new, *path): line for path, line in lines_of.get(place, {}).items()}
             features.append(expanded)
@@ -161,16 +173,16 @@ def _expand_feature_entry(document: Document, path: KeyPath, entry: Any) -> list
         return [entry]
     first, last = (int(end[:_LONGEST_END]) for end in found.groups())
     if not first <= last < first + _LONGEST_RANGE:
-        message = (
+        document.reject(
+            (*path, "name"),
             f"found the range {found[0]}; it must be ascending and cover at most {_LONGEST_RANGE:,} "
-            "numbers"
+            "numbers",
         )
-        raise JobFileError([document.make_problem((*path, "name"), message)])
     for key, value in entry.items():
         others = set(_RANGE.findall(str(value))) - {found.groups()}
         if others:
             message = f"found a range that differs from {found[0]} in the feature's name; use the same one"
-            raise JobFileError([document.make_problem((*path, key), message)])
+            document.reject((*path, key), message)
     return [_substitute_range(entry, found[0], str(number)) for number in range(first, last + 1)]
 
 

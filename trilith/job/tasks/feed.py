@@ -47,15 +47,15 @@ class Feed(NextItem):
         super().check()
         if (rules := super().selection) is not None and rules.user not in (None, self.user):
             problem = f"it must equal {self._section}.user, {self.user}"
-            self.errors.reject(("serve", "recommend", "selection", "user"), problem)
+            self.job.reject(("serve", "recommend", "selection", "user"), problem)
         join, name = self.job.settings.join, self._click.column
         joined = None if join is None else join.labels.get(name)
         if joined is not None and joined.value not in ("occurred", "ignored"):
             problem = "a feed's first label is whether an action occurs; leave value out"
-            self.errors.reject(("join", "labels", name, "value"), problem)
+            self.job.reject(("join", "labels", name, "value"), problem)
         for place, label in enumerate((self.job.settings.labels or [])[1:], 1):
             if join is not None and label.column not in join.labels.keys() - {name}:
-                self.errors.reject(
+                self.job.reject(
                     ("labels", place, "column"),
                     f"found {label.column}; each label after the click needs an entry of its own in join.labels",
                 )
@@ -78,7 +78,7 @@ class Feed(NextItem):
         ]
         if len({frozenset(given - {label.name, self._click.column}) for given in conditions}) > 1:
             problem = f"the labels of column {label.name} have different conditions; join its action under two names"
-            self.errors.reject(("labels",), problem)
+            self.job.reject(("labels",), problem)
         given = sorted(set.intersection(*conditions)) if conditions else []
         return replace(super().joined_label(label), is_deferred=True, given=tuple(given))
 
@@ -90,7 +90,7 @@ class Feed(NextItem):
 
         heads, labels = model_heads(self.job), []
         for place, (section, head) in enumerate(zip(sections[1:], heads[1:], strict=True), 1):
-            with self.errors.located_at("labels", place):
+            with self.job.located_at("labels", place):
                 spec = LabelSpec(section.column, section.positive_if, head.loss)
             definition = (
                 head.name,
@@ -117,12 +117,12 @@ class Feed(NextItem):
         feature = self.job.settings.features[place]
         owner = getattr(feature, "attribute_of", None)
         if owner not in (None, *plain):
-            self.errors.reject(
+            self.job.reject(
                 ("features", place, "attribute_of"),
                 f"found {owner}; a feed stores the attributes of one of {', '.join(plain)}",
             )
         if feature.kind in (Cross.kind, History.kind) and self.job.settings.candidates is None:
-            self.errors.reject(
+            self.job.reject(
                 ("features", place),
                 f"a feed has no embeddings for a {feature.kind}; leave {feature.name} out, or use fm with `candidates`",
             )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.explode import LABEL
 from trilith.model.labeling.heads import Head, HeadLabels
@@ -27,37 +26,37 @@ _LABELS: Mapping[str, str] = {
 
 def model_heads(job: LoadedJob) -> tuple[Head, ...]:
     """Return the heads of a multi-label model, or () for a single label. Raises JobFileError."""
-    sections, errors = job.settings.labels or (), ErrorLocations(job.document)
+    sections = job.settings.labels or ()
     names = [section.name or section.column for section in sections]
     binary = [name for at, name in enumerate(names) if not LOSSES[sections[at].loss].of_numbers]
     heads = []
     for place, section in enumerate(sections):
         if names.index(names[place]) < place:
             problem = f"found {names[place]} twice; give every label a name of its own"
-            errors.reject(("labels", place, "name"), problem)
+            job.reject(("labels", place, "name"), problem)
         chain = [place]
         while (given := sections[chain[-1]].given) is not None:
             path = ("labels", chain[-1], "given")
             if given not in binary:
                 hint = f"{did_you_mean(given, binary)}; allowed: {', '.join(binary) or 'none'}"
-                errors.reject(path, f"found {given}, which is not a binary label{hint}")
+                job.reject(path, f"found {given}, which is not a binary label{hint}")
             if names.index(given) in chain:
                 cycle = " given ".join([*(names[at] for at in chain), given])
-                errors.reject(path, f"the conditions form a cycle ({cycle}); remove one of them")
+                job.reject(path, f"the conditions form a cycle ({cycle}); remove one of them")
             chain.append(names.index(given))
         heads.append(Head(names[place], LOSSES[section.loss], section.weight, tuple(chain[1:])))
     if heads and heads[0].conditions:
         root = names[heads[0].conditions[-1]]
-        errors.reject(
+        job.reject(
             ("labels", 0, "given"), f"the first label cannot have a condition; list {root} first"
         )
     return tuple(heads)
 
 
-def resolve_label(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
+def resolve_label(job: LoadedJob) -> LabelSpec | HeadLabels:
     """Return the labels set by the job or implied by its source format. Raises JobFileError if none."""
     if job.settings.labels is not None:
-        return _head_labels(job, errors)
+        return _head_labels(job)
     section, explode = job.settings.label, job.settings.explode
     negatives = job.settings.negatives
     makers = ("positive_in", "positive_at", "label_after")
@@ -67,7 +66,7 @@ def resolve_label(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLab
         return LabelSpec(LABEL)
     column = _LABELS.get(job.settings.source.format)
     if column is None:
-        errors.reject(
+        job.reject(
             ("label",),
             "is missing; name a column that holds 0 and 1 (label: {column: clicked}), or a numeric "
             'column and a rule (label: {column: rating, positive_if: ">= 4"})',
@@ -75,10 +74,10 @@ def resolve_label(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLab
     return LabelSpec(column)
 
 
-def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
+def _head_labels(job: LoadedJob) -> HeadLabels:
     settings, heads = job.settings, model_heads(job)
     specs = []
     for place, section in enumerate(settings.labels or ()):
-        with errors.located_at("labels", place):
+        with job.located_at("labels", place):
             specs.append(LabelSpec(section.column, section.positive_if, heads[place].loss))
     return HeadLabels(heads, specs)

@@ -63,24 +63,22 @@ class NextItem(Task):
         return cast("RecommenderModel", self.job.settings.model)
 
     def check(self) -> None:
-        settings, model, errors = self.job.settings, self._options, self.errors
+        job, settings, model = self.job, self.job.settings, self._options
         if (model.event is None) != (model.weights is None):
-            errors.reject(
-                (self._section,), "event and weights belong together; set both, or neither"
-            )
+            job.reject((self._section,), "event and weights belong together; set both, or neither")
         if model.weights is not None and max(model.weights.values()) <= 0:
-            errors.reject(
+            job.reject(
                 (self._section, "weights"), "no event would count; give a type a weight above 0"
             )
         if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
-            errors.reject(
+            job.reject(
                 ("serve", "recommend", "item"), f"it must equal {self._section}.item, {model.item}"
             )
         self._check_features()
 
     def _check_features(self) -> None:
-        model, errors = self._options, self.errors
-        features = self.job.settings.features
+        job, model = self.job, self._options
+        features = job.settings.features
         plain = [
             feature.name
             for feature in features
@@ -91,15 +89,15 @@ class NextItem(Task):
         )
         for key, name in ids.items():
             if name not in plain:
-                errors.reject(
+                job.reject(
                     (self._section, key),
                     f"found {name}, which is not a categorical feature{did_you_mean(name, plain)}; add "
                     f"{{name: {name}, kind: categorical}} to features",
                 )
         if model.user == model.item:
-            errors.reject((self._section, "item"), "user and item must be different features")
+            job.reject((self._section, "item"), "user and item must be different features")
         if model.guest in (model.user, model.item):
-            errors.reject(
+            job.reject(
                 (self._section, "guest"), "guest must be a different feature than user and item"
             )
         slots = []
@@ -110,10 +108,10 @@ class NextItem(Task):
                 problem = (
                     "the sources read the real IDs and attributes; set in_requests only on context"
                 )
-                errors.reject(("features", place, "in_requests"), problem)
+                job.reject(("features", place, "in_requests"), problem)
             if is_id and keys["slot"] is not None:
                 if keys["slot"] in slots:
-                    errors.reject(
+                    job.reject(
                         ("features", place, "slot"), "give the user, item and guest different slots"
                     )
                 slots.append(keys["slot"])
@@ -121,7 +119,7 @@ class NextItem(Task):
                 self._check_context(place, plain)
             if feature.name != model.item and getattr(feature, "admission", None) is not None:
                 reason = "in a recommender, admission applies only to items"
-                errors.reject(
+                job.reject(
                     ("features", place, "admission"), f"{reason}; use ttl to limit the state"
                 )
 
@@ -129,7 +127,7 @@ class NextItem(Task):
         """Reject a feature that is neither an ID nor an item attribute. A feed overrides this to allow context."""
         model, name = self._options, self.job.settings.features[place].name
         ids = ", ".join(filter(None, [model.user, model.item, model.guest]))
-        self.errors.reject(
+        self.job.reject(
             ("features", place),
             f"a recommender uses only {ids} and the item's attributes; set "
             f"attribute_of: {model.item}, add a label to use it as context, or leave {name} out",

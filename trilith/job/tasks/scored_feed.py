@@ -56,7 +56,7 @@ class ScoredFeed(Feed):
 
     def check(self) -> None:
         if not (self.job.settings.label or self.job.settings.labels):
-            self.errors.reject(
+            self.job.reject(
                 ("label",),
                 "is missing; the model trains on impressions, so add label: {column: click}",
             )

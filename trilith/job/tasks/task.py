@@ -7,7 +7,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from trilith.job.model_recipe import NO_FLOOR, Decision
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.tasks.labels import model_heads, resolve_label
 from trilith.model.loss import LOSSES
 from trilith.model.recommender.impressions import ImpressionReader
@@ -133,10 +132,6 @@ class Task:
         assert self._job is not None  # noqa: S101
         return self._job
 
-    @property
-    def errors(self) -> ErrorLocations:
-        return ErrorLocations(self.job.document)
-
     def check(self) -> None:
         """Raise JobFileError for keys that do not suit the task, beyond what the compatibility table checks."""
 
@@ -152,7 +147,7 @@ class Task:
 
     def target(self) -> LabelSpec | HeadLabels:
         """Return the object that extracts the training targets from records. Raises JobFileError."""
-        return resolve_label(self.job, self.errors)
+        return resolve_label(self.job)
 
     def heads(self) -> tuple[Head, ...]:
         """Return one head per label of a multi-label model, or () for a single label. Raises JobFileError."""

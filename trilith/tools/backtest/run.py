@@ -15,7 +15,6 @@ from trilith.cluster.errors import RunError
 from trilith.job import load_job
 from trilith.job.plan import with_cli_overrides
 from trilith.job.planner import resolve_plan
-from trilith.job.schema.document import ErrorLocations
 from trilith.model.pipeline import Pipeline
 from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart, iter_chunks
 from trilith.tools.backtest.replay import replay_log
@@ -92,7 +91,7 @@ def backtest_plan(
     own_loss = Pipeline.from_model(plan.make_model()).own_loss
     if own_loss and "slates" in own_loss.loss_arguments:
         problem = "a backtest retrains on shuffled examples; use a loss() without `slates`"
-        ErrorLocations(job.document).reject(("model", "module"), problem)
+        job.reject(("model", "module"), problem)
     return training_only_plan(plan), notes
 
 
