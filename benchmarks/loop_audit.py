@@ -13,7 +13,7 @@ from trilith.ingest.stream.events import tally_kinds
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.model.columns.packed import unpack_column
-from trilith.model.record_kinds import is_count_only
+from trilith.model.record_kinds import Effect, has_effect
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -57,7 +57,8 @@ def audit(job: Path) -> tuple[Checksum, Checksum]:
 def _checksum(stream: Path, inputs_of: Callable[[pa.RecordBatch], F32]) -> Checksum:
     source, count, total = LogSource(stream, follow=False), 0, 0
     for chunk in (chunk for name in source.partitions() for chunk in source.read(name, 0)):
-        records = filter_rows(chunk.columns, ~is_count_only(tally_kinds(chunk.columns)))
+        is_example = has_effect(tally_kinds(chunk.columns), Effect.IS_EXAMPLE)
+        records = filter_rows(chunk.columns, is_example)
         if records.num_rows:
             bits = inputs_of(records).view(np.uint32)
             factors = np.random.default_rng(0).integers(1 << 63, size=bits.shape[1], dtype="u8")

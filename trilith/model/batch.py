@@ -124,7 +124,7 @@ class Batch:
         return is_kind(self.record_kinds, kind)
 
     def has_effect(self, effect: Effect) -> Bool:
-        """Return a mask of the records whose kind has `effect`, such as being trained on."""
+        """Return a mask of the records whose kind has `effect`, such as counting a view."""
         return has_effect(self.record_kinds, effect)
 
     def packed_columns(self, names: tuple[str, ...] | None = None) -> PackedColumns:

@@ -21,46 +21,48 @@ class Kind(IntEnum):
     # A replay with a label delay reads each record twice: when it is shown, and when its label arrives.
     UNLABELED, LATE_LABEL = 5, 6
     # A record that a feed's joiner passed on without joining it to an impression, such as a purchase made elsewhere.
-    # Models that cannot use such records skip them.
-    OUTSIDE = 7
+    # A supervised model may be unable to use it. The second kind is its unlabeled copy in a replay with a label delay.
+    OUTSIDE, UNLABELED_OUTSIDE = 7, 8
     # A recommender's records other than impressions: a user's event, or a listing, which adds an item to the catalog.
-    EVENT, LISTING = 8, 9
+    EVENT, LISTING = 9, 10
     # An item's or a user's ID with its attributes, and no label.
-    CATALOG_UPDATE = 10
+    CATALOG_UPDATE = 11
     # A copy of an example that only reads the statistics as of its slate's start. It is needed if slates interleave.
-    READ = 11
+    READ = 12
 
 
 class Effect(IntEnum):
     """Something that a record can do in training. Each value is a column of the table _EFFECTS below."""
 
-    TRAINS = 0  # the record is in the batch that the learner gets
+    IS_EXAMPLE = 0  # the learner gets the record; an unlabeled copy is only predicted
     COUNTS_VIEW = 1
     COUNTS_OUTCOME = 2  # its labels update counts and histories
     STORES_ATTRIBUTES = 3
     IS_IMPRESSION = 4  # statistics and selection rules count only records about impressions
+    SKIPPED_IF_INVALID = 5  # an invalid record is skipped instead of quarantined
 
 
 _EFFECTS = {
-    #                    trains view outcome attributes impression
-    Kind.EXAMPLE:        (1,    1,   1,      1,         1),
-    Kind.VIEW:           (0,    1,   1,      1,         1),
-    Kind.ACTION:         (0,    0,   1,      0,         1),
-    Kind.JOINED:         (1,    0,   0,      0,         1),
-    Kind.FINAL_LABEL:    (0,    0,   0,      0,         1),
-    Kind.UNLABELED:      (0,    1,   0,      1,         1),
-    Kind.LATE_LABEL:     (1,    0,   1,      0,         1),
-    Kind.OUTSIDE:        (1,    1,   1,      1,         1),
-    Kind.EVENT:          (1,    1,   1,      1,         0),
-    Kind.LISTING:        (1,    1,   1,      1,         0),
-    Kind.CATALOG_UPDATE: (0,    0,   0,      1,         0),
-    Kind.READ:           (0,    0,   0,      0,         0),
+    #                       example view outcome attributes impression skipped
+    Kind.EXAMPLE:           (1,     1,   1,      1,         1,         0),
+    Kind.VIEW:              (0,     1,   1,      1,         1,         0),
+    Kind.ACTION:            (0,     0,   1,      0,         1,         0),
+    Kind.JOINED:            (1,     0,   0,      0,         1,         0),
+    Kind.FINAL_LABEL:       (0,     0,   0,      0,         1,         0),
+    Kind.UNLABELED:         (1,     1,   0,      1,         1,         0),
+    Kind.LATE_LABEL:        (1,     0,   1,      0,         1,         0),
+    Kind.OUTSIDE:           (1,     1,   1,      1,         1,         1),
+    Kind.UNLABELED_OUTSIDE: (1,     1,   0,      1,         1,         1),
+    Kind.EVENT:             (1,     1,   1,      1,         0,         0),
+    Kind.LISTING:           (1,     1,   1,      1,         0,         0),
+    Kind.CATALOG_UPDATE:    (0,     0,   0,      1,         0,         0),
+    Kind.READ:              (0,     0,   0,      0,         0,         0),
 }  # fmt: skip
 _COLUMNS = np.array([_EFFECTS[kind] for kind in Kind], np.bool_).T
 
 
 def has_effect(kinds: U8, effect: Effect) -> Bool:
-    """Return a mask of the records whose kind has `effect`, such as being trained on."""
+    """Return a mask of the records whose kind has `effect`, such as counting a view."""
     mask: Bool = _COLUMNS[effect].take(kinds)
     return mask
 
@@ -69,10 +71,3 @@ def is_kind(kinds: U8, kind: Kind) -> Bool:
     """Return a mask of the records of one kind."""
     mask: Bool = kinds == kind.value  # NumPy compares with a plain integer several times faster
     return mask
-
-
-def is_count_only(kinds: U8) -> Bool:
-    """Return a mask of a joiner's views, actions and final labels, which accompany its examples."""
-    return (
-        is_kind(kinds, Kind.VIEW) | is_kind(kinds, Kind.ACTION) | is_kind(kinds, Kind.FINAL_LABEL)
-    )

@@ -69,6 +69,7 @@ class Arrivals(NamedTuple):
     origins: Each row's partition, as an index into `partitions`.
     offsets: The offset of each row's record in the original log.
     oldest: For each labeled row, an offset in the original log. All records before it got their labels earlier.
+    is_labeled: Whether each row is the labeled copy of its record.
     is_timed_by_label: Whether metric windows use the labels' arrival times, because the event times are unordered.
     """
 
@@ -84,15 +85,16 @@ class Arrivals(NamedTuple):
     @classmethod
     def from_batch(cls, raw: MicroBatch, delay: LabelDelay) -> Arrivals:
         (origins, offsets), columns = raw.sources(), raw.columns
-        head = (
-            raw.partitions,
-            raw.spans,
-            raw.places,
-            origins,
-            offsets,
-            delay_column(columns, OLDEST),
+        return cls(
+            partitions=raw.partitions,
+            spans=raw.spans,
+            places=raw.places,
+            origins=origins,
+            offsets=offsets,
+            oldest=delay_column(columns, OLDEST),
+            is_labeled=delay_column(columns, KNOWN) > NOT_YET,
+            is_timed_by_label=delay.known_at is not None,
         )
-        return cls(*head, is_labeled(columns), delay.known_at is not None)
 
     @property
     def label_count(self) -> int:
@@ -103,11 +105,6 @@ class Arrivals(NamedTuple):
 
     def rows_at_positions(self, places: I64) -> I64:
         return np.searchsorted(self.places, places)
-
-
-def is_labeled(columns: pa.RecordBatch) -> Bool:
-    """Return a mask of the rows that are the labeled copies of their records."""
-    return delay_column(columns, KNOWN) > NOT_YET
 
 
 @dataclass(eq=False, kw_only=True)

@@ -15,14 +15,14 @@ from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.id_names import extract_id_strings
 from trilith.model.features.slates import are_slates_contiguous
-from trilith.model.record_kinds import Effect, Kind, is_count_only, is_kind
+from trilith.model.record_kinds import Effect, Kind, has_effect, is_kind
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.stream.counted import CountedExamples
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64, U8, Bool
+    from trilith.base.arrays import F32, I64, U8
     from trilith.base.clock import Clock
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.assembly.catalog_updates import UpdateRule
@@ -199,23 +199,28 @@ def classify_records(
     arrivals: With a label delay, which records are the copies that carry their labels.
     """
     columns = records.columns
-    if rule is None and arrivals is None and not is_tallied(columns):
+    matches_rule = np.False_ if rule is None else rule.matches(columns)
+    is_plain_stream = arrivals is None and not is_tallied(columns)
+    if is_plain_stream and not matches_rule.any():
         return None
     kinds = tally_kinds(columns)
     if not examples.features.counts_actions:  # only examples update this job's state
         kinds[is_kind(kinds, Kind.JOINED)] = Kind.EXAMPLE
-    may_be_update = ~is_count_only(kinds)
+    if examples.label.has_events:  # a feed trains on these events, so it reports the invalid ones
+        kinds[is_kind(kinds, Kind.OUTSIDE)] = Kind.EXAMPLE
+    is_example = may_be_update = has_effect(kinds, Effect.IS_EXAMPLE)
     if arrivals is not None:
         is_labeled = arrivals.is_labeled[arrivals.rows_at_positions(records.places)]
-        kinds[may_be_update] = np.where(is_labeled, Kind.LATE_LABEL, Kind.UNLABELED)[may_be_update]
-        may_be_update &= ~is_labeled
-    if rule is not None and len(rows := np.flatnonzero(may_be_update & rule.matches(columns))):
-        # The rule matches records with an empty label, but positive_if may accept an empty value as a label. So treat a
-        # match as a catalog update only if it cannot be assembled as an example.
+        unlabeled = np.where(is_kind(kinds, Kind.OUTSIDE), Kind.UNLABELED_OUTSIDE, Kind.UNLABELED)
+        kinds[is_example] = np.where(is_labeled, Kind.LATE_LABEL, unlabeled)[is_example]
+        may_be_update = is_example & ~is_labeled
+    if len(rows := np.flatnonzero(may_be_update & matches_rule)):
+        # A match has no value in the label's column. It is still an example if its label is computed from another
+        # column, or if positive_if accepts an empty value. So it is a catalog update only if it is no valid example.
         matched = records.select_rows(rows)
         bad_rows = examples.assemble(matched.columns, matched.event_ts_us).bad_rows
         kinds[rows[[bad.row for bad in bad_rows]]] = Kind.CATALOG_UPDATE
-    return kinds if arrivals is not None or is_tallied(columns) or kinds.any() else None
+    return None if is_plain_stream and not kinds.any() else kinds
 
 
 class _Preparer:
@@ -310,7 +315,8 @@ class _Preparer:
         from trilith.worker.stream import state_records
 
         examples, counters, updates = self._examples, None, None
-        is_counter, is_update = is_count_only(kinds), is_kind(kinds, Kind.CATALOG_UPDATE)
+        is_example = has_effect(kinds, Effect.IS_EXAMPLE)
+        is_update = is_kind(kinds, Kind.CATALOG_UPDATE)
         if is_update.any():
             listed = records.select_rows(np.flatnonzero(is_update))
             updates, checked = state_records.assemble_catalog_updates(
@@ -322,12 +328,12 @@ class _Preparer:
         is_counted = has_state and features.counts_actions
         # With a label delay, a record's two copies already count its view and its action, so ignore the joiner's.
         if is_counted and is_tallied(records.columns) and self._delay is None:
+            rows = np.flatnonzero(~(is_example | is_update))
             counters, checked = state_records.assemble_count_only_records(
-                records.select_rows(np.flatnonzero(is_counter)), kinds[is_counter], examples
+                records.select_rows(rows), kinds[rows], examples
             )
             records = replace(records, invalid_records=checked.invalid_records)
-        rows = np.flatnonzero(~(is_counter | is_update))
-        return records.select_rows(rows), kinds[rows], counters, updates
+        return records.select_rows(np.flatnonzero(is_example)), kinds[is_example], counters, updates
 
     def _event_times(self, records: MicroBatch) -> I64:
         """Return the records' event times. A stream without timestamps derives them from the positions."""
@@ -349,7 +355,9 @@ class _Preparer:
         )
         good, batch, numbers = records, assembled.batch, assembled.numbers
         if bad_rows := assembled.bad_rows:
-            may_skip = self._skippable_mask(records, kinds)
+            may_skip = np.zeros(len(records.places), np.bool_)
+            if kinds is not None:
+                may_skip = has_effect(kinds, Effect.SKIPPED_IF_INVALID)
             good = records.reject_bad_rows([bad for bad in bad_rows if not may_skip[bad.row]])
             if skipped := [bad.row for bad in bad_rows if may_skip[bad.row]]:
                 good = good.skip_rows(np.isin(good.places, records.places[skipped]))
@@ -364,19 +372,6 @@ class _Preparer:
             names = extract_id_strings(examples.named, columns, features.missing)
         batch = replace(batch, hashes=row_hashes(batch, is_timed=is_timed), names=names)
         return good, AssembledBatch(batch, (), numbers, assembled.notes)
-
-    def _skippable_mask(self, records: MicroBatch, kinds: U8 | None) -> Bool:
-        """Return a mask of the records that are skipped instead of quarantined if they are invalid.
-
-        These are events that reached a feed's joiner without an impression (Kind.OUTSIDE). They are normal in a feed's
-        stream, but a supervised model that reads the stream may be unable to use them.
-        """
-        if kinds is None or self._examples.label.has_events:
-            return np.zeros(len(records.places), np.bool_)
-        # A replay with a label delay overwrites `kinds`, so read the joiner's kinds from the columns. Such a replay has
-        # two copies of each record. Leave out the labeled copy, so that the record counts as skipped only once.
-        is_outside = is_kind(tally_kinds(records.columns), Kind.OUTSIDE)
-        return is_outside & ~is_kind(kinds, Kind.LATE_LABEL)
 
     def _count_examples(
         self, records: MicroBatch, assembled: AssembledBatch, counters: CountedExamples | None
@@ -408,7 +403,7 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
 
     A replay reads each record twice, so only the first copy of an invalid record is reported.
     """
-    records, rows = prepared.records, np.flatnonzero(prepared.batch.has_effect(Effect.TRAINS))
+    records, rows = prepared.records, np.flatnonzero(prepared.batch.is_kind(Kind.LATE_LABEL))
     records = replace(
         records.select_rows(rows),
         invalid_records=[

@@ -58,9 +58,9 @@ def test_a_joiners_views_and_actions_are_counted_and_only_its_examples_train():
     prepared = prepare(records, statistics="auto", **CLOSED_LOOP)
     seen = prepared.seen
     assert kinds_of(prepared.batch) == [Kind.JOINED]
-    assert prepared.batch.has_effect(Effect.TRAINS).all()
+    assert prepared.batch.has_effect(Effect.IS_EXAMPLE).all()
     assert kinds_of(seen.batch) == [Kind.VIEW, Kind.CATALOG_UPDATE, Kind.ACTION]
-    assert not seen.batch.has_effect(Effect.TRAINS).any()
+    assert not seen.batch.has_effect(Effect.IS_EXAMPLE).any()
     assert seen.batch.has_effect(Effect.COUNTS_VIEW).tolist() == [True, False, False]
     assert seen.stores_attributes.tolist() == [True, True, False]
     assert seen.training_rows.tolist() == [-1]
@@ -74,6 +74,13 @@ def test_a_feed_tells_impressions_events_listings_and_profiles_apart():
     prepared = prepare(records, features=features, model=RECOMMENDER)
     assert kinds_of(prepared.batch) == [Kind.EXAMPLE, Kind.EVENT, Kind.LISTING]
     assert kinds_of(prepared.seen.batch) == [*kinds_of(prepared.batch), Kind.CATALOG_UPDATE]
+
+
+def test_a_feed_quarantines_an_invalid_event_that_its_joiner_passed_on():
+    records = [{"user": "u", "item": item, "tally": "outside"} for item in ("i", None)]
+    prepared = prepare(records, model=RECOMMENDER)
+    assert kinds_of(prepared.batch) == [Kind.EVENT]
+    assert (prepared.records.skipped, [r.offset for r in prepared.records.rejected]) == (0, [1])
 
 
 @pytest.mark.parametrize(
@@ -91,6 +98,17 @@ def test_a_record_with_a_valid_empty_label_is_a_catalog_update_if_it_lacks_its_w
     prepared = prepare(records, label=label, weight={"column": "w"})
     assert kinds_of(prepared.seen.batch) == [Kind.EXAMPLE, Kind.CATALOG_UPDATE]
     assert not prepared.records.rejected
+
+
+def is_long(seconds):
+    return pa.array(seconds > 10, mask=np.isnan(seconds))
+
+
+def test_a_record_with_a_computed_label_is_a_catalog_update_only_if_that_label_is_missing():
+    computed = {"long": {"function": f"{__name__}:is_long", "of": {"seconds": "number"}}}
+    records = [{"item": "i", "topic": "t", "seconds": seconds} for seconds in (30, None)]
+    prepared = prepare(records, label={"column": "long"}, computed=computed)
+    assert kinds_of(prepared.seen.batch) == [Kind.EXAMPLE, Kind.CATALOG_UPDATE]
 
 
 def test_a_job_without_state_does_not_read_a_joiners_final_labels():
