@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.jit.compilation import is_compiling
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.events import map_stream
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.stream import current_stream_stage, parse_stage_partition
@@ -215,7 +215,8 @@ class BatchLoop:
                 lookahead = Lookahead(self.learners, client, stream.ledger.examples)
             learner = self.learners.make_learner(client, own.generation, pacing)
             try:
-                ready = _hide_future_state(self.learners.prepare_batches(batches, learner), pacing)
+                ready = self.learners.prepare_batches(batches, learner)
+                ready = map_stream(partial(_hide_future_state, pacing), ready)
                 with Prefetcher(ready, depth=self._depth) as ahead:
                     self._prefetcher = ahead
                     try:
@@ -310,16 +311,12 @@ class BatchLoop:
         return ready
 
 
-def _hide_future_state(batches: Iterator[Ready], pacing: Pacing) -> Iterator[Ready]:
-    """Yield the batches. While this worker lags behind the others, mark each batch so that it uses no stored state.
+def _hide_future_state(pacing: Pacing, ready: Ready) -> Ready:
+    """If this worker lags behind the others, mark the batch so that it uses no stored state.
 
     The other workers may already have pushed later events, which would leak into the batch's stateful features.
     """
-    try:
-        for ready in batches:
-            yield ready._replace(prepared=ready.prepared.mark_late()) if pacing.is_behind else ready
-    finally:
-        close_stream(batches)
+    return ready._replace(prepared=ready.prepared.mark_late()) if pacing.is_behind else ready
 
 
 def _drain_learner(stream: AssignedStream, learner: Learner) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.events import map_stream
 from trilith.model.assembly.assemble import concat_batches
 from trilith.ps.stream import Span
 
@@ -76,22 +76,7 @@ def with_replays(
 
     Records that can no longer be read are not replayed, and a warning is logged.
     """
-    replay = _Replay(spec, read)
-    try:
-        for prepared in stream:
-            earlier = [
-                batch for span in prepared.batch.spans for batch in replay.batches_for_span(span)
-            ]
-            if not earlier or not prepared.batch.size:
-                yield prepared
-                continue
-            batch = concat_batches([prepared.batch, *earlier])
-            count = batch.size - prepared.batch.size
-            yield replace(prepared, batch=batch, replayed=count).mark_already_trained(
-                prepared.batch.size
-            )
-    finally:
-        close_stream(stream)
+    return map_stream(_Replay(spec, read).append_to, stream)
 
 
 class _Replay:
@@ -100,7 +85,16 @@ class _Replay:
         self._read = read
         self._runs: dict[str, tuple[Span, Batch | None]] = {}
 
-    def batches_for_span(self, span: Span) -> Iterator[Batch]:
+    def append_to(self, prepared: PreparedBatch) -> PreparedBatch:
+        own = prepared.batch
+        earlier = [batch for span in own.spans for batch in self._batches_for_span(span)]
+        if not earlier or not own.size:
+            return prepared
+        batch = concat_batches([own, *earlier])
+        prepared = replace(prepared, batch=batch, replayed=batch.size - own.size)
+        return prepared.mark_already_trained(own.size)
+
+    def _batches_for_span(self, span: Span) -> Iterator[Batch]:
         """Yield the earlier examples to replay along with the records in an offset range."""
         at = span.begin // _STRIDE
         while at < span.end // _STRIDE:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.joiner.delayed import SHOWN_AT, delay_column
-from trilith.ingest.stream.events import close_stream, replace_bad_times
+from trilith.ingest.stream.events import map_stream, replace_bad_times
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
@@ -31,11 +31,7 @@ def drop_skipped_records(
 
     updates: The rule that recognizes catalog updates, which are kept even inside a skipped range.
     """
-    try:
-        for records in stream:
-            yield _drop_ranges(records, skips, updates) if skips else records
-    finally:
-        close_stream(stream)
+    return map_stream(lambda batch: _drop_ranges(batch, skips, updates) if skips else batch, stream)
 
 
 def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) -> MicroBatch:
@@ -43,17 +39,10 @@ def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) 
     for number, (partition, begin) in enumerate(
         zip(records.partitions, records.offsets, strict=True)
     ):
-        if partition not in skips:
-            continue
-        own = (
-            np.arange(len(dropped))
-            if records.origins is None
-            else np.flatnonzero(records.origins == number)
-        )
-        for first, last in skips[partition]:
-            dropped[own[max(first - begin, 0) : max(last - begin, 0)]] = True
-        if records.origins is None:
-            break
+        if partition in skips:
+            own = np.flatnonzero(records.origins_at(np.arange(len(dropped))) == number)
+            for first, last in skips[partition]:
+                dropped[own[max(first - begin, 0) : max(last - begin, 0)]] = True
     for first, last in skips.get(EVENT_TIME, ()):
         # A delayed label's event time is its arrival time. Use the time at which its record was shown, to skip both.
         is_delayed = SHOWN_AT in records.columns.schema.names

@@ -132,8 +132,7 @@ class SingleRecords:
         from trilith.worker.stream.deleted_records import drop_deleted_records
 
         engine, batch = self._engine, self._micro_batch([record], [0])
-        [kept] = drop_deleted_records([batch], engine.spec.examples, engine.deletions.ids)
-        return kept.skipped > 0
+        return drop_deleted_records(batch, engine.spec.examples, engine.deletions.ids).skipped > 0
 
     def _train_batch(self, records: MicroBatch) -> None:
         prepared = self._prepare_batch(records)

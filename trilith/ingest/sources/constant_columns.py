@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
@@ -10,7 +11,7 @@ from urllib.parse import unquote
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.events import map_stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -75,21 +76,13 @@ class ConstantColumnsReader:
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         wanted = self._selected_constants(file)
         chunks = self._reader.read(file, begin)
-        return _add_constants(chunks, wanted) if wanted else chunks
+        return map_stream(partial(_with_constants, constants=wanted), chunks) if wanted else chunks
 
     def _selected_constants(self, file: DataFile) -> Constants:
         found = hive_partition_scalars(file)
         if self._select is None or not found:
             return found
         return {name: value for name, value in found.items() if name in self._select}
-
-
-def _add_constants(chunks: Iterator[EventChunk], constants: Constants) -> Iterator[EventChunk]:
-    try:
-        for chunk in chunks:
-            yield _with_constants(chunk, constants)
-    finally:
-        close_stream(chunks)
 
 
 def _with_constants(chunk: EventChunk, constants: Constants) -> EventChunk:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -24,15 +24,16 @@ from trilith.model.record_kinds import Kind
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64, U8, Bool
     from trilith.ingest.stream.skimming import Skim
 
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
 # More records than any partition has.
 BEYOND = 1 << 60
-
-
 # The number of records that are previewed to find a partition's start time.
 PREVIEWED_RECORDS = 16
 # The default number of records per chunk.
@@ -187,6 +188,15 @@ def close_stream(items: object) -> None:
     close = getattr(items, "close", None)
     if close is not None:
         close()
+
+
+def map_stream(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> Iterator[_Result]:
+    """Yield `function` of each item. Unlike map(), this closes `items` if it is closed or if `function` raises."""
+    try:
+        for item in items:
+            yield function(item)
+    finally:
+        close_stream(items)
 
 
 def read_with_context(

@@ -20,7 +20,13 @@ from trilith.ingest.sources.passes import (
     strip_pass_suffix,
 )
 from trilith.ingest.sources.staged import source_for_partitions
-from trilith.ingest.stream.events import COUNTER, DEFAULT_CHUNK_ROWS, FINAL_LABEL, is_tallied
+from trilith.ingest.stream.events import (
+    COUNTER,
+    DEFAULT_CHUNK_ROWS,
+    FINAL_LABEL,
+    is_tallied,
+    map_stream,
+)
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.job.recipe.training_mode import batch_size_schedule
@@ -167,7 +173,8 @@ def _drop_unwanted(
         return stream
     from trilith.worker.stream.deleted_records import drop_deleted_records
 
-    return drop_deleted_records(stream, plan.examples, request.deletions.ids)
+    drop = partial(drop_deleted_records, examples=plan.examples, ids=request.deletions.ids)
+    return map_stream(drop, stream)
 
 
 def _records_in_pass(at: Positions, number: int) -> int:
