@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.assembly.assemble import concat_batches, select_rows, select_rows_with_names
+from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.batch import Batch
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
@@ -215,15 +215,7 @@ def _drop_labels(prepared: PreparedBatch, dropped: I64, lost: I64) -> PreparedBa
 
 def drop_examples(prepared: PreparedBatch, places: I64) -> PreparedBatch:
     """Remove the examples of the records at these stream positions. Keep the old examples that train.replay added."""
-    records, batch = prepared.records, prepared.batch
-    rows = np.flatnonzero(~np.isin(records.places, places))
-    kept = np.append(rows, np.arange(batch.size - prepared.replayed, batch.size))
     if (seen := prepared.seen) is not None:
-        seen = seen.select(np.flatnonzero(~np.isin(seen.places, places))).with_training_rows(kept)
-    return replace(
-        prepared,
-        records=records.select_rows(rows),
-        batch=select_rows_with_names(batch, kept),
-        lookups=None,
-        seen=seen,
-    )
+        seen = seen.select(np.flatnonzero(~np.isin(seen.places, places)))
+    rows = np.flatnonzero(~np.isin(prepared.records.places, places))
+    return replace(prepared, seen=seen).select_examples(rows)

@@ -49,10 +49,6 @@ class CountedExamples(NamedTuple):
         # Skip drawn negatives. Their attributes are copies from an old record, or belong to another item.
         return (np.asarray(batch.labels) > 0) | batch.is_kind(Kind.CATALOG_UPDATE)
 
-    def with_training_rows(self, rows: I64) -> CountedExamples:
-        """Return a copy for a training batch that was reduced to `rows`. The dropped examples still update state."""
-        return self._replace(learned=self.training_rows[rows])
-
     def select(self, rows: I64) -> CountedExamples:
         """Return the records `rows` in that order. A training example whose record is not among them reads no state."""
         index = np.full(self.batch.size + 1, -1)  # the extra entry maps -1 to itself

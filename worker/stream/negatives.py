@@ -12,32 +12,27 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.stream.hashing import hash_uniform, salted_hash
-from trilith.model.assembly.assemble import select_rows_with_names
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import I64, U64
-    from trilith.model.batch import Batch
+    from trilith.base.arrays import U64
     from trilith.model.calibration import NegativeSampling
     from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.preparation import PreparedBatch
 
 
-def downsample(
-    records: MicroBatch, batch: Batch, sampling: NegativeSampling
-) -> tuple[MicroBatch, Batch, I64 | None]:
-    """Downsample negative examples and keep all positives. Dropped records still count as consumed.
-
-    Returns the kept records, the matching batch, and the kept row indices, or None if all were kept.
-    """
-    labels = batch.labels
-    if labels is None or not batch.size:
-        return records, replace(batch, sampling=sampling), None
-    keys = row_position_hashes(records)
+def downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> PreparedBatch:
+    """Downsample negative examples and keep all positives. Dropped records still count as consumed."""
+    labels = prepared.batch.labels
+    if labels is None or not prepared.batch.size:
+        return replace(prepared, batch=replace(prepared.batch, sampling=sampling))
+    keys = row_position_hashes(prepared.records)
     rows = np.flatnonzero((labels > 0) | (hash_uniform(keys, 0) < sampling.rate))
-    kept = select_rows_with_names(batch, rows)
+    kept = prepared.select_examples(rows)
+    weights = kept.batch.weights
     if sampling.correction == "weight":
         counts = sampling.sampling_weights(labels[rows])
-        kept = replace(kept, weights=counts if kept.weights is None else kept.weights * counts)
-    return records.select_rows(rows), replace(kept, sampling=sampling), rows
+        weights = counts if weights is None else weights * counts
+    return replace(kept, batch=replace(kept.batch, weights=weights, sampling=sampling))
 
 
 def row_position_hashes(records: MicroBatch) -> U64:

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, delay_column, with_delay_columns
 from trilith.ingest.sources.passes import LABELS, pass_number
 from trilith.ingest.stream.events import NO_TIME, is_tallied, replace_bad_times, tally_kinds
-from trilith.model.assembly.assemble import AssembledBatch, select_rows, select_rows_with_names
+from trilith.model.assembly.assemble import AssembledBatch, select_rows
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.id_names import extract_id_strings
@@ -129,6 +129,18 @@ class PreparedBatch:
         own = own if self.counts is None else replace(own, weights=self.counts)
         return replace(self, batch=own, replayed=0, counts=None)
 
+    def select_examples(self, rows: I64) -> PreparedBatch:
+        """Return a copy that trains only on `rows` and on the replayed examples. All records still update state."""
+        kept = np.append(rows, np.arange(self.batch.size - self.replayed, self.batch.size))
+        seen = self.seen
+        if seen is not None:
+            seen = seen._replace(learned=seen.training_rows[kept])
+        records, batch = self.records.select_rows(rows), select_rows(self.batch, kept)
+        if self.batch.names is not None and batch.size:  # keep the strings of the remaining IDs
+            fids = batch.packed_columns().compact().fids
+            batch = replace(batch, names=self.batch.names.subset(fids))
+        return replace(self, records=records, batch=batch, lookups=None, seen=seen)
+
     def reject_rows(self, rows: I64, reason: str) -> tuple[PreparedBatch, I64]:
         """Reject the records of `rows`. Return the batch without them, and the indices of the rows kept."""
         good = self.records.reject(dict.fromkeys(rows.tolist(), reason))
@@ -181,11 +193,7 @@ def prepare_batches(
         if examples.sampling is not None:
             from trilith.worker.stream.negatives import downsample
 
-            records, batch, rows = downsample(prepared.records, prepared.batch, examples.sampling)
-            seen = prepared.seen
-            if seen is not None and rows is not None:
-                seen = seen.with_training_rows(rows)
-            prepared = replace(prepared, records=records, batch=batch, seen=seen)
+            prepared = downsample(prepared, examples.sampling)
         yield prepared
 
 
@@ -403,9 +411,10 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
 
     A replay reads each record twice, so only the first copy of an invalid record is reported.
     """
-    records, rows = prepared.records, np.flatnonzero(prepared.batch.is_kind(Kind.LATE_LABEL))
+    prepared = prepared.select_examples(np.flatnonzero(prepared.batch.is_kind(Kind.LATE_LABEL)))
+    records = prepared.records
     records = replace(
-        records.select_rows(rows),
+        records,
         invalid_records=[
             invalid
             for invalid in records.invalid_records
@@ -413,9 +422,7 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
         ],
         skipped=max(0, records.skipped - arrivals.label_count + int(arrivals.is_labeled.sum())),
     )
-    batch = select_rows_with_names(prepared.batch, rows)
-    seen = None if prepared.seen is None else prepared.seen.with_training_rows(rows)
-    return replace(prepared, records=records, batch=batch, seen=seen, arrivals=arrivals)
+    return replace(prepared, records=records, arrivals=arrivals)
 
 
 def correct_event_times(records: MicroBatch) -> tuple[MicroBatch, int]:

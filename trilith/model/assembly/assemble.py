@@ -326,14 +326,6 @@ def select_rows(batch: Batch, rows: I64) -> Batch:
     )
 
 
-def select_rows_with_names(batch: Batch, rows: I64) -> Batch:
-    """Return a new batch of the given rows, which also keeps the original strings of their IDs."""
-    kept = select_rows(batch, rows)
-    if batch.names is None or not kept.size:
-        return kept
-    return replace(kept, names=batch.names.subset(kept.packed_columns().compact().fids))
-
-
 def concat_batches(batches: Sequence[Batch]) -> Batch:
     """Concatenate one or more batches with the same features. Batch-level fields come from the first."""
     first = batches[0]
