@@ -185,7 +185,7 @@ class LearnerFactory:
             needs_lookups=learner.needs_lookups,
             in_flight=in_flight,
             sampler=self._sampler,
-            partition_share=1.0 if pacing.skips_batches else pacing.share,
+            partition_share=1.0 if pacing.shares_partitions else pacing.share,
         )
         return StepRunner(make_steps(context), learner, in_flight, pacing)
 
@@ -214,7 +214,8 @@ class LearnerFactory:
                 compensation=shared,
                 specs=self._parts.shards,
             )
-        if settings.staleness == 0 or not pacing.may_pipeline:
+        # Workers that take turns already overlap each other's round trips, so pipelining would only add staleness.
+        if settings.staleness == 0 or pacing.shares_partitions:
             return BatchLearner(model, client, generation, stages, compensation)
         from trilith.worker.learning.pipeline import PipelinedLearner
 

@@ -2,6 +2,7 @@
 
 import threading
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
@@ -13,11 +14,20 @@ from tests.cluster.fleet.counting import newest, restored_client
 from tests.e2e.jobs import write_job
 from tests.e2e.test_many_workers import HISTORY, Inputs, shared_user, trained
 from tests.worker.counted import Page, Stream
+from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.job import load_job
+from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve_plan
 from trilith.model.recommender.exposure import OUTCOMES, Exposure, item_arrival_count
+from trilith.ps.client import RoutingClient
+from trilith.ps.shard.shard import Shard
+from trilith.worker.accounting.quarantine import Quarantine
+from trilith.worker.assigned_stream import AssignedStream
+from trilith.worker.batch_loop import BatchLoop
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat import Assignment
 
 RECORDS, FIRST_S = 3_000, 1_700_000_000
 ROWS = np.arange(RECORDS)
@@ -140,6 +150,40 @@ def test_every_item_of_a_catalog_can_get_a_trial(tmp_path, changes, files):
     count = item_arrival_count(counter)
     assert len(set(exposure.arrivals_at_ages(np.linspace(0, 1, count), count, pull))) == len(items)
     assert exposure.arrived_item_count(pull) == len(items)
+
+
+@pytest.mark.system
+def test_worker_that_takes_turns_lists_every_item_on_a_shard_that_missed_a_push(tmp_path):
+    items = range(1, 257)
+    lines = ["ts,user_id,item_id,click", *(f"1700000000,,{item}," for item in items)]
+    (tmp_path / "items.csv").write_text("\n".join([*lines, "1700000001,1,1,1"]) + "\n")
+    job = {
+        "source": {"format": "csv", "path": "items.csv"},
+        "event_time": {"column": "ts", "unit": "s"},
+        "label": {"column": "click"},
+        "model": {"kind": "recommender", "user": "user", "item": "item"},
+        "train": {"batch_size": 512, "shards": 2},
+    }
+    plan, clock = resolve_plan(load_job(write_job(tmp_path, **job))), ManualClock()
+    shards, model = [*map(Shard, plan.shards)], plan.make_model()
+    exposure = model.retrieval.exposure
+    opening = partial(open_stream, plan, clock)
+    loop = BatchLoop(model, plan.parts(), opening, plan.train, StageTimer(clock))
+
+    def train(members, only_uneven):
+        own = Assignment(1, tuple(plan.source.partitions()), {}, members=members)
+        stream = AssignedStream(own, plan.train, Quarantine())
+        client = stream.claim_partitions(shards, [])
+        loop.train(stream, client, lambda: None, only_uneven=only_uneven)
+
+    train(members=1, only_uneven=False)
+    counter = {OUTCOMES: exposure.global_counter_keys[1:]}
+    [lagging] = [at for at in (0, 1) if shards[at].table(OUTCOMES).contains(counter[OUTCOMES])]
+    shards[lagging] = Shard(plan.shards[lagging])
+    train(members=4, only_uneven=True)
+    pull = RoutingClient(shards).pull
+    count = item_arrival_count(pull(counter)[OUTCOMES])
+    assert len(set(exposure.arrivals_at_ages(np.linspace(0, 1, count), count, pull))) == len(items)
 
 
 @pytest.mark.parametrize(

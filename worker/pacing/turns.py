@@ -58,8 +58,7 @@ class Turns(Pacing):
     _client: TurnTakingClient
 
     def __init__(self, member: RotationMember, interruption: Callable[[], object]) -> None:
-        # The workers already overlap each other's round trips, so pipelining would only add staleness.
-        super().__init__(1 / member.stream.assignment.members, may_pipeline=False)
+        super().__init__(1 / member.stream.assignment.members, shares_partitions=True)
         self._member, self._stream, self._interruption = member, member.stream, interruption
         # The latest wait for a turn, as (the number of batches that this worker had completed, the start time).
         self._waiting = -1, 0.0

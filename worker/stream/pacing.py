@@ -45,11 +45,11 @@ class Pacing:
     the old one.
 
     share: The fraction of the job's records that this worker trains on.
-    may_pipeline: Whether the worker may read weights before the shards have acknowledged its last push.
+    shares_partitions: Whether other workers train on the same partitions.
     """
 
     share: float = 1.0
-    may_pipeline: bool = True
+    shares_partitions: bool = False
 
     # Whether cut() decides where batches end. If so, cut() blocks until training and the other workers catch up.
     cuts_batches = False
@@ -62,7 +62,7 @@ class Pacing:
 
     def for_catching_up(self) -> Pacing:
         """Return the pacing to use while resending records to lagging shards. It never waits for other workers."""
-        return Pacing(self.share, self.may_pipeline)
+        return Pacing(self.share, self.shares_partitions)
 
     def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt | None:
         """Return the function that gives this worker's batch sizes, or None to use the job's function `size_at`.
