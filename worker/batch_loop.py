@@ -143,7 +143,7 @@ class BatchLoop:
         Returns False if the worker was interrupted.
         """
         own = stream.assignment
-        pacing = self._pacing_of(stream)(client, interruption, lambda: False)
+        pacing = self._pacing_of(stream)(client, lambda: False)
         request = StreamRequest(
             own.partitions, stream.offsets_with_retired, own.skips, deletions=self.deletions
         )
@@ -165,7 +165,7 @@ class BatchLoop:
         *,
         only_uneven: bool = False,
     ) -> bool:
-        """Open the stream with a new pacing, and train on it up to the offsets `until`, or else to its end."""
+        """Open the stream, and train on it up to the offsets `until`, or else to its end."""
         own, is_left, backlog = stream.assignment, threading.Event(), self._stages.backlog
 
         def is_over() -> bool:
@@ -177,7 +177,7 @@ class BatchLoop:
             backlog.record_idle(self._stages.clock.monotonic_s())
             return is_over()
 
-        pacing = self._pacing_of(stream)(client, interruption, is_over)
+        pacing = self._pacing_of(stream)(client, is_over)
         request = StreamRequest(
             own.partitions,
             stream.offsets_with_retired,
@@ -189,7 +189,7 @@ class BatchLoop:
             deletions=self.deletions,
         )
         train = partial(self._train_passes, stream, request, interruption, is_left)
-        return request.pacing.run(client, train)
+        return request.pacing.run(client, train, interruption)
 
     def _train_passes(
         self,

@@ -43,8 +43,6 @@ def test_output_stages_know_the_workers_share(in_job, members, share):
     settings, stages = plan.train, StageTimer(ManualClock())
     own = Assignment(1, ("p",), {}, partitions_in_job=in_job, members=members)
     client = RoutingClient([Shard(plan.shards[0])])
-    pacing = choose_pacing(Mock(assignment=own), parts, settings, stages)(
-        client, lambda: None, lambda: False
-    )
+    pacing = choose_pacing(Mock(assignment=own), parts, settings, stages)(client, lambda: False)
     LearnerFactory(model, parts, settings, stages).make_learner(client, 1, pacing)
     assert {stage.stream_share for stage in Pipeline.from_model(model).outputs} == {share}

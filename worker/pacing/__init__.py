@@ -5,6 +5,7 @@ Interface: `choose_pacing` and `item_arrivals`.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.worker.stream.pacing import ALONE
@@ -19,25 +20,23 @@ if TYPE_CHECKING:
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.pacing import Pacing
 
-    # Creates a pacing from the shards' client and two callbacks. The first checks for an interruption, and is only for
-    # the training thread. The second returns whether training is over, and is thread-safe.
-    StartPacing = Callable[[RoutingClient, Callable[[], object], Callable[[], bool]], Pacing]
+    # Returns the pacing, given the shards' client and a thread-safe function that returns whether training is over.
+    StartPacing = Callable[[RoutingClient, Callable[[], bool]], Pacing]
 
 
 def choose_pacing(
     stream: AssignedStream, parts: ModelParts, settings: TrainingSettings, stages: StageTimer
 ) -> StartPacing:
-    """Return the function that creates an assignment's pacing each time that the worker opens its stream."""
+    """Choose an assignment's pacing. The worker calls the returned function each time that it opens its stream."""
     assignment = stream.assignment
     if assignment.members > 1:
-        from trilith.worker.pacing.turns import RotationMember, Turns
+        from trilith.worker.pacing.turns import Turns
 
-        member = RotationMember(stream, stages, settings.max_wait_s)
-        return lambda _, interruption, __: Turns(member, interruption)
+        turns = Turns(stream, settings, stages)
+        return lambda *_: turns
     if 0 < len(assignment.partitions) < assignment.partitions_in_job:
         from trilith.worker.pacing.windows import start_windows
 
-        return lambda client, _, is_over: start_windows(
-            client, assignment, parts, settings, stages.clock, is_over
-        )
+        # Each opening needs a new object, because the previous reader thread may still be using the old one.
+        return partial(start_windows, assignment, parts, settings, stages.clock)
     return lambda *_: ALONE

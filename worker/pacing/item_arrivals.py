@@ -25,7 +25,6 @@ def number_arrivals_in_turn(client: RoutingClient, exposure: Exposure | None) ->
     """Install a hook in `client` that waits for all earlier batches, and then renumbers a push's new items."""
     if exposure is None or not isinstance(client, TurnTakingClient):
         return
-    first_page = exposure.sampled_page_keys(np.zeros(1, np.uint64), 0)[0]
 
     def renumber(updates: StateUpdates) -> StateUpdates:
         arrivals = updates.get(ARRIVALS)
@@ -35,8 +34,8 @@ def number_arrivals_in_turn(client: RoutingClient, exposure: Exposure | None) ->
             return updates
         client.wait_for_others()
         counter = client.pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES]
-        numbers = item_arrival_count(counter) + np.arange(len(arrivals.fids), dtype=np.uint64)
-        update = StateUpdate(first_page + numbers // PAGE_ITEMS, arrivals.rows)
-        return {**updates, ARRIVALS: update}
+        numbers = item_arrival_count(counter) + np.arange(len(arrivals.fids))
+        keys = exposure.page_keys(numbers // PAGE_ITEMS)
+        return {**updates, ARRIVALS: StateUpdate(keys, arrivals.rows)}
 
     client.revise = renumber

@@ -13,14 +13,15 @@ from trilith.worker.pacing.turn_client import TurnTakingClient, token_of
 from trilith.worker.stream.pacing import Pacing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from trilith.ps.client import RoutingClient
     from trilith.ps.shard.handle import AligningShard
     from trilith.worker.assigned_stream import AssignedStream
     from trilith.worker.metrics.stages import StageTimer
+    from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.pacing import SizeAt
+    from trilith.worker.stream.pacing import IsInterrupted, SizeAt, Train
 
 _MEETING_WAIT_S = 0.05
 
@@ -33,59 +34,43 @@ class TurnMissedError(RotationOverError):
     """The worker has stopped waiting, and no shard has applied its push."""
 
 
-class RotationMember:
-    """The state that a worker keeps from one rotation to the next, for as long as its assignment lasts."""
-
-    def __init__(self, stream: AssignedStream, stages: StageTimer, max_wait_s: float) -> None:
-        self.stream, self.stages, self.max_wait_s = stream, stages, max_wait_s
-        self._attempts = 0
-
-    def next_arrival(self, start: int | None) -> Arrival:
-        """Return this worker's request to join or leave the rotation.
-
-        start: A hash of the stream offsets at which the worker joins, or None to leave.
-        """
-        self._attempts += 1
-        own, counted = self.stream.assignment, dict(self.stream.ledger.positions)
-        return Arrival(own.generation, own.member, own.members, self._attempts, start, counted)
-
-
 class Turns(Pacing):
     """The pacing of one of N workers that read the same partitions, and that each train on every Nth batch."""
 
     skips_batches = True
-    # run() sets this once all workers have met.
+    # The client of the current rotation. run() sets it once all workers have met.
     _client: TurnTakingClient
 
-    def __init__(self, member: RotationMember, interruption: Callable[[], object]) -> None:
-        super().__init__(1 / member.stream.assignment.members, shares_partitions=True)
-        self._member, self._stream, self._interruption = member, member.stream, interruption
+    def __init__(
+        self, stream: AssignedStream, settings: TrainingSettings, stages: StageTimer
+    ) -> None:
+        super().__init__(1 / stream.assignment.members, shares_partitions=True)
+        self._stream, self._settings, self._stages = stream, settings, stages
+        self._max_wait_s = settings.max_wait_s
+        self._attempts = 0
         # The latest wait for a turn, as (the number of batches that this worker had completed, the start time).
         self._waiting = -1, 0.0
 
-    def run(self, client: RoutingClient, train: Callable[[RoutingClient], bool]) -> bool:
+    def run(self, client: RoutingClient, train: Train, interruption: IsInterrupted, /) -> bool:
         """Meet the other workers, and call `train`. Return whether all of them have reached the stream's end."""
-        member, stream, meet = (
-            self._member,
-            self._stream,
-            cast("AligningShard", client.shards[0]).meet,
-        )
-        arrival = member.next_arrival(token_of(stream.states))
+        stream, meet = self._stream, cast("AligningShard", client.shards[0]).meet
+        arrival = self._next_arrival(token_of(stream.states))
+        self._waiting = -1, 0.0
         # This wait needs no timeout. If a worker never arrives, the coordinator replaces it and interrupts the others.
         while (rotation := meet(arrival, _MEETING_WAIT_S)) is None:
-            member.stages.record_progress()
-            if self._interruption():
+            self._stages.record_progress()
+            if interruption():
                 return False
         if rotation.is_over:
             return False
         stream.skip_counted_records(rotation.counted)
 
         def on_wait(is_partly_applied: bool) -> None:
-            member.stages.record_progress()  # waiting for another worker is not a stall of this one
+            self._stages.record_progress()  # waiting for another worker is not a stall of this one
             error = RotationOverError if is_partly_applied else TurnMissedError
             # Do not check for an interruption while only some shards have the push. That check may pause the worker for
             # a checkpoint, which needs all shards at the same offsets.
-            if (not is_partly_applied and self._interruption()) or self._is_overdue():
+            if (not is_partly_applied and interruption()) or self._is_overdue():
                 raise error
             if (current := meet(arrival, 0.0)) is None or current.is_over:
                 raise error
@@ -106,7 +91,7 @@ class Turns(Pacing):
             return False
         except RotationOverError:
             return False
-        meet(member.next_arrival(None), 0.0)
+        meet(self._next_arrival(None), 0.0)
         return True
 
     def for_catching_up(self) -> Pacing:
@@ -115,23 +100,34 @@ class Turns(Pacing):
         self._stream.skip_counted_records(max_positions(self._stream.states))
         return super().for_catching_up()
 
-    def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt | None:
-        del first  # each worker reads all records, so `place` already counts those of all workers
+    def batch_sizes(self, size_at: SizeAt, _first: int, /) -> SizeAt | None:
+        """If all workers train from the start, use smaller batches at first, when stale gradients do the most harm."""
+        if self._settings.active_workers != "all":
+            return None
         workers = self._client.workers
-        return (lambda place: batch_size_share(size_at(place), place, workers)) if divides else None
+        return lambda place: batch_size_share(size_at(place), place, workers)
 
     def select(self, batches: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
         return self._client.select(batches)
+
+    def _next_arrival(self, start: int | None) -> Arrival:
+        """Return this worker's request to join or leave the rotation.
+
+        start: A hash of the stream offsets at which the worker joins, or None to leave.
+        """
+        self._attempts += 1
+        own, counted = self._stream.assignment, dict(self._stream.ledger.positions)
+        return Arrival(own.generation, own.member, own.members, self._attempts, start, counted)
 
     def _is_overdue(self) -> bool:
         """Return whether this worker has waited too long for its turn.
 
         This happens if the workers split the stream into different batches, as they may if a file is growing.
         """
-        now_s = self._member.stages.clock.monotonic_s()
+        now_s = self._stages.clock.monotonic_s()
         if self._waiting[0] != self._stream.batches:
             self._waiting = self._stream.batches, now_s
-        if now_s - self._waiting[1] <= self._member.max_wait_s:
+        if now_s - self._waiting[1] <= self._max_wait_s:
             return False
-        self._member.max_wait_s *= 2  # another worker may just be slow to seek in the stream
+        self._max_wait_s *= 2  # another worker may just be slow to seek in the stream
         return True

@@ -29,15 +29,15 @@ class WindowBuffer:
     not split a slate, so all records of a slate, or of overlapping slates, get the tick of the last one.
     """
 
-    def __init__(self, cutting: BatchingRules) -> None:
-        self._cutting = cutting
+    def __init__(self, rules: BatchingRules) -> None:
+        self._rules = rules
         self._held: MicroBatch | None = None
         self._ticks: I64 = np.empty(0, np.int64)
         # For each buffered record, the number of examples before it and the index of its slate's first record. Both
         # arrays have one more entry, for the end of the buffer.
         self._examples_before: I64 | F64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
-        self._first_tick = self._latest_tick = cutting.pass_number * _TICKS_PER_PASS
+        self._first_tick = self._latest_tick = rules.pass_number * _TICKS_PER_PASS
 
     @property
     def is_empty(self) -> bool:
@@ -49,18 +49,17 @@ class WindowBuffer:
         return self._records_that_fit(self._largest_batch_size()) < len(self._ticks)
 
     def add(self, piece: MicroBatch) -> None:
-        cutting = self._cutting
         held = self._held = (
             piece if self._held is None else concat_micro_batches([self._held, piece])
         )
         rows, count = held.places - held.begin, held.end - held.begin
         ticks = np.full(count, self._latest_tick)
-        own = np.clip(cutting.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
+        own = np.clip(self._rules.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
         ticks[rows] = np.maximum(own + self._first_tick, self._latest_tick)
         ticks = np.maximum.accumulate(ticks)
         if len(rows):
             ticks[: rows[0]] = ticks[rows[0]]
-        self._examples_before = cumulative_examples(held, cutting.sizes)
+        self._examples_before = cumulative_examples(held, self._rules.sizes)
         self._slate_begins = np.arange(count + 1)
         if held.slates is not None:
             edges = slate_boundaries(held) - held.begin
@@ -98,21 +97,16 @@ class WindowBuffer:
         return piece
 
     def _current_batch_size(self) -> int:
-        most, density, held = self._largest_batch_size(), self._cutting.density, self._held
+        most, density, held = self._largest_batch_size(), self._rules.density, self._held
         if density is None or held is None:
             return most
         cuts = np.arange(held.begin, held.end + 1)
         return density.limit_size(most, held, cuts, self._examples_before)
 
     def _largest_batch_size(self) -> int:
-        return self._cutting.size_at(0 if self._held is None else self._held.begin)
+        return self._rules.size_at(0 if self._held is None else self._held.begin)
 
     def _records_that_fit(self, examples: int) -> int:
         """Return how many of the next records fit within a limit of `examples` examples, but at least one."""
-        count = (
-            int(
-                np.searchsorted(self._examples_before, self._examples_before[0] + examples, "right")
-            )
-            - 1
-        )
-        return max(count, 1)
+        before = self._examples_before
+        return max(int(np.searchsorted(before, before[0] + examples, "right")) - 1, 1)

@@ -25,7 +25,13 @@ if TYPE_CHECKING:
     from trilith.worker.reporting.heartbeat import Assignment
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.pacing import BatchingRules, RecordStage, SizeAt
+    from trilith.worker.stream.pacing import (
+        BatchingRules,
+        IsInterrupted,
+        RecordStage,
+        SizeAt,
+        Train,
+    )
 
 _DEFAULT_MAX_DRIFT_S = 60.0
 # How long the reader thread and the training thread wait in one call. The training thread waits less, because it must
@@ -44,11 +50,11 @@ class LeftBehindError(WorkerError, OperationalError):
 
 
 def start_windows(
-    client: RoutingClient,
     assignment: Assignment,
     parts: ModelParts,
     settings: TrainingSettings,
     clock: Clock,
+    client: RoutingClient,
     is_over: Callable[[], bool],
 ) -> Pacing:
     """Return the pacing of a worker that reads some of the job's partitions."""
@@ -105,19 +111,18 @@ class Windows(Pacing):
         self._handed_over = self._before_window = 0
         self._counts: dict[RecordStage, int] = {"started": 0, "acknowledged": 0}
 
-    def run(self, client: RoutingClient, train: Callable[[RoutingClient], bool]) -> bool:
+    def run(self, client: RoutingClient, train: Train, _interruption: IsInterrupted, /) -> bool:
         try:
             return train(client)
         except LeftBehindError:
             return False
 
-    def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt:
+    def batch_sizes(self, size_at: SizeAt, first: int, /) -> SizeAt:
         """Return the function that gives the batch size at each position in this worker's stream.
 
         Batches grow with the number of records that all workers have read. That total is estimated from this worker's
-        own count and its share of the partitions.
+        own count and its share of the partitions. Shard 0 may limit early batches further (Window.batch_size).
         """
-        del divides  # shard 0 makes early batches smaller instead, by setting Window.batch_size
         return lambda place: size_at(min(place, first) + int(max(place - first, 0) / self.share))
 
     def cut(

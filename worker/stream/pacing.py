@@ -15,6 +15,10 @@ if TYPE_CHECKING:
 
     # Returns the batch size limit, given the number of records that precede the batch.
     SizeAt = Callable[[int], int]
+    # Trains with a client, and returns whether the stream has ended.
+    Train = Callable[[RoutingClient], bool]
+    # Returns a true value if training must stop. Only the training thread may call it.
+    IsInterrupted = Callable[[], object]
 
 # How far training on a record has progressed. "started" means that its stateful features were read and the learner has
 # begun. "acknowledged" means that all shards have applied its push.
@@ -41,9 +45,6 @@ class BatchingRules(NamedTuple):
 class Pacing:
     """Keeps a worker in step with the other workers. This base class is for a worker that waits for nobody.
 
-    A worker creates a new pacing whenever it reopens its stream, because the earlier reader thread may still be using
-    the old one.
-
     share: The fraction of the job's records that this worker trains on.
     shares_partitions: Whether other workers train on the same partitions.
     """
@@ -56,7 +57,7 @@ class Pacing:
     # Whether select() leaves some batches to other workers, which must all cut the same batches.
     skips_batches = False
 
-    def run(self, client: RoutingClient, train: Callable[[RoutingClient], bool]) -> bool:
+    def run(self, client: RoutingClient, train: Train, _interruption: IsInterrupted, /) -> bool:
         """Call `train` with the client that must send the pushes. Return whether the stream has ended."""
         return train(client)
 
@@ -64,11 +65,10 @@ class Pacing:
         """Return the pacing to use while resending records to lagging shards. It never waits for other workers."""
         return Pacing(self.share, self.shares_partitions)
 
-    def batch_sizes(self, size_at: SizeAt, first: int, *, divides: bool) -> SizeAt | None:
+    def batch_sizes(self, size_at: SizeAt, first: int, /) -> SizeAt | None:
         """Return the function that gives this worker's batch sizes, or None to use the job's function `size_at`.
 
         first: The number of records that all workers had trained on when the stream was opened.
-        divides: Whether the workers use smaller batches early in training, when stale gradients do the most harm.
         """
 
     def cut(

@@ -185,8 +185,7 @@ def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[i
     """Return a function that gives the batch size after a number of records in pass `number`."""
     size_at = batch_size_schedule(plan.train, len(request.states))
     first = _records_in_pass(min_positions(request.states), number)
-    divides = plan.train.active_workers == "all"
-    if (paced := request.pacing.batch_sizes(size_at, first, divides=divides)) is not None:
+    if (paced := request.pacing.batch_sizes(size_at, first)) is not None:
         return paced
     if not _may_have_count_weights(plan):
         return size_at

@@ -252,7 +252,7 @@ class Exposure:
         AddOutcomes().add(rows, np.append(places, np.full(len(places), len(items))), added[:-1])
         updates = {
             OUTCOMES: StateUpdate(keys, added),
-            ARRIVALS: StateUpdate(self._new_item_block_keys(pages), listed),
+            ARRIVALS: StateUpdate(self.page_keys(pages), listed),
         }
         updates |= self._user_state_updates(shown)
         return ExposureUpdates(updates, items, Outcomes.from_rows(rows[:-1]), earlier + numbers)
@@ -286,7 +286,7 @@ class Exposure:
             for power in _POWERS:
                 draw = xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64
                 keys.append(int(last * (1 - draw**power)))
-        return self._new_item_block_keys(np.array(keys))
+        return self.page_keys(np.array(keys))
 
     def arrivals_at_ages(self, ages: F64, count: int, pull: Pull) -> I64:
         """Return the items in one page of @arrivals per age, as the low 48 bits of their feature IDs.
@@ -295,14 +295,15 @@ class Exposure:
         """
         last = max(count - 1, 0) // PAGE_ITEMS
         pages = np.unique((last * (1 - ages)).astype(np.int64))
-        items = self._read_pages(self._new_item_block_keys(pages), pull)
+        items = self._read_pages(self.page_keys(pages), pull)
         return items[items >= 0]
 
     def _read_pages(self, keys: U64, pull: Pull) -> I64:
         rows = as_float64(pull({ARRIVALS: keys})[ARRIVALS])
         return rows[:, ::2].astype(np.int64) - 1
 
-    def _new_item_block_keys(self, pages: I64) -> U64:
+    def page_keys(self, pages: I64) -> U64:
+        """Return the keys of some pages of @arrivals, given their indices."""
         return (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64)
 
     def user_views_and_clicks(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
