@@ -96,6 +96,8 @@ class Guard:
         self._windows = 0
         self._first_window = self._last_alarm_window = self._last_learned_window = -1
         self._is_accepting = False
+        # Served predictions are ignored just after a hold, so they stay accepted until a normal window has them.
+        self._is_accepting_served = False
         # The first window after the backfill, and how many windows the baseline has learned since.
         self._live_from = 0 if until_us is None else -(-until_us // self._window_us)
         self._live_windows = _SETTLING_WINDOWS if until_us is None else 0
@@ -126,7 +128,8 @@ class Guard:
                 found = self._evaluate_window(number, together).alarms
             if self._rates.check_window(number + passed, seen.example_count, usual):
                 found += (Alarm(RATE, seen.example_count, usual.middle),)
-            self._raise_alarms(number, found)
+            if not self._is_accepted(found):
+                self._raise_alarms(number, found)
         return self.alarms
 
     def close_window(self, number: int, seen: Observation) -> tuple[Alarm, ...]:
@@ -147,7 +150,7 @@ class Guard:
         self._waiting = together if judged is None else self._empty_observation
         if judged is not None:
             found += judged.alarms
-        if self.is_ready(number) and found and not self._is_accepting:
+        if self.is_ready(number) and found and not self._is_accepted(found):
             self._waiting = self._empty_observation
             self._raise_alarms(number, found)
             return self.alarms
@@ -166,8 +169,12 @@ class Guard:
         window_s = self.settings.window_s
         self._rates.largest.add_window(rate, window_s)
         if judged is not None:
+            if self._is_accepting_served and not found:
+                served = judged.metrics.values[np.isin(self._metric_set.names, OF_SERVED)]
+                self._is_accepting_served = bool(np.isnan(served).all())
             # An accepted anomaly must not widen the range of good windows.
-            away = judged.away if settled and not self._is_accepting else np.zeros_like(judged.away)
+            is_good = settled and not self._is_accepted(found)
+            away = judged.away if is_good else np.zeros_like(judged.away)
             passed_s = (number - max(self._last_learned_window, self._first_window)) * window_s
             history.add_window(begin_us, passed_s, together, judged.metrics, away)
             self._last_learned_window = number
@@ -177,8 +184,13 @@ class Guard:
     def accept_as_normal(self) -> None:
         """Clear the alarms, and treat new windows as normal until the baseline has adapted to them."""
         self.alarms = ()
-        self._is_accepting = True
+        self._is_accepting = self._is_accepting_served = True
         self._waiting = self._empty_observation
+
+    def _is_accepted(self, found: tuple[Alarm, ...]) -> bool:
+        """Return whether accept_as_normal() still covers the anomalies `found` in a window."""
+        is_served = {alarm.figure in OF_SERVED for alarm in found} == {True}
+        return self._is_accepting or (self._is_accepting_served and is_served)
 
     def _settled_windows(self, number: int) -> int:
         """Return how many live windows the baseline has learned, up to the number that it needs to settle."""

@@ -204,11 +204,7 @@ class PublishingGuard:
         return at.epoch if at is not None and obeyed and all(obeyed) else 0
 
     def _drop_stale_predictions(self, number: int, seen: Observation) -> Observation:
-        """Return the statistics `seen`, without those of served predictions if an outdated model may have made them.
-
-        The serving model is outdated during a hold. If the guard ended the last hold by itself, the model also counts
-        as outdated if guard window `number` began before the hold ended.
-        """
+        """Return the statistics `seen`, without served predictions unless window `number` began after the last hold."""
         is_current = self._job.publishing.hold is None and number >= self._served_from
         return seen if is_current else seen.without_served_stats()
 
@@ -293,9 +289,6 @@ class PublishingGuard:
                 return
         # End the hold only if the guard has a baseline. A restart can lose it, and the guard then raises no alarms.
         if not guard.alarms and guard.is_ready(self._latest_window):
-            # Labels arrive late, so predictions that were served during the hold will still reach the guard. Their
-            # event time is the time at which they were served, so ignore served predictions up to the present time.
-            self._served_from = 1 + self._windows.window_index_at(self._job.clock.now_us())
             self._release_hold("the data is normal again")
 
     def _hold_publishing(self) -> None:
@@ -336,6 +329,9 @@ class PublishingGuard:
         job = self._job
         if job.publishing.hold is not None and job.publishing.hold.checkpoint is not None:
             self._unpin_last_good()
+        # Labels arrive late, so predictions that were served during the hold will still reach the guard. Their
+        # event time is the time at which they were served, so ignore served predictions up to the present time.
+        self._served_from = 1 + self._windows.window_index_at(job.clock.now_us())
         self._coordinator.holds.set_hold(None)
         what = "stays paused, but the hold ends" if job.publishing.is_paused else "resumes"
         self._report_event("released", f"publishing {what}: {why}")

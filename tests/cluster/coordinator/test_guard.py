@@ -74,7 +74,13 @@ def test_the_end_of_a_backfill_is_kept_until_the_first_live_window(make_world):
     assert end in coordinator.job.store.maintenance._pinned_checkpoints()
 
 
-def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(make_world, monkeypatch):
+LABELS = (np.arange(400) % 4 == 0).astype(np.float32)
+GOOD, BAD = 0.1 + 0.6 * LABELS, 0.9 - 0.8 * LABELS
+
+
+@pytest.fixture
+def closed_loop(make_world, monkeypatch):
+    """Return a guard that has finished its warm-up, and a function that trains on one more window."""
     coordinator = make_world().start()
     job, settings = coordinator.job, GuardSection(window_s=60.0, warm_up_s=900.0)
     plan = coordinator.plan
@@ -83,28 +89,58 @@ def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(make_wor
         PublishingGuard(coordinator, settings),
         StreamObserver(columns, settings, count(0.0, 60.0).__next__),
     )
-    labels = (np.arange(400) % 4 == 0).astype(np.float32)
-    good, bad = 0.1 + 0.6 * labels, 0.9 - 0.8 * labels
     numbers = count(1)
 
-    def window(*, served, at_training=good):
-        """Train on the next window, whose labels arrive five windows late, and return the guard's state."""
+    def window(*, served, at_training=GOOD, late=5):
+        """Train on the next window, whose labels arrive `late` windows late, and return the guard's state."""
         number = next(numbers)
-        monkeypatch.setattr(job.clock, "now_us", lambda: (number + 5) * 60_000_000)
+        monkeypatch.setattr(job.clock, "now_us", lambda: (number + late) * 60_000_000)
         ids = {name: FidColumn(np.ones(400, np.uint64)) for name in columns.ids}
         times = np.full(400, number * 60_000_000)
         dense = np.zeros((400, len(columns.numbers)), np.float32)
-        observer.observe(Batch(400, ids, dense, times, labels, served=served), at_training, None)
+        observer.observe(Batch(400, ids, dense, times, LABELS, served=served), at_training, None)
         closed = [(number, observer.snapshot().windows[number])]
         monkeypatch.setattr(GuardWindows, "take_closed_windows", lambda *_: closed)
         guard.step()
         return guard.status().state
 
-    assert [window(served=good) for _ in range(20)][-1] == "watching"
-    assert [window(served=good, at_training=bad) for _ in range(3)] == ["holding"] * 3
-    assert [window(served=bad) for _ in range(6)] == ["watching"] * 6
-    assert window(served=bad) == "holding"
+    assert [window(served=GOOD) for _ in range(20)][-1] == "watching"
+    return guard, window
+
+
+def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(closed_loop):
+    guard, window = closed_loop
+    assert [window(served=GOOD, at_training=BAD) for _ in range(3)] == ["holding"] * 3
+    assert [window(served=BAD) for _ in range(6)] == ["watching"] * 6
+    assert window(served=BAD) == "holding"
     assert "served" in guard.status().reasons[0]
+
+
+def test_predictions_served_before_an_operator_resumes_raise_no_alarm(closed_loop):
+    guard, window = closed_loop
+    assert window(served=GOOD, at_training=BAD) == "holding"
+    guard.release_hold()
+    states = [window(served=served) for served in (GOOD, GOOD, BAD, BAD, BAD, BAD, GOOD)]
+    assert states == ["watching"] * 7
+    assert window(served=BAD) == "holding"
+
+
+@pytest.mark.parametrize("at_training", [GOOD, BAD], ids=["only served", "both"])
+def test_an_operator_can_accept_worse_served_predictions_as_normal(closed_loop, at_training):
+    """The labels are so late that the rest of the baseline adapts before served predictions are checked again."""
+    guard, window = closed_loop
+    assert window(served=BAD, at_training=at_training) == "holding"
+    guard.release_hold()
+    states = [window(served=BAD, at_training=at_training, late=15) for _ in range(30)]
+    assert states == ["watching"] * 30
+
+
+def test_accepting_served_predictions_hides_no_other_anomaly(closed_loop):
+    guard, window = closed_loop
+    assert window(served=BAD) == "holding"
+    guard.release_hold()
+    assert [window(served=BAD) for _ in range(7)] == ["watching"] * 7
+    assert window(served=BAD, at_training=BAD) == "holding"
 
 
 @pytest.mark.parametrize("has_baseline", [True, False])
