@@ -16,10 +16,10 @@ class EventSink(Protocol):
     """
 
     def append(self, records: pa.RecordBatch, sequence: int) -> None:
-        """Append records atomically, and return once they are durable. Raises ingest.errors.SinkError.
+        """Append records, and return once they are durable. Raises ingest.errors.SinkError.
 
         sequence: At least 1, and increasing. An append whose sequence is not above `last_sequence` is a
-            duplicate and has no effect.
+            duplicate and has no effect. A failed append may be partial, so repeat it with the same records.
         """
         ...
 

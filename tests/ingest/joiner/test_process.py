@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.ingest.joiner.reference import examples_in, expected
+from tests.ingest.joiner.reference import Impression, examples_in, expected
 from tests.ingest.joiner.streams import ListSink, ListSource, streams
 from tests.more import extra_cases
 from trilith.base.clock import ManualClock
@@ -19,6 +19,7 @@ from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.joiner.store import JoinStore
+from trilith.ingest.log.streams import LogStreams
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -242,6 +243,17 @@ def test_corrupt_folder_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "data.mdb").write_bytes(b"nothing that LMDB knows" * 1_000)
     with pytest.raises(JoinStoreError, match="join into a new stream"):
         JoinerProcess(plan_for(tmp_path, 1, SPECS[0], ListSink()))
+
+
+def test_simultaneous_examples_may_exceed_one_append_to_the_log(tmp_path, monkeypatch):
+    for module in ("writer", "streams"):
+        monkeypatch.setattr(f"trilith.ingest.log.{module}.MOST_APPEND_BYTES", 4_000)
+    shown = [Impression(f"r{number}", number, 10) for number in range(500)]
+    with LogStreams(tmp_path / "events", ManualClock()) as logs:
+        plan = plan_for(tmp_path / "state", 1, SPECS[0], logs.sink("examples", "joiner"))
+        rng = np.random.default_rng(1)
+        run(replace(plan, impressions=ListSource({"a": shown}, rng), actions=ListSource({}, rng)))
+        assert logs.stream("examples").end_offset == len(shown)
 
 
 @pytest.mark.parametrize(("limit_bytes", "warnings"), [(64 << 20, 0), (1, 1)])

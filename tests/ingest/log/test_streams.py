@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.ingest.log.logs import numbered, read
 from trilith.base.clock import ManualClock
-from trilith.ingest.errors import StreamNameError
+from trilith.ingest.errors import SinkError, StreamNameError
 from trilith.ingest.log.streams import LogStreams
+from trilith.ingest.log.writer import LogWriter
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -28,6 +30,27 @@ def test_sink_resumes_at_the_last_position_of_its_producer(tmp_path: Path) -> No
     assert read(tmp_path / "clicks") == list(range(1, 31))
     (tmp_path / "notes").write_text("a file beside the streams", encoding="utf-8")
     assert LogStreams(tmp_path, ManualClock()).names() == ["clicks"]
+
+
+def test_oversized_append_is_stored_once_despite_a_crash_after_each_part(tmp_path, monkeypatch):
+    append, parts = LogWriter.append, []
+
+    def append_and_crash(log, records, *numbering):
+        if append(log, records, *numbering):
+            parts.append(len(records))
+            raise SinkError("the process ends here")
+
+    monkeypatch.setattr(LogWriter, "append", append_and_crash)
+    for life in range(40):
+        # The limit varies, because the same records can have another size after a restart.
+        for module in ("writer", "streams"):
+            monkeypatch.setattr(f"trilith.ingest.log.{module}.MOST_APPEND_BYTES", 2_000 + 50 * life)
+        with LogStreams(tmp_path, ManualClock()) as streams, suppress(SinkError):
+            sink = streams.sink("clicks", "joiner")
+            assert sink.last_sequence == (sum(parts) == 200)
+            sink.append(numbered(0, 200), 1)
+    assert len(parts) > 2
+    assert read(tmp_path / "clicks") == list(range(200))
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 # The approximate limit on examples per step. A step exceeds it if more examples are due at the same instant.
 MOST_EXAMPLES = 1 << 14
-# A step's examples are also limited in bytes, because they must fit into one append to the output stream. After a
+# A step's examples are also limited in bytes, because they are built in memory and saved in one commit. After a
 # restart, each example is assumed to have _ASSUMED_ROW_BYTES until the joiner has read some impressions.
 _MOST_EXAMPLE_BYTES, _ASSUMED_ROW_BYTES = 32 << 20, 32 << 10
 _VOID = (

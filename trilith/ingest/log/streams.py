@@ -8,10 +8,11 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.contexts import CloseOnExit
+from trilith.ingest.arrow import split_batch
 from trilith.ingest.errors import CorruptSegmentError, SinkError, StreamNameError
 from trilith.ingest.log.reader import LogReader
 from trilith.ingest.log.segment import list_segments
-from trilith.ingest.log.writer import LogWriter
+from trilith.ingest.log.writer import MOST_APPEND_BYTES, LogWriter
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -47,7 +48,18 @@ class LogSink:
         return self._log.last_sequence(self._producer)
 
     def append(self, records: pa.RecordBatch, sequence: int) -> None:
-        self._log.append(records, self._producer, sequence)
+        """Append records exactly once. If they exceed the log's size limit, readers see them in several parts."""
+        # All parts but the last have their own producer, whose sequence number counts the records written so far.
+        parts_producer = f"{self._producer}/{sequence}"
+        written = self._log.last_sequence(parts_producer)
+        rest = records.slice(written)
+        while rest.nbytes > MOST_APPEND_BYTES and sequence > self.last_sequence:
+            # Parts are cut by the average size of a record, so leave room for records that are larger.
+            part = next(split_batch(rest, MOST_APPEND_BYTES // 8))
+            written += len(part)
+            self._log.append(part, parts_producer, written)
+            rest = records.slice(written)
+        self._log.append(rest, self._producer, sequence)
 
 
 class LogStreams(CloseOnExit):

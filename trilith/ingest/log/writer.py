@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 _MOST_GROUP_BYTES = 16 << 20
 # Small appends with the same schema are merged into frames of up to this many records.
 _MOST_MERGED_RECORDS = 16_384
-_MOST_APPEND_BYTES = MOST_FRAME_BYTES // 4
+MOST_APPEND_BYTES = MOST_FRAME_BYTES // 4
 _MOST_NAME = 200
 # Rejected producers retry within this time.
 _AGAIN_S = 5.0
@@ -196,9 +196,9 @@ class LogWriter(CloseOnExit):
             raise RecordsError(f"a producer's name must have at most {_MOST_NAME} characters")
         records = to_storage_format(records)
         n_bytes = records.nbytes
-        if n_bytes > _MOST_APPEND_BYTES:
+        if n_bytes > MOST_APPEND_BYTES:
             raise RecordsError(
-                f"the append has {n_bytes:,} bytes, over the limit of {_MOST_APPEND_BYTES:,}; "
+                f"the append has {n_bytes:,} bytes, over the limit of {MOST_APPEND_BYTES:,}; "
                 "send smaller batches"
             )
         request = _Append(records, n_bytes, producer, sequence)
