@@ -5,7 +5,6 @@ A record that is read again therefore gets the same decision, whichever batch it
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -14,25 +13,13 @@ from xxhash import xxh3_64_intdigest
 from trilith.ingest.stream.hashing import hash_uniform, salted_hash
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import U64
-    from trilith.model.calibration import NegativeSampling
+    from trilith.base.arrays import F32, I64, U64
     from trilith.worker.stream.micro_batch import MicroBatch
-    from trilith.worker.stream.preparation import PreparedBatch
 
 
-def downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> PreparedBatch:
-    """Downsample negative examples and keep all positives. Dropped records still count as consumed."""
-    labels = prepared.batch.labels
-    if labels is None or not prepared.batch.size:
-        return replace(prepared, batch=replace(prepared.batch, sampling=sampling))
-    keys = row_position_hashes(prepared.records)
-    rows = np.flatnonzero((labels > 0) | (hash_uniform(keys, 0) < sampling.rate))
-    kept = prepared.select_examples(rows)
-    weights = kept.batch.weights
-    if sampling.correction == "weight":
-        counts = sampling.sampling_weights(labels[rows])
-        weights = counts if weights is None else weights * counts
-    return replace(kept, batch=replace(kept.batch, weights=weights, sampling=sampling))
+def sampled_rows(records: MicroBatch, labels: F32, rate: float) -> I64:
+    """Return the rows of all positive examples, and of about the fraction `rate` of the negative ones."""
+    return np.flatnonzero((labels > 0) | (hash_uniform(row_position_hashes(records), 0) < rate))
 
 
 def row_position_hashes(records: MicroBatch) -> U64:

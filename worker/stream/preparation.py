@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.explode import ExplodeSpec
     from trilith.model.assembly.label_delay import LabelDelay
     from trilith.model.batch import Batch, Lookup
+    from trilith.model.calibration import NegativeSampling
     from trilith.worker.stream.delayed import Arrivals
     from trilith.worker.stream.event_keys import EventKeys, UniqueEvents
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -190,11 +191,7 @@ def prepare_batches(
             if (raw.begin, raw.end) != (own.begin, own.end):
                 raw = raw.split_at(own.begin)[1].split_at(own.end)[0]
             prepared = replace(prepared, raw=raw)
-        if examples.sampling is not None:
-            from trilith.worker.stream.negatives import downsample
-
-            prepared = downsample(prepared, examples.sampling)
-        yield prepared
+        yield prepared if examples.sampling is None else _downsample(prepared, examples.sampling)
 
 
 def classify_records(
@@ -404,6 +401,22 @@ class _Preparer:
         # Hide the labels of records that only read state or count a view. A binary label becomes 0, a numeric one NaN.
         is_numeric = features.pair_counts and features.pair_counts.shares
         return seen.with_outcomes_hidden(np.nan if is_numeric else 0.0)
+
+
+def _downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> PreparedBatch:
+    """Downsample negative examples and keep all positives. Dropped records still count as consumed."""
+    from trilith.worker.stream.negatives import sampled_rows
+
+    labels = prepared.batch.labels
+    if labels is None or not prepared.batch.size:
+        return replace(prepared, batch=replace(prepared.batch, sampling=sampling))
+    rows = sampled_rows(prepared.records, labels, sampling.rate)
+    kept = prepared.select_examples(rows)
+    weights = kept.batch.weights
+    if sampling.correction == "weight":
+        counts = sampling.sampling_weights(labels[rows])
+        weights = counts if weights is None else weights * counts
+    return replace(kept, batch=replace(kept.batch, weights=weights, sampling=sampling))
 
 
 def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
