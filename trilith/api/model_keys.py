@@ -95,8 +95,8 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
         **dict.fromkeys(_LABEL_KEYS, "label"),
         **dict.fromkeys(JobSettings.model_fields),
     }
-    taken = task_type(others | keys).take_arguments(others)
-    listed = {name: _feature_entries(entries) for name, entries in taken.items()}
+    takes_context = task_type(others | keys).takes_context
+    context = _feature_entries(others.pop("context", ())) if takes_context else []
     for name, value in others.items():
         require_keys({name: True}, "Model")
         if name not in homes:
@@ -111,7 +111,7 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
             name, value = home, {name: value}
         both = isinstance(value, dict) and isinstance(keys.get(name), dict)
         keys[name] = keys[name] | value if both else value
-    return task_type(keys).complete_keys(keys, listed)
+    return task_type(keys).complete_keys(keys, context)
 
 
 def model_kind(keys: Keys) -> str:

@@ -226,9 +226,8 @@ class Defaults:
         model = self.with_layer_widths(task.model_options()).with_job_settings(
             self.job.code_folder, self.job.settings.train.seed
         )
-        return task.model_factory(
-            ModelFactory(model, layout, self.loss.heads, task.pipeline(spec)), spec
-        )
+        general = ModelFactory(model, layout, self.loss.heads, spec if task.has_stages else None)
+        return task.model_factory(general, spec)
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:
         """Return the statistics that a user's module gets without stacking, because its code may name them."""

@@ -10,8 +10,6 @@ from trilith.job.tasks.task import IN_ORDER, Keys, Presets, Task
 from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from trilith.worker.metrics.spec import MetricsSpec
 
 
@@ -26,10 +24,10 @@ class Bandit(Task):
     shuffles_updates = False  # a server trains on feedback in the order of arrival
 
     @classmethod
-    def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
+    def complete_keys(cls, keys: Keys, context: list[Keys]) -> Keys:
         if any(feature.get("attribute_of") for feature in keys.get("features", ())):
             keys.setdefault("event_time", dict(IN_ORDER))
-        return super().complete_keys(keys, listed)
+        return super().complete_keys(keys, context)
 
     @property
     def candidate(self) -> str:

@@ -7,22 +7,19 @@ from typing import TYPE_CHECKING
 from trilith.job.tasks.task import Presets, Task
 
 if TYPE_CHECKING:
-    from trilith.model.stages.stage import PipelineSpec
     from trilith.worker.metrics.diagnosis import Underperformance
 
 
 class CountingProbe(Task):
     """Count the occurrences of IDs exactly. The loss means nothing."""
 
+    has_stages = False
     compensates = False
     may_stop_early = False
 
     @property
     def presets(self) -> Presets:
         return Presets.for_counts("counting")
-
-    def pipeline(self, spec: PipelineSpec) -> None:
-        return None
 
     def base_rate_warning(self, general: Underperformance) -> None:
         return None

@@ -161,10 +161,6 @@ class Feed(NextItem):
         rules = super().selection or SelectionRules()
         return replace(rules, user=self.user, repeats=rules.repeats or self._options.repeats)
 
-    @property
-    def outside_events(self) -> EventWeights:
-        return self.events
-
     def impression_reader(self, model: Model) -> ImpressionReader:
         clicks = cast("RecommenderCore", model).retrieval.clicks
         assert clicks is not None  # noqa: S101  # the job has selection rules

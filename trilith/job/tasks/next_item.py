@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.model.models.recommender import RecommenderCore, RecommenderModel
-    from trilith.model.stages.stage import PipelineSpec
     from trilith.ps.shard.shard import Shard
     from trilith.ps.table.spec import TableSpec
     from trilith.worker.learning.step_runner import MakeSteps
@@ -31,6 +30,8 @@ class NextItem(Task):
     """Recommend each user's next item, from positive events alone."""
 
     calls = ("Recommend",)
+    takes_context = True
+    has_stages = False
     blas_threads = 1  # its matrix products are always small
     compensates = False
     plans_pushes = True
@@ -38,11 +39,7 @@ class NextItem(Task):
     _section = "model"
 
     @classmethod
-    def take_arguments(cls, arguments: Keys) -> Keys:
-        return {"context": arguments.pop("context", ())}
-
-    @classmethod
-    def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
+    def complete_keys(cls, keys: Keys, context: list[Keys]) -> Keys:
         """Add features for the user, item, guest and context. Other features default to attributes of the item."""
         model = {"kind": "recommender", "user": "user", "item": "item", **keys["model"]}
         entries = keys.get("features", [])
@@ -54,7 +51,7 @@ class NextItem(Task):
             {"name": entry.get("name"), **defaults[entry.get("name") not in ids], **entry}
             for entry in (*({"name": name} for name in ids if name not in names), *entries)
         ]
-        features += [{"kind": "categorical", **entry} for entry in listed.get("context", ())]
+        features += [{"kind": "categorical", **entry} for entry in context]
         time = keys.get("event_time", IN_ORDER)
         return {**keys, "model": model, "features": features, "event_time": dict(time)}
 
@@ -191,9 +188,6 @@ class NextItem(Task):
         if model.repeats and not has_traits(self.job.document, "timestamps"):
             model = replace(model, count_reloads=True)
         return model
-
-    def pipeline(self, spec: PipelineSpec) -> PipelineSpec | None:
-        return None
 
     def state_tables(
         self, features: FeatureSpec, model: Model, ttl_s: Mapping[int, int | None]

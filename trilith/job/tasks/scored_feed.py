@@ -17,7 +17,7 @@ from trilith.model.stages.position_bias import PositionBias
 from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from trilith.job.tasks.task import Keys, Presets
     from trilith.model.labeling.heads import Head
@@ -29,14 +29,11 @@ if TYPE_CHECKING:
 class ScoredFeed(Feed):
     """Run a feed in which the job's model, the scorer, adds its logits to the inputs of the best candidates."""
 
+    takes_context = False
     _section = "candidates"
 
     @classmethod
-    def take_arguments(cls, arguments: Keys) -> Keys:
-        return {}
-
-    @classmethod
-    def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
+    def complete_keys(cls, keys: Keys, context: list[Keys]) -> Keys:
         """Add the features of the user, item and guest. Other features are context unless they have `attribute_of`."""
         if not isinstance(keys["candidates"], dict):
             return keys  # validation reports it

@@ -84,8 +84,10 @@ class Task:
 
     calls: The prediction RPCs that the model always supports. Other settings can add more.
     default_kind: The model kind that trilith.Model uses if none is given.
+    takes_context: Whether trilith.Model accepts the argument `context`, which lists the features of a request.
     shuffles_updates: Whether trilith.Model shuffles by default when it continues training on more data.
     blas_threads: 1 if the Python API should limit matrix products to one thread, or None for no limit.
+    has_stages: Whether stages such as calibration run before and after the core model.
     plans_pushes: Whether the steps of a batch compute its whole push, so that no learner computes gradients.
     compensates: Whether a push may be corrected for weights that changed since its pull. Only gradients allow this.
     may_stop_early: Whether training may skip its remaining passes if the loss on held-out records rises.
@@ -96,8 +98,10 @@ class Task:
 
     calls: ClassVar[tuple[str, ...]] = ("Predict",)
     default_kind: ClassVar[str] = "fm"
+    takes_context: ClassVar[bool] = False
     shuffles_updates: ClassVar[bool] = True
     blas_threads: ClassVar[int | None] = None
+    has_stages: ClassVar[bool] = True
     plans_pushes: ClassVar[bool] = False
     compensates: ClassVar[bool] = True
     may_stop_early: ClassVar[bool] = True
@@ -106,15 +110,10 @@ class Task:
     # The job's keys.
 
     @classmethod
-    def take_arguments(cls, arguments: Keys) -> Keys:
-        """Remove and return the task's own feature arguments of trilith.Model, such as a recommender's `context`."""
-        return {}
-
-    @classmethod
-    def complete_keys(cls, keys: Keys, listed: Mapping[str, list[Keys]]) -> Keys:
+    def complete_keys(cls, keys: Keys, context: list[Keys]) -> Keys:
         """Add defaults for the job keys that a trilith.Model may omit.
 
-        listed: The arguments that take_arguments() returned, each converted to a list of entries for `features`.
+        context: The argument `context` as entries for `features`. It is empty unless the task has `takes_context`.
         """
         if ((keys.get("serve") or {}).get("recommend") or {}).get("selection") is not None:
             keys.setdefault("event_time", dict(IN_ORDER))
@@ -198,7 +197,7 @@ class Task:
     @property
     def outside_events(self) -> EventWeights | None:
         """`events` for a feed, or else None. It reads events outside impressions, such as a purchase after a search."""
-        return None
+        return self.events if self.is_feed else None
 
     @property
     def unlisted_events(self) -> EventWeights | None:
@@ -234,10 +233,6 @@ class Task:
     def model_options(self) -> ModelOptions:
         """Return the options of the `model` section, completed with settings from the job's other sections."""
         return self.job.settings.model
-
-    def pipeline(self, spec: PipelineSpec) -> PipelineSpec | None:
-        """Adapt the default stages around the core model, such as calibration, to this task. Return None for no stages."""
-        return spec
 
     def model_factory(
         self, general: Callable[[], Model], spec: PipelineSpec
