@@ -168,7 +168,7 @@ def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, sour
         (stage / name).parent.mkdir(parents=True, exist_ok=True)
         return stage / name
 
-    draw = job.settings.negatives and job.settings.negatives.draw
+    draw = job.settings.drawn_negatives
     columns = source_columns(engine.spec.examples, engine.spec.train)
     empty = dict.fromkeys([*columns, *(draw.columns if draw else ())], pa.array([], pa.string()))
     pq.write_table(pa.table(empty), staging_path(f"{source}/{EMPTY}"))

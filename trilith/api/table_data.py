@@ -21,7 +21,7 @@ from trilith.job.data_notes.ids import check_rounded_ids
 from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.model_spec import ModelSpec, source_columns
 from trilith.job.planner import resolve_plan
-from trilith.job.recipe.examples import resolve_event_time
+from trilith.job.recipe.examples import resolve_event_time, resolve_timestamps
 from trilith.job.schema.columns import used_columns
 from trilith.job.schema.compatibility import has_traits
 from trilith.job.schema.problems import did_you_mean
@@ -59,7 +59,7 @@ FEW_ROWS = 32
 
 def stream_offset_count(job: LoadedJob, rows: int) -> int:
     """Return the number of stream offsets that a table occupies: one per row, and one per generated negative example."""
-    draw = job.settings.negatives and job.settings.negatives.draw
+    draw = job.settings.drawn_negatives
     return rows * (1 + draw.per_record if draw else 1)
 
 
@@ -97,7 +97,7 @@ class TableData:
 
         suffix: Added to the partition name, so that a table equal to an earlier one counts as new data.
         """
-        draw = job.settings.negatives and job.settings.negatives.draw
+        draw = job.settings.drawn_negatives
         names = [*source_columns(spec.examples, spec.train)]
         names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
         for name in self._omitted_columns(spec, names):
@@ -200,12 +200,8 @@ class TableData:
         ]
 
     def _build_source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
-        table, time = self.frame.table(names), resolve_event_time(job)
-        if (
-            isinstance(time, EventTimeSpec)
-            and self._order is None
-            and self._has_column(time.column)
-        ):
+        table, time = self.frame.table(names), resolve_timestamps(job)
+        if time is not None and self._order is None and self._has_column(time.column):
             self._order = _time_order(self._read_column(time.column), time)
         is_sorted = self._order is None or not len(self._order)
         return MemorySource(table if is_sorted else table.take(self._order), names)
@@ -227,7 +223,7 @@ class TableData:
         return np.lexsort((order, order[np.unique(keys, return_inverse=True)[1]]))
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
-        draw = job.settings.negatives and job.settings.negatives.draw
+        draw = job.settings.drawn_negatives
         return NegativeSampler(source, draw) if draw else source
 
     def _read_column(self, name: str, part: pa.Table | None = None) -> pa.RecordBatch:

@@ -94,7 +94,7 @@ def resolve_plan(
     # A CSV reader is faster if it hashes IDs without creating strings. But strings are needed to generate negatives,
     # which replace IDs within a record, and to save the records that wait for labels, which a later job may read.
     parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
-    parses_ids &= not (settings.stages or train.delay or getattr(settings.negatives, "draw", None))
+    parses_ids &= not (settings.stages or train.delay or settings.drawn_negatives)
     reopen = partial(
         open_for_training, job, parses_ids=parses_ids, follow=follow, events_at=events_at
     )

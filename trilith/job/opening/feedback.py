@@ -18,15 +18,13 @@ from trilith.job.opening.join import JOINER_STATE, streams_folder
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import (
     catalog_update_rule,
-    draws_negatives,
     join_bypass_rule,
-    resolve_event_time,
+    resolve_timestamps,
 )
 from trilith.job.schema.columns import used_columns
 from trilith.job.schema.event_source import deduplication_column
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.job.tasks import task_of
-from trilith.model.assembly.event_time import OffsetClock
 
 if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
@@ -148,7 +146,7 @@ def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldR
     names.update(
         settings.train.metrics.group_by,
         () if events is None else (events.event,),
-        (label.known_at for label in (settings.label, *(settings.labels or ())) if label),
+        (label.known_at for label in settings.label_sections),
         (REQUEST, POSITION) if task.selection else (),
         () if settings.guard is None else settings.guard.columns,
         () if settings.events is None else settings.events.other_fields,
@@ -175,7 +173,7 @@ def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
     columns = {*used_columns(job), *features}
     if explode is None:
         omissible = task_of(job).omissible_columns()
-        labels = () if draws_negatives(job) else _label_columns(job)
+        labels = () if settings.drawn_negatives else _label_columns(job)
         required = tuple(name for name in labels if name not in omissible)
     else:
         required = (next(iter(explode.lists.values())),)
@@ -183,11 +181,10 @@ def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
         features = features - explode.lists.keys() | {*explode.lists.values()}
         columns = columns - explode.lists.keys() | features
         columns |= {name for name in (explode.positive_in, explode.positive_at) if name}
-    time = resolve_event_time(job)
-    spec = None if isinstance(time, OffsetClock) else time
-    read = frozenset(columns if spec is None else {*columns, spec.column})
+    time = resolve_timestamps(job)
+    read = frozenset(columns if time is None else {*columns, time.column})
     return SourceRules(
-        stream, required, frozenset(features), read, spec, task_of(job).outside_events
+        stream, required, frozenset(features), read, time, task_of(job).outside_events
     )
 
 
@@ -207,8 +204,7 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
 
 
 def _label_columns(job: LoadedJob) -> tuple[str, ...]:
-    labels = job.settings.labels or ([job.settings.label] if job.settings.label else [])
-    return tuple(dict.fromkeys(label.column for label in labels))
+    return tuple(dict.fromkeys(label.column for label in job.settings.label_sections))
 
 
 def reads_joined_examples(job: LoadedJob, join: JoinSection) -> bool:

@@ -15,13 +15,12 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
 from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
 from trilith.job.opening.runtime import impression_settings
-from trilith.job.recipe.examples import join_bypass_rule, resolve_event_time
+from trilith.job.recipe.examples import join_bypass_rule, resolve_timestamps
 from trilith.job.recipe.state import counter_record_columns
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.job.tasks import task_of
-from trilith.model.assembly.event_time import EventTimeSpec
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -34,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.join import JoinSection
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 logger = logging.getLogger(__name__)
 
@@ -227,8 +227,7 @@ def _logged_event_time(job: LoadedJob) -> EventTimeSpec | None:
     section = impression_settings(job)
     if section is None or section.time_column in (None, TIME):
         return None
-    time = resolve_event_time(job)
-    return time if isinstance(time, EventTimeSpec) else None
+    return resolve_timestamps(job)
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.examples import (
     resolve_deduplication,
-    resolve_event_time,
+    resolve_timestamps,
     resolve_value,
 )
 from trilith.job.recipe.slates import has_ranking_metrics
@@ -25,7 +25,6 @@ from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks import task_of
-from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.serving.config import ServingConfig
 from trilith.worker.metrics.spec import MetricsSpec
@@ -61,7 +60,7 @@ class ProcessCounts:
 
 def resolve_training(job: LoadedJob) -> TrainingSettings:
     """Derive the training settings from the train section and the rest of the job. Raises JobFileError."""
-    timed = not isinstance(resolve_event_time(job), OffsetClock)
+    timed = resolve_timestamps(job) is not None
     train, loss, task = job.settings.train, Defaults(job).loss, task_of(job)
     heads = tuple((head.name, head.loss.of_numbers) for head in task.heads())
     heads = heads or (("", loss.of_numbers),)

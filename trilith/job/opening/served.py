@@ -8,7 +8,7 @@ from trilith.ingest.joiner.spec import SCORE
 from trilith.job.opening.feedback import reads_joined_examples
 from trilith.job.opening.join import resolve_join_spec
 from trilith.job.opening.runtime import impression_settings
-from trilith.job.recipe.examples import draws_negatives, resolve_value
+from trilith.job.recipe.examples import resolve_value
 from trilith.job.schema.columns import position_column, used_columns
 from trilith.job.tasks import task_of
 from trilith.job.tasks.labels import model_heads
@@ -35,7 +35,7 @@ def served_scores_reader(
     if not (follow if own is None else own) or not metrics.has_labels:
         return None
     # Drawn negatives and the items of a list would repeat the score of their record.
-    if draws_negatives(job) or settings.explode is not None or SCORE in used_columns(job):
+    if settings.drawn_negatives or settings.explode is not None or SCORE in used_columns(job):
         return None
     from trilith.serving.server.impressions import MODEL
 
@@ -52,11 +52,9 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
     recommended: The name of the feature whose IDs servers recommend, if any.
     """
     settings, join, logged = job.settings, job.settings.join, impression_settings(job)
-    if join is None or not reads_joined_examples(job, join) or draws_negatives(job):
+    if join is None or not reads_joined_examples(job, join) or settings.drawn_negatives:
         return None
-    trained = [
-        label.column for label in (settings.label, *(settings.labels or ())) if label is not None
-    ]
+    trained = [label.column for label in settings.label_sections]
     name = next(name for name in (*trained, *join.labels) if name in join.labels)
     pending_s, adds_late = _late_arrival(job, name)
     names_items = logged is None or logged.item is not None

@@ -31,7 +31,7 @@ from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesR
 from trilith.ingest.stream.events import ACTION_DELAY, COUNTER, FINAL_LABEL
 from trilith.job.opening.events import events_address, resolve_events_section
 from trilith.job.opening.formats import ReadOptions, make_reader
-from trilith.job.recipe.examples import resolve_event_time
+from trilith.job.recipe.examples import resolve_timestamps
 from trilith.job.schema.columns import (
     attribute_columns,
     number_columns,
@@ -50,7 +50,6 @@ from trilith.job.schema.sources import (
 )
 from trilith.job.tasks import task_of
 from trilith.model.assembly.catalog_updates import CLEARED, MARK
-from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import is_list
 from trilith.model.columns.packed import packed_statistic_names
 
@@ -200,8 +199,8 @@ def _apply_order_by(job: LoadedJob, reader: Reader) -> Reader:
     order_by = getattr(job.settings.source, "order_by", None)
     if order_by is None:
         return reader
-    time = resolve_event_time(job)
-    by_time = time if isinstance(time, EventTimeSpec) and time.column == order_by else None
+    time = resolve_timestamps(job)
+    by_time = time if time is not None and time.column == order_by else None
     return OrderedReader(reader, order_by, by_time)
 
 
@@ -235,13 +234,12 @@ def _open_table_source(
     for name in table.missing_columns(_required_columns(job, wanted)):
         reject_missing_column(job, name, known)
     wanted = [*wanted, *(name for name in also if name in known)]
-    time = resolve_event_time(job)
     return TableSource(
         table,
         wanted,
         opener=cast("ColumnarReader", make_reader(section, ReadOptions(wanted))).opener,
         ordered=lambda reader: _apply_order_by(job, reader),
-        event_time=time if isinstance(time, EventTimeSpec) else None,
+        event_time=resolve_timestamps(job),
         reopen=partial(_try_open_table, section, source_path(job) or "", wanted),
         shuffle=shuffle,
     )
@@ -267,11 +265,8 @@ def _optional_impression_columns(job: LoadedJob) -> list[str]:
 
 
 def _essential_columns(job: LoadedJob, wanted: Sequence[str]) -> Sequence[str]:
-    time = resolve_event_time(job)
-    names = {
-        *task_of(job).target().columns,
-        *([time.column] if isinstance(time, EventTimeSpec) else []),
-    }
+    time = resolve_timestamps(job)
+    names = {*task_of(job).target().columns, *([] if time is None else [time.column])}
     return [name for name in wanted if name in names] or wanted
 
 
@@ -357,10 +352,7 @@ def _check_columns(job: LoadedJob, columns: Sequence[str], known: Sequence[str])
     - In a feed, the columns that only events or only impressions have.
     """
     settings = job.settings
-    columns_of = {
-        feature.name: getattr(feature, "column", None) or feature.name
-        for feature in settings.features
-    }
+    columns_of = settings.feature_columns
     sent = task_of(job).omissible_columns()
     if settings.join is not None and settings.serve.impressions is not None:
         sent.update(columns_of.values())

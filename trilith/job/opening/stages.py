@@ -18,7 +18,7 @@ from trilith.job.recipe.examples import (
     build_feature_spec,
     catalog_update_rule,
     drawn_negative_settings,
-    resolve_event_time,
+    resolve_timestamps,
 )
 from trilith.job.recipe.feature_slots import assign_slots
 from trilith.job.schema.document import url_or_path
@@ -26,7 +26,6 @@ from trilith.job.schema.event_source import FilesSource
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.tasks import task_of
 from trilith.model.assembly.catalog_updates import CLEARED, MARK
-from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.explode import LABEL
 
 if TYPE_CHECKING:
@@ -106,10 +105,10 @@ def check_stages(job: LoadedJob) -> EventTimeSpec:
     """Validate the `stages` section, and return the event time settings. Raises JobFileError."""
     section = job.settings.stages
     assert section is not None  # noqa: S101  # else there is nothing to check
-    event_time = resolve_event_time(job)
-    assert not isinstance(event_time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
+    event_time = resolve_timestamps(job)
+    assert event_time is not None  # noqa: S101  # the compatibility table rejects this
     past = job.with_source(section.history, _HISTORY)
-    if resolve_event_time(past) != event_time:
+    if resolve_timestamps(past) != event_time:
         job.reject(
             _HISTORY,
             "the history has its event time in another column than source; add event_time: {column: "
@@ -181,7 +180,7 @@ def open_with_negatives(
     shuffle: ShuffleRule | None = None,
 ) -> Source:
     """Open a job's source, adding generated negatives if configured. See open_source()."""
-    draw = None if job.settings.negatives is None else job.settings.negatives.draw
+    draw = job.settings.drawn_negatives
     open_plain = partial(open_source, follow=follow, events_at=events_at, shuffle=shuffle)
     if draw is None:
         return open_plain(job, columns, also=also)

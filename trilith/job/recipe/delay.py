@@ -6,11 +6,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trilith.job.recipe.examples import resolve_event_time
+from trilith.job.recipe.examples import resolve_timestamps
 from trilith.job.schema.compatibility import require_compatible
-from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.label_delay import LabelDelay
-from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.ps.store.names import WAITING
 from trilith.worker.stream.waiting_folder import WaitingFolder
 
@@ -25,18 +23,17 @@ def resolve_delay(job: LoadedJob) -> LabelDelay | None:
 
     An example with several labels waits for the longest delay, as it does in the joiner.
     """
-    settings = job.settings
-    labels = [label for label in (settings.label, *(settings.labels or ())) if label is not None]
+    labels = job.settings.label_sections
     delays_s = [label.delay for label in labels if label.delay is not None]
     columns = {label.known_at for label in labels if label.known_at is not None}
     if not (delays_s or columns):
         return None
-    time = resolve_event_time(job)
-    assert not isinstance(time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
+    time = resolve_timestamps(job)
+    assert time is not None  # noqa: S101  # the compatibility table rejects this
     return LabelDelay(
         round(max(delays_s) * 1e6) if delays_s else None,
         replace(time, column=columns.pop()) if columns else None,
-        USUAL_MISSING if settings.missing is None else MissingStrings(settings.missing, ()),
+        job.settings.missing_strings,
     )
 
 

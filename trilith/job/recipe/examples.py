@@ -16,7 +16,6 @@ from trilith.job.tasks.labels import model_heads
 from trilith.model.assembly.catalog_updates import UpdateRule
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.columns.computed import ComputedColumn, import_function
-from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.features import FeatureSpec, IdSequence, ValueFeature
 from trilith.model.features.numeric import STANDARDIZED, Numeric
 from trilith.model.features.vector import EncodedText
@@ -62,8 +61,7 @@ def build_feature_spec(
         for feature in stored or ()
         if feature.name not in reset
     }
-    labels = job.settings.labels or [job.settings.label]
-    is_squared = all(label is not None and label.loss == "squared" for label in labels)
+    is_squared = {label.loss for label in job.settings.label_sections} == {"squared"}
     pooling = DefaultPooling(job, learned, stored)
     features: dict[int, Feature] = {}
     for place, section in enumerate(sections):
@@ -108,11 +106,10 @@ def build_feature_spec(
                     job.reject((*path, key), f"{other} decides this setting; set it there")
             feature = replace(feature, keeps_gaps=job.settings.model.kind == "torch")
         features[place] = feature
-    missing = job.settings.missing
     with job.located_at("features"):
         spec = FeatureSpec(
             tuple(features[place] for place in slots.order),
-            USUAL_MISSING if missing is None else MissingStrings(missing, ()),
+            job.settings.missing_strings,
             _computed_columns(job),
             held={
                 section.name: value
@@ -125,7 +122,7 @@ def build_feature_spec(
             selection=selection_rules(job),
             value=resolve_value(job),
         )
-    if draw := job.settings.negatives and job.settings.negatives.draw:
+    if draw := job.settings.drawn_negatives:
         for feature in spec.fid_features:
             # Ignore computed columns. For a drawn negative, they are computed again from their inputs.
             read = [name for name in feature.columns if name not in (job.settings.computed or {})]
@@ -211,7 +208,7 @@ def drawn_negative_settings(job: LoadedJob) -> tuple[int, int] | None:
     Returns None unless the job recommends items and generates its negatives by replacing the item.
     """
     settings = job.settings
-    draw = None if settings.negatives is None else settings.negatives.draw
+    draw = settings.drawn_negatives
     if draw is None or (section := settings.serve.recommend) is None:
         return None
     own = (feature.to_feature() for feature in settings.features if feature.name == section.item)
@@ -225,9 +222,9 @@ def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | N
     if settings.explode is not None:
         return None
     computed = {name: column.of for name, column in (settings.computed or {}).items()}
-    missing = USUAL_MISSING if settings.missing is None else MissingStrings(settings.missing, ())
+    missing = settings.missing_strings
     features = [section.to_feature() for section in settings.features]
-    if not draws_negatives(job):
+    if settings.drawn_negatives is None:
         return UpdateRule.from_features(features, labels, computed, missing, task_of(job).item)
     # With generated negatives, clicks have no label, so a record with only an item ID may be an anonymous click. Such a
     # record therefore counts as a catalog update only if it is explicitly marked as one.
@@ -281,10 +278,6 @@ def features_with_stored_names(job: LoadedJob, features: FeatureSpec) -> tuple[V
         for feature in features.features
         if isinstance(feature, ValueFeature) and feature.name in (*wanted, features.recommended)
     )
-
-
-def draws_negatives(job: LoadedJob) -> bool:
-    return job.settings.negatives is not None and job.settings.negatives.draw is not None
 
 
 def resolve_value(job: LoadedJob) -> ValueFormula | None:
@@ -377,6 +370,12 @@ def resolve_event_time(job: LoadedJob) -> EventTimeSpec | OffsetClock:
         )
 
 
+def resolve_timestamps(job: LoadedJob) -> EventTimeSpec | None:
+    """Return how to read the records' timestamps, or None if the record order serves as time."""
+    time = resolve_event_time(job)
+    return time if isinstance(time, EventTimeSpec) else None
+
+
 def has_event_time(job: LoadedJob) -> bool:
     """Return whether events have a time, from a column or from a configured record rate."""
     return job.settings.event_time is not None or job.settings.source.format in EVENT_TIMES
@@ -395,11 +394,11 @@ def resolve_deduplication(job: LoadedJob) -> UniqueEvents | None:
         job.reject(_KEY, f"found {section.column}, which is computed; name a column of the records")
     if section.within < 1:
         job.reject((*_KEY, "within"), "the window is below a second; set it to 1s or more")
-    draw = None if settings.negatives is None else settings.negatives.draw
+    draw = settings.drawn_negatives
     return UniqueEvents(
         section.column,
         section.within if has_event_time(job) else None,
         each=1 if draw is None else draw.per_record + 1,
-        missing=USUAL_MISSING if settings.missing is None else MissingStrings(settings.missing, ()),
+        missing=settings.missing_strings,
         name_in_source=strip_pass_suffix,
     )

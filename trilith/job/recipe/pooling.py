@@ -84,8 +84,8 @@ def is_unstable_sum_pooling(feature: Feature, job: LoadedJob) -> bool:
     With drawn negatives, a sum of many embeddings saturates the logit. The loss then has no curvature to damp
     the Kalman step, so the item and its history enlarge each other's embeddings without bound.
     """
-    negatives, model = job.settings.negatives, job.settings.model
-    is_drawn = negatives is not None and negatives.draw is not None
+    model = job.settings.model
+    is_drawn = job.settings.drawn_negatives is not None
     is_summed = isinstance(feature, FidFeature) and feature.target and feature.pooling == "sum"
     return is_drawn and bool(is_summed) and model.by_example and not model.is_linear
 

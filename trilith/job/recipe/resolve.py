@@ -78,7 +78,7 @@ def _label_encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dic
     stored = (given.stored and given.stored.labels.value) or {}
     # Reading the first records of a remote stream would delay every start.
     is_cheap = isinstance(settings.source, FilesSource) and not settings.stages
-    for label in filter(None, settings.labels or [settings.label]):
+    for label in settings.label_sections:
         name, joined = label.column, settings.join and settings.join.labels.get(label.column)
         if label.positive_if or LOSSES[label.loss].of_numbers:
             continue

@@ -11,11 +11,10 @@ import numpy as np
 from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import Decision
 from trilith.job.recipe.delay import resolve_delay
-from trilith.job.recipe.examples import resolve_event_time
+from trilith.job.recipe.examples import resolve_timestamps
 from trilith.job.schema.compatibility import has_traits
 from trilith.job.schema.event_source import FilesSource
 from trilith.job.tasks import task_of
-from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import SLATE_REACH, InferredSlates, slate_keys
@@ -56,8 +55,8 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
     is_counted = has_traits(job.document, "pair counts, stateful feature")
     if weight and weight.counts is not False and not is_counted:
         return Decision(None)  # the rows may be totals, which slates would reduce to their ratios
-    time = resolve_event_time(job)
-    clock = [time.column] if isinstance(time, EventTimeSpec) else []
+    time = resolve_timestamps(job)
+    clock = [] if time is None else [time.column]
     if given.stored and not given.is_new:
         kept = given.stored.inferred_slates
         is_read = kept.value and kept.value.column in (*features.columns, *clock)
@@ -68,7 +67,7 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
     records = records.slice(0, SLATE_REACH)
     places = np.arange(len(records))
     rows = InputRows(records, places, features.missing)
-    times_us = time.extract(rows) if isinstance(time, EventTimeSpec) else places
+    times_us = places if time is None else time.extract(rows)
     permutation = np.random.default_rng(0).permutation(places)
     best, best_share = None, _LEAST_SHARE + 2 / len(places) ** 0.5
     ids = {name: slate_keys(records, [name], features.missing) for name in features.columns}
@@ -143,7 +142,7 @@ def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision
     events, source = task_of(given.job).events, given.job.settings.source
     if events is None or not isinstance(source, FilesSource):
         return Decision(False)
-    is_timed = isinstance(resolve_event_time(given.job), EventTimeSpec)
+    is_timed = resolve_timestamps(given.job) is not None
     if is_timed or source.order_by or source.follow or source.shuffle is not None:
         return Decision(False)
     if given.stored and not given.is_new:

@@ -8,7 +8,6 @@ import numpy as np
 
 from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST
 from trilith.job.model_recipe import LEGACY_VERSION, NO_SLATES, Decision, Slates
-from trilith.job.recipe.examples import draws_negatives
 from trilith.job.tasks import task_of
 from trilith.model.features.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_slate, slate_keys
 
@@ -63,7 +62,7 @@ def configured_slates(job: LoadedJob) -> Decision[Slates | None]:
     column = named or (
         REQUEST if settings.join and not settings.explode else task_of(job).presets.slate_column
     )
-    keys = tuple(filter(None, [column, DRAWN_SLATE if draws_negatives(job) else None]))
+    keys = tuple(filter(None, [column, DRAWN_SLATE if settings.drawn_negatives else None]))
     if settings.explode:
         return Decision(Slates(None, keys), "each record lists its items", "explode")
     slates = Slates(column, keys)

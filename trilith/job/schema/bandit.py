@@ -49,10 +49,7 @@ def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document
     model = replace(
         bandit,
         roles=roles,
-        columns={
-            feature.name: getattr(feature, "column", None) or feature.name
-            for feature in settings.features
-        },
+        columns=settings.feature_columns,
         has_fake_negatives=getattr(settings.label, "loss", None) == FakeNegativeWeighted.name,
     )
     logged = settings.serve.impressions

@@ -25,7 +25,7 @@ def number_columns(job: LoadedJob) -> frozenset[str]:
     ]
     labels = [
         label.column
-        for label in (*([settings.label] if settings.label else []), *(settings.labels or ()))
+        for label in settings.label_sections
         if label.loss != "logistic" or (label.positive_if or "").lstrip().startswith(("<", ">"))
     ]
     weights = [settings.weight.column] if settings.weight else []
@@ -47,7 +47,7 @@ def used_columns(job: LoadedJob) -> frozenset[str]:
         for section in settings.features
         for name in section.to_feature().columns or (section.name,)
     ]
-    others = (settings.label, *(settings.labels or ()), settings.weight, settings.event_time)
+    others = (*settings.label_sections, settings.weight, settings.event_time)
     named = [
         section.column for section in others if section is not None and section.column is not None
     ]

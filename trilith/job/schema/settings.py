@@ -11,6 +11,7 @@ from pydantic import AfterValidator, BeforeValidator
 from trilith.base.rpc.service_keys import TracingSection
 from trilith.base.section import key
 from trilith.ingest.events_service.settings import EventsServiceSection
+from trilith.ingest.sources.drawn_negatives import DrawSection
 from trilith.job.schema.events import EventTimeSection, HeadSection, LabelSection, NegativesSection
 from trilith.job.schema.features import AnyFeature, ComputedSection
 from trilith.job.schema.join import JoinSection
@@ -27,6 +28,7 @@ from trilith.job.schema.slates import SlatesSection
 from trilith.job.schema.sources import SourceSection, StagesSection
 from trilith.model.assembly.explode import ExplodeSpec
 from trilith.model.bandit.options import BanditSection
+from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.features.pair_counts import PairsSection
 from trilith.model.features.statistics import StatisticsSection
 from trilith.model.labeling.sample_weights import WeightSpec
@@ -231,6 +233,25 @@ class JobSettings(PydanticSection):
         {"workers": 4, "replicas": 2},
         default=ClusterSection(),
     )
+
+    @property
+    def label_sections(self) -> tuple[LabelSection, ...]:
+        """The section `label`, or the entries of `labels`. It is empty if the job has neither."""
+        return (*filter(None, [self.label]), *(self.labels or ()))
+
+    @property
+    def drawn_negatives(self) -> DrawSection | None:
+        """The section negatives.draw, or None if the job generates no negatives."""
+        return None if self.negatives is None else self.negatives.draw
+
+    @property
+    def missing_strings(self) -> MissingStrings:
+        return USUAL_MISSING if self.missing is None else MissingStrings(self.missing, ())
+
+    @property
+    def feature_columns(self) -> dict[str, str]:
+        """Each feature's `column` by its name, which is also the default."""
+        return {f.name: getattr(f, "column", None) or f.name for f in self.features}
 
     @property
     def slate_column(self) -> str | None:

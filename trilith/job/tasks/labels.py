@@ -58,11 +58,10 @@ def resolve_label(job: LoadedJob) -> LabelSpec | HeadLabels:
     if job.settings.labels is not None:
         return _head_labels(job)
     section, explode = job.settings.label, job.settings.explode
-    negatives = job.settings.negatives
     makers = ("positive_in", "positive_at", "label_after")
     if section is not None:
         return LabelSpec(section.column, section.positive_if, LOSSES[section.loss])
-    if any(getattr(explode, name, None) for name in makers) or (negatives and negatives.draw):
+    if any(getattr(explode, name, None) for name in makers) or job.settings.drawn_negatives:
         return LabelSpec(LABEL)
     column = _LABELS.get(job.settings.source.format)
     if column is None:

@@ -135,10 +135,7 @@ class NextItem(Task):
 
     def target(self) -> EventWeights:
         model = self._options
-        columns = {
-            feature.name: getattr(feature, "column", None) or feature.name
-            for feature in self.job.settings.features
-        }
+        columns = self.job.settings.feature_columns
         return EventWeights(
             columns.get(model.item, model.item),
             user=columns.get(model.user, model.user),

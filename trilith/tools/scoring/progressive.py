@@ -63,7 +63,7 @@ class ProgressivePredictions:
     def __init__(self, job: LoadedJob, plan: Plan, folder: Path) -> None:
         """`folder` must not exist yet. It holds temporary files, and the caller deletes it."""
         settings = job.settings
-        draw = None if settings.negatives is None else settings.negatives.draw
+        draw = settings.drawn_negatives
         history = None if settings.stages is None else settings.stages.history
         self._offsets_per_record = 1 if draw is None else 1 + draw.per_record
         self._sorts_source = getattr(settings.source, "order_by", None) is not None
