@@ -150,7 +150,7 @@ class JobSpecBuilder:
         defaults = Defaults(job, learned, recipe)
         if bases is not None:
             with job.located_at("base"):
-                bases = bases.with_features(describe_features(features))
+                bases = replace(bases, features=describe_features(features))
                 bases.check()
         stages: dict[str, object] = {
             BASE: bases,

@@ -35,7 +35,7 @@ def check_duplicate_events(preview: DataPreview) -> Iterator[str]:
     if not isinstance(source, FilesSource) or deduplication_column(source) is not None:
         return
     if isinstance(preview.source, MemorySource):
-        return
+        return  # before the imports below, which trilith.Model does not need
     from trilith.ingest.sources.file_source import FileSource
     from trilith.job.opening.formats import ReadOptions, make_reader
 

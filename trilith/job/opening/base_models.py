@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import threading
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from trilith.base.errors import NoCheckpointError, PsError, SpecError
@@ -78,9 +78,6 @@ class StoredBases:
     poll_every_s: float
     features: Features | None = None
     _newest: _NewestBaseModel = field(default_factory=_NewestBaseModel, repr=False)
-
-    def with_features(self, features: Features) -> Self:
-        return replace(self, features=features)
 
     def snapshots(self) -> list[Snapshot]:
         """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none."""

@@ -307,16 +307,12 @@ def _open_log(
     names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]))
     skip_lost = section.on_lost == "skip"
     events = resolve_events_section(job)
+    is_received = events is not None and is_events_stream(path, events)
     source: LogSource | ServedLogSource
-    if events_at is None or events is None or not is_events_stream(path, events):
+    if events_at is None or events is None or not is_received:
         from trilith.ingest.sources.log_source import LogSource
 
-        if (
-            events is not None
-            and not follow
-            and is_events_stream(path, events)
-            and not Path(path).exists()
-        ):
+        if is_received and not follow and not Path(path).exists():
             problem = f"{path} holds no log yet; start this job with `trilith serve`, which receives its events"
             raise SourceError(Path(path).name, 0, problem)
         source = LogSource(

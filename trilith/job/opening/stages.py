@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import redact_url
 from trilith.base.units import timestamp_us
@@ -53,7 +53,7 @@ def open_staged_source(
     """Open a job's source. If the job has historical data (stages.history), that data is read first."""
     section = job.settings.stages
     open_live = partial(
-        open_with_negatives, job, also=also, follow=follow, events_at=events_at, shuffle=shuffle
+        _open_with_negatives, job, also=also, follow=follow, events_at=events_at, shuffle=shuffle
     )
     if section is None:
         return open_live(columns)
@@ -65,9 +65,7 @@ def open_staged_source(
     past = job.with_source(section.history, _HISTORY)
 
     def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
-        open_events = partial(
-            open_with_negatives, past, wanted, also=also, follow=False, events_at=events_at
-        )
+        open_events = partial(_open_with_negatives, past, wanted, also, events_at=events_at)
         listed = section.history if section.catalog else section.items
         if listed is None or until_us is None:
             return open_events()
@@ -116,7 +114,8 @@ def check_stages(job: LoadedJob) -> EventTimeSpec:
         )
     has_list = section.catalog or section.items is not None
     list_key = ("stages", "catalog" if section.catalog else "items")
-    if not _item_columns(past) and has_list:
+    features = build_feature_spec(past, assign_slots(job.settings.features, None))
+    if has_list and features.recommended is None:
         job.reject(list_key, "the job recommends no items; set serve.recommend")
     if has_list and section.until is None:
         job.reject(list_key, "a list of items has no times; set stages.until")
@@ -135,17 +134,6 @@ def check_stages(job: LoadedJob) -> EventTimeSpec:
     if since_us is not None and until_us is not None and since_us >= until_us:
         job.reject(("stages", "since"), "stages.since is not before until, so history is empty")
     return event_time
-
-
-def _item_columns(job: LoadedJob) -> list[str]:
-    """Validate the job's features, and return the columns of the item that it recommends, if any."""
-    spec = build_feature_spec(job, assign_slots(job.settings.features, None))
-    return [
-        name
-        for feature in spec.features
-        if feature.name == spec.recommended
-        for name in feature.columns
-    ]
 
 
 def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
@@ -170,22 +158,16 @@ def _parse_stage_time_us(job: LoadedJob, name: str) -> int | None:
     return timestamp_us(found)
 
 
-def open_with_negatives(
-    job: LoadedJob,
-    columns: Sequence[str],
-    *,
-    also: Sequence[str] = (),
-    follow: bool,
-    events_at: str | None = None,
-    shuffle: ShuffleRule | None = None,
+def _open_with_negatives(
+    job: LoadedJob, columns: Sequence[str], also: Sequence[str], **options: Any
 ) -> Source:
-    """Open a job's source, adding generated negatives if configured. See open_source()."""
+    """Open a job's source, adding generated negatives if configured. `options` go to open_source()."""
     draw = job.settings.drawn_negatives
-    open_plain = partial(open_source, follow=follow, events_at=events_at, shuffle=shuffle)
     if draw is None:
-        return open_plain(job, columns, also=also)
+        return open_source(job, columns, also=also, **options)
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
     rule = None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
-    source = open_plain(job, list(wanted), also=() if rule is None else (MARK, CLEARED))
+    marks = () if rule is None else (MARK, CLEARED)
+    source = open_source(job, list(wanted), also=marks, **options)
     return NegativeSampler(source, draw, rule)

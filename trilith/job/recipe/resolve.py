@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
+    from trilith.model.features.slates import InferredSlates
     from trilith.ps.store.description import ModelDescription
 
 # The most chunks that are read to confirm the encoding 1/2. A chunk has about 8,000 records.
@@ -39,6 +40,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     slates = decide_slates(given, features.missing)
     # Even without slates, an example must not see the labels of its own request.
     groups = slates.value or configured_slates(given.job).value
+    inferred: Decision[InferredSlates | None]
     inferred = Decision(None) if groups else infer_slates(given, features)
     keys = (inferred.value.column,) if inferred.value else ()
     features = replace(features, slate_columns=groups.keys if groups else keys)
@@ -47,27 +49,29 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     stacking = (
         decide_stacking(given) if statistics.value or features.pair_counts else Decision(False)
     )
-    initial_bias = Defaults(given.job).initial_bias(given.stored)
-    was_set_by = given.stored.initial_bias.key if given.stored and not given.is_new else None
+    defaults, stored = Defaults(given.job), given.stored
+    initial_bias = defaults.initial_bias(stored)
+    was_set_by = stored.initial_bias.key if stored and not given.is_new else None
     if was_set_by and initial_bias.value is None and given.job.settings.model.dependencies:
         problem = f"the stored model was trained with {was_set_by}, and its predictions need it"
         given.job.reject(("model",), f"{problem}; restore that key, or use another store")
-    floor = Defaults(given.job).shrinks_to_base_rate(given.stored)
-    recipe = ModelRecipe(given.version, slates, statistics, stacking, initial_bias, pairs, floor)
-    labels = _label_encodings(given, features)
-    shuffles = given.is_new or (given.stored is not None and given.stored.shuffles)
-    rates_vectors = given.stored is None or given.stored.rates_vectors
-    recipe = msgspec.structs.replace(
-        recipe,
-        labels=labels,
+    recipe = ModelRecipe(
+        given.version,
+        slates,
+        statistics,
+        stacking,
+        initial_bias,
+        pairs,
+        floor=defaults.shrinks_to_base_rate(stored),
+        labels=_label_encodings(given, features),
         inferred_slates=inferred,
         ignores_order=Decision(False) if groups else decide_ignores_order(given, features),
-        shuffles=shuffles,
-        rates_vectors=rates_vectors,
-        compresses_numbers=given.stored is None or given.stored.compresses_numbers,
-        batches_if_wide=given.stored is None or given.stored.batches_if_wide,
-        settling_layers=Defaults(given.job).has_settling_layers(given.stored),
-        fast_layers=Defaults(given.job).has_fast_layers(given.stored),
+        shuffles=given.is_new or (stored is not None and stored.shuffles),
+        rates_vectors=stored is None or stored.rates_vectors,
+        compresses_numbers=stored is None or stored.compresses_numbers,
+        batches_if_wide=stored is None or stored.batches_if_wide,
+        settling_layers=defaults.has_settling_layers(stored),
+        fast_layers=defaults.has_fast_layers(stored),
     )
     return recipe, features
 

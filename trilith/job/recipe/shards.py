@@ -68,7 +68,7 @@ def build_shard_specs(
         described = (*described, *reserved)
     tables = tuple(
         _with_reserved_slots(
-            _table_spec(job, features, name, model, shards, defaults), learned, reserved
+            _table_spec(defaults, features, name, model, shards), learned, reserved
         )
         for name in features.tables
     )
@@ -187,16 +187,16 @@ def _with_reserved_slots(
 
 
 def _table_spec(
-    job: LoadedJob,
-    features: FeatureSpec,
-    name: str,
-    model: Model,
-    shards: int,
-    defaults: Defaults,
+    defaults: Defaults, features: FeatureSpec, name: str, model: Model, shards: int
 ) -> TableSpec:
+    job = defaults.job
     section = job.settings.tables.get(name, _NO_SETTINGS)
     path: KeyPath = ("tables", name)
-    _check_table(job, section, path)
+    if section.admission_window_s is not None and section.admission_window_s < 2:
+        job.reject(
+            (*path, "admission_window"),
+            "the admission window is below 2s; set it to 2s or more, or leave it out",
+        )
     with job.located_at(*path, "initializer"):
         initializer = _initializer(section.initializer, defaults, model.leading_zeros)
     optimizer = defaults.row_optimizer(name, features.layout)
@@ -235,14 +235,6 @@ def _row_width(job: LoadedJob, table: str, model: Model) -> int:
     if dim := job.settings.tables.get(table, _NO_SETTINGS).dim:
         return model.leading_zeros + dim
     return job.settings.model.table_widths().get(table, model.row_width)
-
-
-def _check_table(job: LoadedJob, section: TableSection, path: KeyPath) -> None:
-    if section.admission_window_s is not None and section.admission_window_s < 2:
-        job.reject(
-            (*path, "admission_window"),
-            "the admission window is below 2s; set it to 2s or more, or leave it out",
-        )
 
 
 def _initializer(

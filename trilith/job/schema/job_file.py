@@ -76,7 +76,7 @@ def load_job(
 
     `environment` defaults to os.environ. `changes` sets values by key path (see Document.with_value).
     """
-    known = _environment_or_default(environment)
+    known = os.environ if environment is None else environment
     document = read_document(Path(path), known)
     for place, value in (changes or {}).items():
         document = document.with_value(place, value)
@@ -92,7 +92,7 @@ def parse_job(
 ) -> LoadedJob:
     """Parse and validate the text of a job file, with paths relative to `folder`. See load_job()."""
     where = Path.cwd() if folder is None else folder
-    known = _environment_or_default(environment)
+    known = os.environ if environment is None else environment
     return validate_job(parse_document(text, file, where, known), known)
 
 
@@ -110,10 +110,6 @@ class _InOrder(GenerateJsonSchema):
     def sort(self, value: JsonSchemaValue, parent_key: str | None = None) -> JsonSchemaValue:
         del parent_key
         return value
-
-
-def _environment_or_default(given: Mapping[str, str] | None) -> Mapping[str, str]:
-    return os.environ if given is None else given
 
 
 def validate_job(document: Document, environment: Mapping[str, str]) -> LoadedJob:
