@@ -455,14 +455,13 @@ class Model:
         Args:
             overwrite: Delete all earlier checkpoints that are not snapshots already, including newer training.
         """
-        engine = self._require_engine("save")
+        fitted = self._require_fitted("save")
         if "://" in os.fspath(folder):
             raise SpecError(f"save() writes a local folder; save there, and copy it to {folder}")
         from trilith.api import saved_folder
 
-        assert self._fitted is not None  # noqa: S101  # it has an engine
         path = Path(folder).expanduser()
-        saved_folder.save(engine, self._fitted.job, path, self._services, overwrite=overwrite)
+        saved_folder.save(fitted.engine, fitted.job, path, self._services, overwrite=overwrite)
 
     @_with_lock
     def report(self) -> str:
@@ -532,20 +531,20 @@ class Model:
                 self._open_data(data, None, self._job_keys, shuffle=False), is_first=True
             )
 
-    def _require_engine(self, wanted: str) -> Engine:
+    def _require_fitted(self, wanted: str) -> Fitted:
+        """Return the trained model, after it has trained on any buffered records. Raises NotFittedError."""
         if self._fitted is None:
             raise NotFittedError(
                 f"{wanted} needs a trained model; call fit, partial_fit or learn_one"
             )
-        return self._fitted.flushed_engine()
+        self._fitted.flushed_engine()
+        return self._fitted
 
     def _require_recommender(self, wanted: str) -> InlineRecommender:
         return self._require_fitted(wanted).recommender
 
-    def _require_fitted(self, wanted: str) -> Fitted:
-        self._require_engine(wanted)
-        assert self._fitted is not None  # noqa: S101  # it has an engine
-        return self._fitted
+    def _require_engine(self, wanted: str) -> Engine:
+        return self._require_fitted(wanted).engine
 
     def _check_can_predict(self) -> None:
         # Reading the compatibility table for each record would be too slow.
@@ -559,10 +558,10 @@ class Model:
     def _build_report(self, wanted: str) -> ModelReport:
         from trilith.api.model_report import ModelReport
 
-        engine = self._require_engine(wanted)
-        if self._fitted is not None and self._fitted.single_calls:
-            self._fitted.check_metrics()
-        return ModelReport(engine)
+        fitted = self._require_fitted(wanted)
+        if fitted.single_calls:
+            fitted.check_metrics()
+        return ModelReport(fitted.engine)
 
     def _open_data(self, data: Any, y: Any, keys: Keys, shuffle: bool) -> TableData | FileData:
         self._check_label(y)

@@ -164,8 +164,7 @@ def run_comparison(
     from trilith.base.clock import SystemClock
     from trilith.cli.reporter import PanelReporter
     from trilith.job.warmup import warm_up, warm_up_reading
-    from trilith.tools.compare.comparison import compare_trials as compare_settings
-    from trilith.tools.compare.comparison import training_only_plan
+    from trilith.tools.compare.comparison import compare_trials, training_only_plan
     from trilith.tools.compare.learner_processes import LearnerProcesses
     from trilith.tools.compare.progress import ComparisonProgress
     from trilith.tools.compare.sent_stream import is_shareable_source
@@ -182,7 +181,7 @@ def run_comparison(
             warm_up(plan, duty="training")
     every_s = 0.0 if isinstance(reporter, PanelReporter) else _LINE_EVERY_S
     progress = ComparisonProgress(reporter.show_step, reporter.notify, SystemClock(), every_s)
-    return compare_settings(
+    return compare_trials(
         settings,
         SystemClock(),
         stop,

@@ -118,7 +118,11 @@ def explain(
             _show_largest_weights(plan, slot, rows, epoch, as_json=as_json)
             return
         slate = _parse_slate(plan, context or [], candidate or [], beside or [])
-        _explain_prediction(plan, slate, epoch, target, label, as_json=as_json, access=access)
+        if target:
+            found = _explain_from_server(slate, target, label, access)
+        else:
+            found = _explain_from_store(plan, slate, epoch, label)
+        _print_explanation(plan, slate, found, label, as_json=as_json)
 
 
 class _Slate(NamedTuple):
@@ -150,25 +154,13 @@ def _parse_slate(
     return _Slate(parse_features(context, fields), parse_features(candidate, fields), others)
 
 
-def _explain_prediction(
-    plan: JobConfig,
-    slate: _Slate,
-    epoch: str | None,
-    target: list[str] | None,
-    label: str,
-    *,
-    as_json: bool,
-    access: AccessOptions,
+def _print_explanation(
+    plan: ModelSpec, slate: _Slate, found: ExplainedPrediction, label: str, *, as_json: bool
 ) -> None:
     from trilith.cli.predict import version_text
     from trilith.cli.terminal.console import make_console
 
     example = {**slate.context, **slate.candidate}
-    found = (
-        _explain_from_server(slate, target, label, access)
-        if target
-        else _explain_from_store(plan, slate, epoch, label)
-    )
     if as_json:
         typer.echo(json.dumps(_explanation_to_json(plan, example, found), indent=2))
         return

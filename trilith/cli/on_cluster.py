@@ -93,7 +93,7 @@ def train_on_cluster(
 ) -> int:
     """Train on a cluster until the stream ends or a signal arrives, and return the exit code."""
     from trilith.cli.outcome import show_run_results
-    from trilith.tools.report.outcome import run_results as found_of
+    from trilith.tools.report.outcome import run_results
     from trilith.worker.metrics.heads import new_metrics
 
     plan = job.config()
@@ -104,12 +104,7 @@ def train_on_cluster(
             report.record(progress)
 
         poll = run.monitor(signals.stop, report_progress)
-        if _detach_on_hangup(run, signals, plan, options.address):
-            return signals.exit_code
-        if not run.has_begun:
-            reporter.notify(
-                RoutineMessage(f"stopped by {signals.signal_name}, before training started")
-            )
+        if _leave_without_finishing(run, signals, reporter, plan, options.address):
             return signals.exit_code
         failure = None if poll is None else poll.failure
         if signals.stop.is_set():
@@ -121,7 +116,7 @@ def train_on_cluster(
         outcome = run.finish(digest=digest)
     metrics = new_metrics(plan.train.metrics)
     metrics.restore(outcome.metrics)
-    found = found_of(plan.name, outcome.progress, metrics, outcome.digest)
+    found = run_results(plan.name, outcome.progress, metrics, outcome.digest)
     show_run_results(found, json_file)
     report.write(plan, outcome.progress, metrics, found)
     _raise_if_failed(failure, outcome)
@@ -145,12 +140,7 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
         _warn_if_loopback(plan, reporter)
         try:
             poll = run.monitor(signals.stop, reporter.show_progress, hold=True)
-            if _detach_on_hangup(run, signals, plan, options.address):
-                return
-            if not run.has_begun:
-                reporter.notify(
-                    RoutineMessage(f"stopped by {signals.signal_name}, before training started")
-                )
+            if _leave_without_finishing(run, signals, reporter, plan, options.address):
                 return
             if poll is None or poll.result is None or not poll.result.is_handed_over:
                 cause = f" by {signals.signal_name}" if signals.signal_name else ""
@@ -164,14 +154,19 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
     _raise_if_failed(None if poll is None else poll.failure, outcome)
 
 
-def _detach_on_hangup(
-    run: ClusterRun, signals: StopOnSignal, plan: JobConfig, address: str
+def _leave_without_finishing(
+    run: ClusterRun, signals: StopOnSignal, reporter: Reporter, plan: JobConfig, address: str
 ) -> bool:
-    """If SIGHUP arrived, leave a serving job running on the cluster and return True."""
-    if signals.signal != signal.SIGHUP or not plan.cluster.replicas or address == "local":
-        return False
-    run.detach()
-    return True
+    """Return True if the job has not started training, or is a serving job that SIGHUP leaves running."""
+    if signals.signal == signal.SIGHUP and plan.cluster.replicas and address != "local":
+        run.detach()
+        return True
+    if not run.has_begun:
+        reporter.notify(
+            RoutineMessage(f"stopped by {signals.signal_name}, before training started")
+        )
+        return True
+    return False
 
 
 @contextmanager

@@ -41,9 +41,9 @@ def reference(
     """
     from trilith.job import job_schema
     from trilith.job.schema.problems import did_you_mean
-    from trilith.job.schema.reference import build_reference as parts_of
+    from trilith.job.schema.reference import build_reference
 
-    parts = parts_of(job_schema())
+    parts = build_reference(job_schema())
     lines = [*_matching_reference_lines(parts, key or "")]
     if not lines:
         names = {key.name for part in parts for keys in part.keys.values() for key in keys}
