@@ -36,13 +36,19 @@ class Mark:
 
 
 def marks_in(*files: str) -> list[Mark]:
-    """Every step of the protocols in these files, in the order of the code."""
-    return [
+    """Return the steps of the protocols in these files, in the order of the code.
+
+    Raises LookupError for a file without marks, because its crash tests would silently have no cases.
+    """
+    marks = [
         Mark(file, at, int(found[1]))
         for file in files
         for at, text in enumerate((ROOT / "trilith" / file).read_text().splitlines(), start=1)
         if (found := _MARK.search(text))
     ]
+    if unmarked := sorted({*files} - {mark.file for mark in marks}):
+        raise LookupError(f"{unmarked[0]} has no crash points; end each step's line with '  # N'")
+    return marks
 
 
 def die_before(mark: Mark, occurrence: int) -> None:

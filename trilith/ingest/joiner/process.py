@@ -7,7 +7,7 @@
 After a crash before step 2, the same records are read again. After a later crash, the next start appends the
 committed examples, and partitions that already have the sequence number ignore them. That append splits the
 examples among the partitions as the commit recorded, even if the job's settings have changed. So every example
-is written exactly once.
+is written exactly once. Comments mark the three steps by number, and tests kill the process at each mark.
 """
 
 from __future__ import annotations
@@ -293,7 +293,7 @@ class JoinerProcess(CloseOnExit):
         if ACTIONS in records:
             records[ACTIONS] = self._forward_catalog_updates(records[ACTIONS])
         warned = {*self._joiner.warnings}
-        joined = self._joiner.step(  # step 1 in the module docstring
+        joined = self._joiner.step(  # 1
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.max_time_us
         )
         self._changes.add(joined)
@@ -346,7 +346,7 @@ class JoinerProcess(CloseOnExit):
             counts=replace(joiner.counts),
             eras=(*self._state.eras[:-1], era),
         )
-        self._store.commit(  # step 2 in the module docstring
+        self._store.commit(  # 2
             state,
             changes,
             examples,
@@ -355,7 +355,7 @@ class JoinerProcess(CloseOnExit):
             oldest_us=joiner.dedup_horizon_us,
         )
         if examples is not None:
-            self._append_examples(examples, state)  # step 3 in the module docstring
+            self._append_examples(examples, state)  # 3
         self._state, self._changes = state, PendingChanges()
         self._unsaved = self._unwritten_bytes = 0
         self._first_open_segment = joiner.segments.newest
