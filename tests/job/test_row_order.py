@@ -54,6 +54,20 @@ def test_overlapping_slates_are_inferred_only_if_their_labels_leak(tmp_path, lab
     assert (plan.recipe.inferred_slates.value is None) == (labels == "independent")
 
 
+@pytest.mark.parametrize("has_slates", [False, True])
+def test_duplicates_that_training_drops_form_no_slates(tmp_path, has_slates):
+    random = np.random.default_rng(1)
+    log = random_pages(random, "seconds", "shared")
+    if not has_slates:
+        log = {k: v if k == "time" else random.permutation(v) for k, v in log.items()}
+    log["event"] = rows = np.arange(len(log["time"]))
+    delivered = np.append(rows, rows[::3])[np.argsort(np.append(rows, rows[::3] + 50.5))]
+    keys = job_keys(tmp_path, {name: values[delivered] for name, values in log.items()})
+    keys["source"]["unique"] = {"column": "event", "within": "1h"}
+    slates = resolve_plan(parse_job(job_text(**keys))).recipe.inferred_slates.value
+    assert (slates and slates.column) == ("user" if has_slates else None)
+
+
 @pytest.mark.parametrize("layout", ["no time", "by item"])
 def test_a_model_on_a_table_cannot_predict_a_burst(layout):
     log = random_pages(np.random.default_rng(1), layout, "shared")

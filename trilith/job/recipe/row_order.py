@@ -13,7 +13,7 @@ from trilith.job.model_recipe import Decision
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.examples import resolve_timestamps
 from trilith.job.schema.compatibility import has_traits
-from trilith.job.schema.event_source import FilesSource
+from trilith.job.schema.event_source import FilesSource, deduplication_column
 from trilith.job.tasks import task_of
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.rows import InputRows
@@ -61,7 +61,7 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
         kept = given.stored.inferred_slates
         is_read = kept.value and kept.value.column in (*features.columns, *clock)
         return kept if is_read else Decision(None)
-    records = _first_records(given, [*features.columns, *label.label_columns[:1], *clock])
+    records = _first_records(given, features, [*features.columns, *label.label_columns[:1], *clock])
     if records is None:
         return Decision(None)
     records = records.slice(0, SLATE_REACH)
@@ -147,7 +147,7 @@ def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision
         return Decision(False)
     if given.stored and not given.is_new:
         return given.stored.ignores_order
-    records = _first_records(given, [events.user, events.column])
+    records = _first_records(given, features, [events.user, events.column])
     if records is None:
         return Decision(False)
     users, items = (
@@ -184,13 +184,21 @@ def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) ->
     return len(before) > len(counts)  # fewer steps rarely form a cycle in any order
 
 
-def _first_records(given: RecipeInputs, columns: Sequence[str]) -> pa.RecordBatch | None:
+def _first_records(
+    given: RecipeInputs, features: FeatureSpec, columns: Sequence[str]
+) -> pa.RecordBatch | None:
     """Return enough first records of a job's files, or None. Reading a remote stream would delay every start."""
-    source, names = given.job.settings.source, [*dict.fromkeys(columns)]
+    source = given.job.settings.source
     if given.sample is None or not isinstance(source, FilesSource):
         return None
+    event_id = deduplication_column(source)
+    names = [*dict.fromkeys([*columns, event_id] if event_id else columns)]
     try:
         records = given.sample.first_records(names, is_unsorted=not source.order_by)
     except JobFileError:
         return None  # a run reports this when it opens the source, after the job's other errors
+    if records is not None and event_id:
+        # Training drops duplicate events. Here, an event and its duplicate would look like a slate with one label.
+        _, first = np.unique(slate_keys(records, [event_id], features.missing), return_index=True)
+        records = records.take(np.sort(first))
     return records if records is not None and len(records) >= _FEWEST_RECORDS else None
