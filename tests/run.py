@@ -54,7 +54,7 @@ def run_system() -> bool:
     codes.append(subprocess.call([*REST, ALONE], cwd=ROOT))
     for folder, paths in SEPARATE.items():
         environment = {**os.environ, "PYTHONPATH": str(Path(sys.prefix, folder))}
-        codes.append(subprocess.call([*REST, *paths], cwd=ROOT, env=environment))
+        codes.append(subprocess.call([*REST, *BY_FILE, *paths], cwd=ROOT, env=environment))
     return not any(codes)
 
 
