@@ -137,8 +137,8 @@ class StageSource(WrappedSource):
     ) -> None:
         super().__init__(source)
         self.is_live &= stage == "live"
-        # Weights that are counts are trained on differently if a source may grow (worker.stream.counts). Both stages
-        # must treat them alike, so the history counts as growing too.
+        # This flag decides whether an example with a weight of n may be repeated n times (worker.stream.counts). The
+        # historical data must train like the live stream that follows it, so it sets the flag too.
         self.may_grow = True
         self.stage = stage
         self._event_time = event_time

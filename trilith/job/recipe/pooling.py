@@ -30,7 +30,7 @@ class DefaultPooling:
         # The oldest checkpoints do not describe their features, and their default was the sum.
         self._is_legacy = learned is not None and stored is None
         reset = () if learned is None else learned.reset
-        # A new pooling of a reset feature would also require a reset of its crosses.
+        # A reset feature keeps its stored pooling if it is part of a cross, or the cross would have to be reset too.
         crossed = {name for feature in stored or () for name in feature.members}
         kept = (
             feature

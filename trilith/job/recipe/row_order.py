@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
     from trilith.model.features import FeatureSpec
 
-# Fewer records, or fewer steps from a user's item to the next, are inconclusive.
+# Infer nothing from a sample with fewer records, or with fewer pairs of consecutive items of one user.
 _FEWEST_RECORDS = 200
 # A request that follows another this soon cannot yet know which of its items will be clicked.
 _LONGEST_GAP_US = 10_000_000

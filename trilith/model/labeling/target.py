@@ -51,7 +51,7 @@ class Target:
         return columns
 
     def update_key(self, item: str | None) -> str | None:
-        """Return the feature whose ID alone makes a record a catalog update, or None. `item` is the item feature."""
+        """Return the feature `item` if a record with nothing but an item ID adds that item to the catalog, or else None."""
         return item
 
     def clicks(self, rows: InputRows) -> F32 | np.float32:
