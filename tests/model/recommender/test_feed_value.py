@@ -2,13 +2,13 @@
 
 import pickle
 
-import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
 import yaml
 
 import trilith
+from trilith.job.model_recipe import ModelRecipe
 from trilith.model.columns.packed import pack_column, packed_column_name
 from trilith.model.features.rows import InputRows
 from trilith.model.recommender.label_sums import AddUserLabels, read_user_sums
@@ -77,14 +77,12 @@ def test_revenue_of_a_new_item_is_proportional_to_its_price(unit):
 
 
 def test_stored_feed_keeps_its_plain_numbers(monkeypatch, tmp_path):
-    replace = msgspec.structs.replace
-
-    def replace_as_before(struct, **changes):
-        changes.pop("compresses_numbers", None)
-        return replace(struct, **changes)
+    def recipe_as_before(*values, **named):
+        del named["compresses_numbers"]
+        return ModelRecipe(*values, **named)
 
     with monkeypatch.context() as patch:
-        patch.setattr(msgspec.structs, "replace", replace_as_before)
+        patch.setattr("trilith.job.recipe.resolve.ModelRecipe", recipe_as_before)
         model = shop(1)
         model.save(tmp_path / "model")
         pickled = pickle.dumps(model)
