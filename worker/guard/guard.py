@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from dataclasses import dataclass
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 import msgpack
@@ -72,6 +73,7 @@ class Guard:
     alarms: The current anomalies, which pause model publishing and baseline updates. They are cleared by the
         first normal window that began after the last alarm.
     has_bad_data: False if the alarms are known to involve only a drop in traffic, or served predictions.
+    served_from: The first window whose served predictions the caller should pass in. It is saved with the baseline.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class Guard:
         self.settings = settings or GuardSection()
         self.alarms: tuple[Alarm, ...] = ()
         self.has_bad_data = True
+        self.served_from = 0
         self._metric_set = MetricSet(columns)
         # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
         fit_step_s = max(self.settings.warm_up_s / _LEAST_WINDOWS, self.settings.window_s)
@@ -95,9 +98,8 @@ class Guard:
         self._waiting = self._empty_observation
         self._windows = 0
         self._first_window = self._last_alarm_window = self._last_learned_window = -1
-        self._is_accepting = False
-        # Served predictions are ignored just after a hold, so they stay accepted until a normal window has them.
-        self._is_accepting_served = False
+        # The names of the metrics whose anomalies raise no alarm. See accept_as_normal().
+        self._accepted: set[str] = set()
         # The first window after the backfill, and how many windows the baseline has learned since.
         self._live_from = 0 if until_us is None else -(-until_us // self._window_us)
         self._live_windows = _SETTLING_WINDOWS if until_us is None else 0
@@ -119,7 +121,7 @@ class Guard:
 
         `passed` is the fraction of the window's time that is complete.
         """
-        if self.is_ready(number) and not self._is_accepting:
+        if self.is_ready(number):
             found: tuple[Alarm, ...] = ()
             usual = self._usual_rate(number)
             self._rates.clump = self._examples_per_visitor(number)
@@ -128,8 +130,7 @@ class Guard:
                 found = self._evaluate_window(number, together).alarms
             if self._rates.check_window(number + passed, seen.example_count, usual):
                 found += (Alarm(RATE, seen.example_count, usual.middle),)
-            if not self._is_accepted(found):
-                self._raise_alarms(number, found)
+            self._raise_alarms(number, self._without_accepted(found))
         return self.alarms
 
     def close_window(self, number: int, seen: Observation) -> tuple[Alarm, ...]:
@@ -150,14 +151,14 @@ class Guard:
         self._waiting = together if judged is None else self._empty_observation
         if judged is not None:
             found += judged.alarms
-        if self.is_ready(number) and found and not self._is_accepted(found):
+        alarms = self._without_accepted(found)
+        if self.is_ready(number) and alarms:
             self._waiting = self._empty_observation
-            self._raise_alarms(number, found)
+            self._raise_alarms(number, alarms)
             return self.alarms
         if self.alarms and (judged is None or number <= self._last_alarm_window):
             return self.alarms
         self.alarms = ()
-        self._is_accepting = self._is_accepting and bool(found)
         settled = self._settled_windows(number)
         if not settled:
             if judged is None:
@@ -169,11 +170,11 @@ class Guard:
         window_s = self.settings.window_s
         self._rates.largest.add_window(rate, window_s)
         if judged is not None:
-            if self._is_accepting_served and not found:
-                served = judged.metrics.values[np.isin(self._metric_set.names, OF_SERVED)]
-                self._is_accepting_served = bool(np.isnan(served).all())
+            if not found:
+                unmeasured = compress(self._metric_set.names, np.isnan(judged.metrics.values))
+                self._accepted.intersection_update(unmeasured)
             # An accepted anomaly must not widen the range of good windows.
-            is_good = settled and not self._is_accepted(found)
+            is_good = settled and len(alarms) == len(found)
             away = judged.away if is_good else np.zeros_like(judged.away)
             passed_s = (number - max(self._last_learned_window, self._first_window)) * window_s
             history.add_window(begin_us, passed_s, together, judged.metrics, away)
@@ -182,15 +183,17 @@ class Guard:
         return ()
 
     def accept_as_normal(self) -> None:
-        """Clear the alarms, and treat new windows as normal until the baseline has adapted to them."""
+        """Clear the alarms, and treat new windows as normal until the baseline has adapted to them.
+
+        Each metric stays accepted until a window without any anomaly has measured it. Some metrics therefore stay
+        accepted for longer than others, such as those of served predictions, which are ignored just after a hold.
+        """
         self.alarms = ()
-        self._is_accepting = self._is_accepting_served = True
+        self._accepted = {RATE, *self._metric_set.names}
         self._waiting = self._empty_observation
 
-    def _is_accepted(self, found: tuple[Alarm, ...]) -> bool:
-        """Return whether accept_as_normal() still covers the anomalies `found` in a window."""
-        is_served = {alarm.figure in OF_SERVED for alarm in found} == {True}
-        return self._is_accepting or (self._is_accepting_served and is_served)
+    def _without_accepted(self, anomalies: tuple[Alarm, ...]) -> tuple[Alarm, ...]:
+        return tuple(alarm for alarm in anomalies if alarm.figure not in self._accepted)
 
     def _settled_windows(self, number: int) -> int:
         """Return how many live windows the baseline has learned, up to the number that it needs to settle."""
@@ -289,6 +292,8 @@ class Guard:
             "first": self._first_window,
             "learned": self._last_learned_window,
             "live": self._live_windows,
+            "accepted": sorted(self._accepted),
+            "served_from": self.served_from,
             "rates": pack_floats(self._rates.largest.values),
             "history": self._baseline.to_dict(),
         }
@@ -303,11 +308,13 @@ class Guard:
             rates = unpack_floats(state["rates"], self._rates.largest.values)
             windows, first = int(state["windows"]), int(state["first"])
             learned, live = int(state["learned"]), int(state.get("live", _SETTLING_WINDOWS))
+            accepted, served_from = set(state.get("accepted", ())), int(state.get("served_from", 0))
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
         self._rates.largest.values, self._windows = rates, windows
         self._first_window, self._last_learned_window = first, learned
+        self._accepted, self.served_from = accepted, served_from
         if learned >= self._live_from:
             self._live_windows = live
 

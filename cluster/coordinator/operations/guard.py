@@ -15,7 +15,7 @@ Training and checkpoints continue during a hold. The key `on_alarm` decides how 
 The guard checks both the predictions that were served and those made at training time. During a hold, it ignores
 the served predictions, because they come from an older model.
 
-A hold is recorded in the store, so the next coordinator keeps it after a crash.
+A hold and its end are recorded in the store, so the next coordinator continues from them after a crash.
 """
 
 from __future__ import annotations
@@ -88,8 +88,6 @@ class PublishingGuard:
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
         self._latest_window = -1
-        # Served predictions are ignored before the guard window with this index. See _drop_stale_predictions().
-        self._served_from = 0
         # At an alarm, replicas revert to the last good checkpoint, which is the newest checkpoint from before the
         # latest normal guard window.
         newest = self._job.store.newest
@@ -205,7 +203,7 @@ class PublishingGuard:
 
     def _drop_stale_predictions(self, number: int, seen: Observation) -> Observation:
         """Return the statistics `seen`, without served predictions unless window `number` began after the last hold."""
-        is_current = self._job.publishing.hold is None and number >= self._served_from
+        is_current = self._job.publishing.hold is None and number >= self._guard.served_from
         return seen if is_current else seen.without_served_stats()
 
     def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
@@ -331,8 +329,9 @@ class PublishingGuard:
             self._unpin_last_good()
         # Labels arrive late, so predictions that were served during the hold will still reach the guard. Their
         # event time is the time at which they were served, so ignore served predictions up to the present time.
-        self._served_from = 1 + self._windows.window_index_at(job.clock.now_us())
+        self._guard.served_from = 1 + self._windows.window_index_at(job.clock.now_us())
         self._coordinator.holds.set_hold(None)
+        self._save_baseline(at_once=True)
         what = "stays paused, but the hold ends" if job.publishing.is_paused else "resumes"
         self._report_event("released", f"publishing {what}: {why}")
 

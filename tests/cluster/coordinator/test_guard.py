@@ -91,8 +91,12 @@ def closed_loop(make_world, monkeypatch):
     )
     numbers = count(1)
 
-    def window(*, served, at_training=GOOD, late=5):
-        """Train on the next window, whose labels arrive `late` windows late, and return the guard's state."""
+    def window(*, served, at_training=GOOD, late=5, restarts=False):
+        """Train on the next window, whose labels arrive `late` windows late, and return the guard's state.
+
+        restarts: Whether a new guard then takes over, with only the state in the store.
+        """
+        nonlocal guard
         number = next(numbers)
         monkeypatch.setattr(job.clock, "now_us", lambda: (number + late) * 60_000_000)
         ids = {name: FidColumn(np.ones(400, np.uint64)) for name in columns.ids}
@@ -102,7 +106,10 @@ def closed_loop(make_world, monkeypatch):
         closed = [(number, observer.snapshot().windows[number])]
         monkeypatch.setattr(GuardWindows, "take_closed_windows", lambda *_: closed)
         guard.step()
-        return guard.status().state
+        state = guard.status().state
+        if restarts:
+            guard = PublishingGuard(coordinator, settings)
+        return state
 
     assert [window(served=GOOD) for _ in range(20)][-1] == "watching"
     return guard, window
@@ -116,22 +123,28 @@ def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(closed_l
     assert "served" in guard.status().reasons[0]
 
 
-def test_predictions_served_before_an_operator_resumes_raise_no_alarm(closed_loop):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_predictions_served_before_an_operator_resumes_raise_no_alarm(closed_loop, restarts):
     guard, window = closed_loop
     assert window(served=GOOD, at_training=BAD) == "holding"
     guard.release_hold()
-    states = [window(served=served) for served in (GOOD, GOOD, BAD, BAD, BAD, BAD, GOOD)]
+    states = [window(served=GOOD, restarts=restarts)]
+    states += [window(served=served) for served in (GOOD, BAD, BAD, BAD, BAD, GOOD)]
     assert states == ["watching"] * 7
     assert window(served=BAD) == "holding"
 
 
+@pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("at_training", [GOOD, BAD], ids=["only served", "both"])
-def test_an_operator_can_accept_worse_served_predictions_as_normal(closed_loop, at_training):
+def test_an_operator_can_accept_worse_served_predictions_as_normal(
+    closed_loop, at_training, restarts
+):
     """The labels are so late that the rest of the baseline adapts before served predictions are checked again."""
     guard, window = closed_loop
     assert window(served=BAD, at_training=at_training) == "holding"
     guard.release_hold()
-    states = [window(served=BAD, at_training=at_training, late=15) for _ in range(30)]
+    states = [window(served=BAD, at_training=at_training, late=15, restarts=restarts)]
+    states += [window(served=BAD, at_training=at_training, late=15) for _ in range(29)]
     assert states == ["watching"] * 30
 
 
@@ -299,6 +312,7 @@ def scripted_guard(scheduler, monkeypatch):
         Mock(job=job, plan=job.plan, rolled_back=None, history_switch=None), GuardSection()
     )
     guard._windows.skipped = range(0)
+    guard._guard.served_from = 0
     (
         guard._windows.take_closed_windows.return_value,
         guard._windows.current_window.return_value,

@@ -80,6 +80,17 @@ def test_accepted_change_becomes_the_new_baseline() -> None:
     assert guard.close_window(80, stream.observe(POISONS["NaNs"](flipped), WINDOW_S))
 
 
+def test_a_window_with_too_few_examples_does_not_end_an_acceptance():
+    guard, stream = trained()
+    flipped = POISONS["labels flipped"](stream.at(0.5))
+    assert guard.close_window(60, stream.observe(flipped, WINDOW_S))
+    guard.accept_as_normal()
+    small = stream.observe(flipped, 0.0)
+    small.sums[0] = flipped.rate * WINDOW_S  # the usual example count, but no sample
+    assert guard.close_window(61, small) == ()
+    assert guard.close_window(62, stream.observe(flipped, WINDOW_S)) == ()
+
+
 def test_guard_raises_no_alarm_before_it_has_a_baseline() -> None:
     guard, stream = trained(20)
     bad = stream.observe(POISONS["labels flipped"](stream.at(0.5)), WINDOW_S)
