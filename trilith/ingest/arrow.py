@@ -33,12 +33,24 @@ def serialize(records: pa.RecordBatch) -> bytes:
     return out.getvalue().to_pybytes()
 
 
-def split_batch(records: pa.RecordBatch, most_bytes: int) -> Iterator[pa.RecordBatch]:
-    """Split a batch into slices of about `most_bytes` at most. A single record may exceed that size."""
+def split_batch(records: pa.RecordBatch, target_bytes: int) -> Iterator[pa.RecordBatch]:
+    """Split a batch into slices of about `target_bytes`. Only a single record can exceed twice that size.
+
+    That limit excludes data that even an empty slice keeps, such as a column's dictionary.
+    """
     rows = records.num_rows
-    step = max(1, min(rows, rows * most_bytes // (records.nbytes + 1)))
+    step = max(1, min(rows, rows * target_bytes // (records.nbytes + 1)))
     for at in range(0, rows, step):
-        yield records.slice(at, step)
+        part = records.slice(at, step)
+        if 1 < step < rows and _own_bytes(part) > 2 * target_bytes:
+            yield from split_batch(part, target_bytes)  # its records are larger than the average
+        else:
+            yield part
+
+
+def _own_bytes(part: pa.RecordBatch) -> int:
+    """Return the serialized size of a slice's records. Reading `nbytes` would take several times as long."""
+    return pa.ipc.get_record_batch_size(part) - pa.ipc.get_record_batch_size(part.slice(0, 0))
 
 
 def arrow_array(values: npt.NDArray[np.generic]) -> ArrowArray:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+import pyarrow as pa
 import pytest
 
 from tests.ingest.log.logs import numbered, read
 from trilith.base.clock import ManualClock
+from trilith.ingest.arrow import split_batch
 from trilith.ingest.errors import SinkError, StreamNameError
 from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.log.writer import LogWriter
@@ -51,6 +53,24 @@ def test_oversized_append_is_stored_once_despite_a_crash_after_each_part(tmp_pat
             sink.append(numbered(0, 200), 1)
     assert len(parts) > 2
     assert read(tmp_path / "clicks") == list(range(200))
+
+
+@pytest.mark.parametrize("first_large", [0, 500])
+def test_oversized_append_may_have_very_uneven_records(tmp_path, monkeypatch, first_large):
+    for module in ("writer", "streams"):
+        monkeypatch.setattr(f"trilith.ingest.log.{module}.MOST_APPEND_BYTES", 100_000)
+    texts = ["x" * 60_000 * (0 <= n - first_large < 10) for n in range(1_000)]
+    with LogStreams(tmp_path, ManualClock()) as streams:
+        streams.sink("clicks", "joiner").append(
+            pa.record_batch({"n": range(1_000), "text": texts}), 1
+        )
+    assert read(tmp_path / "clicks") == list(range(1_000))
+
+
+@pytest.mark.parametrize("kind", [pa.dictionary(pa.int32(), pa.string()), pa.string_view()])
+def test_data_that_all_slices_share_does_not_split_a_batch_into_single_records(kind):
+    texts = pa.array(["x" * 30_000] + [""] * 99, kind)
+    assert len([*split_batch(pa.record_batch({"text": texts}), 10_000)]) == 4
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ class LogSink:
         written = self._log.last_sequence(parts_producer)
         rest = records.slice(written)
         while rest.nbytes > MOST_APPEND_BYTES and sequence > self.last_sequence:
-            # Parts are cut by the average size of a record, so leave room for records that are larger.
+            # A part can have twice the requested size, so request well under half of the limit.
             part = next(split_batch(rest, MOST_APPEND_BYTES // 8))
             written += len(part)
             self._log.append(part, parts_producer, written)
