@@ -9,7 +9,7 @@ from pyarrow import csv
 
 import trilith
 from tests.e2e.jobs import job_text
-from tests.random_logs import random_pages, random_plays
+from tests.random_logs import SHOWN, random_pages, random_plays
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
 from trilith.job.recipe.row_order import are_items_sorted
@@ -66,6 +66,26 @@ def test_duplicates_that_training_drops_form_no_slates(tmp_path, has_slates):
     keys["source"]["unique"] = {"column": "event", "within": "1h"}
     slates = resolve_plan(parse_job(job_text(**keys))).recipe.inferred_slates.value
     assert (slates and slates.column) == ("user" if has_slates else None)
+
+
+@pytest.mark.parametrize(
+    ("layout", "within", "column"),
+    [
+        ("seconds", "2s", "user"),
+        ("seconds", "1h", None),
+        ("no time", "2s", "user"),
+        ("no time", "1h", None),
+    ],
+)
+def test_an_event_id_may_recur_after_the_deduplication_window(tmp_path, layout, within, column):
+    """The records of a slate share their event ID, and are three seconds apart."""
+    log = random_pages(np.random.default_rng(1), layout, "shared")
+    log["event"] = np.arange(len(log["user"])) // SHOWN
+    keys = job_keys(tmp_path, log)
+    keys["event_time"] = keys["event_time"] or {"records_per_s": 1 / 3}
+    keys["source"]["unique"] = {"column": "event", "within": within}
+    slates = resolve_plan(parse_job(job_text(**keys))).recipe.inferred_slates.value
+    assert (slates and slates.column) == column
 
 
 @pytest.mark.parametrize("layout", ["no time", "by item"])

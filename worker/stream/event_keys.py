@@ -20,15 +20,17 @@ from trilith.model.fids import column_fids, is_anonymous
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.messages import StateUpdate
 from trilith.ps.state.tables import state_table_spec
+from trilith.worker.stream.micro_batch import MicroBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    import pyarrow as pa
 
     from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.model.columns.missing import MissingStrings
     from trilith.model.features.enricher import Pull
     from trilith.ps.table.spec import TableSpec
-    from trilith.worker.stream.micro_batch import MicroBatch
 
 _TABLE, _WIDTH, _MARK_BITS = "@events", 3, 24
 _US = 1_000_000
@@ -125,6 +127,16 @@ class UniqueEvents:
         keys = EventKeys(own, fids, stored, within_s, len(np.unique(fids)) == len(fids))
         present = ~is_anonymous(fids)
         return keys if present.all() else keys.subset(np.flatnonzero(present))
+
+    def without_duplicates(self, records: pa.RecordBatch, event_ts_us: I64) -> pa.RecordBatch:
+        """Return the records that training would keep if they were the first of a stream."""
+        places = np.arange(len(records))
+        raw = MicroBatch(0, len(records), ("",), (0,), None, places, records, event_ts_us)
+        keys = self.keys(raw, places, event_ts_us)
+        is_duplicate = keys.duplicate_mask(lambda _: {_TABLE: np.zeros_like(keys.rows)})
+        if is_duplicate is None:
+            return records
+        return records.take(np.delete(places, keys.places[is_duplicate]))
 
     def _position_hashes(self, raw: MicroBatch, places: I64) -> U32:
         """Return a nonzero 24-bit hash of each event's partition and offset, the same in every data pass."""

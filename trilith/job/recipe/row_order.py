@@ -11,10 +11,15 @@ import numpy as np
 from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import Decision
 from trilith.job.recipe.delay import resolve_delay
-from trilith.job.recipe.examples import resolve_timestamps
+from trilith.job.recipe.examples import (
+    resolve_deduplication,
+    resolve_event_time,
+    resolve_timestamps,
+)
 from trilith.job.schema.compatibility import has_traits
-from trilith.job.schema.event_source import FilesSource, deduplication_column
+from trilith.job.schema.event_source import FilesSource
 from trilith.job.tasks import task_of
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import SLATE_REACH, InferredSlates, slate_keys
@@ -187,18 +192,25 @@ def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) ->
 def _first_records(
     given: RecipeInputs, features: FeatureSpec, columns: Sequence[str]
 ) -> pa.RecordBatch | None:
-    """Return enough first records of a job's files, or None. Reading a remote stream would delay every start."""
+    """Return enough first records of a job's files, or None. Reading a remote stream would delay every start.
+
+    columns: The columns to read. They must include the timestamps, if the job has any.
+    """
     source = given.job.settings.source
     if given.sample is None or not isinstance(source, FilesSource):
         return None
-    event_id = deduplication_column(source)
-    names = [*dict.fromkeys([*columns, event_id] if event_id else columns)]
+    unique = resolve_deduplication(given.job)
+    names = [*dict.fromkeys([*columns, unique.column] if unique else columns)]
     try:
         records = given.sample.first_records(names, is_unsorted=not source.order_by)
     except JobFileError:
         return None  # a run reports this when it opens the source, after the job's other errors
-    if records is not None and event_id:
+    if records is not None and unique:
         # Training drops duplicate events. Here, an event and its duplicate would look like a slate with one label.
-        _, first = np.unique(slate_keys(records, [event_id], features.missing), return_index=True)
-        records = records.take(np.sort(first))
+        time, places = resolve_event_time(given.job), np.arange(len(records))
+        if isinstance(time, OffsetClock):
+            times_us = time.event_times_us(places)
+        else:
+            times_us = time.extract(InputRows(records, places, features.missing))
+        records = unique.without_duplicates(records, times_us)
     return records if records is not None and len(records) >= _FEWEST_RECORDS else None
