@@ -1,6 +1,10 @@
 """The candidates of Model.choose: the columns that describe them, and items that are listed twice."""
 
+import copy
+
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import trilith
@@ -54,6 +58,27 @@ def test_choose_warns_once_if_it_contradicts_the_inferred_attributes():
     declared = trilith.Model(label="click", bandit=BANDIT | {"attributes": []}).fit(log(200))
     declared.choose({"likes": "t0"}, STORIES)
     assert declared.settings["bandit"]["attributes"] == []
+
+
+def test_loaded_model_recognizes_repeats_of_the_item_that_impressions_name(tmp_path):
+    columns = {"sku": ["a", "b", "a", "a"] * 5, "click": [1, 0, 1, 1] * 5}
+    pq.write_table(pa.table(columns), tmp_path / "log.parquet")
+    keys = {
+        "job": "shop",
+        "source": {"format": "parquet", "path": str(tmp_path / "log.parquet")},
+        "label": {"column": "click"},
+        "features": [{"name": "sku", "kind": "categorical"}],
+        "model": {"kind": "logistic"},
+        "events": {"path": str(tmp_path / "events")},
+        "serve": {"impressions": {"item": "sku"}},
+        "store": {"url": str(tmp_path / "store")},
+    }
+    trilith.Job(keys | {"admin": "off", "status_page": "off"}).train()
+    loaded = trilith.load(tmp_path / "store")
+    loaded.save(tmp_path / "saved")
+    candidates = {"sku": ["a", "a", "b"]}
+    for model in (loaded, copy.deepcopy(loaded), trilith.load(tmp_path / "saved")):
+        assert model.choose({}, candidates, places=2).candidates.tolist() == [0, 2]
 
 
 @pytest.mark.parametrize("item", ["sku", "item"])

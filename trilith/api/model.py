@@ -208,8 +208,7 @@ class Model:
 
         Args:
             context: The features that all candidates share. Extra columns are ignored, as in the candidates.
-            candidates: A list of records, a dict of columns or a DataFrame. A repeated item is chosen at most once,
-                if `bandit.item` or `serve.recommend.item` names the item feature, or its column is `item` or `item_id`.
+            candidates: A list of records, a dict of columns or a DataFrame. A repeated item is chosen at most once.
             places: The number of candidates to show. The default is that of `explore`, or else 1.
             request_id: Seeds the random draws. Without it, each call uses a new random seed.
             explore: The policy. By default, a model with uncertainty estimates uses Optimistic, and other models choose

@@ -89,8 +89,10 @@ class ModelRecipe(Struct, frozen=True):
     labels: The encoding of each binary label column, such as 0/1 or 1/2, as inferred from the first records.
     inferred_slates: The rule that groups neighboring records into slates, if the data has no slate ID.
     ignores_order: Whether a recommender shuffles its records, because they are sorted by item and have no times.
+    item: The feature that identifies a request's candidates. It is stored for loaded models, whose definition lacks
+        serve.impressions.item.
 
-    The remaining flags turn on newer behavior. Models from earlier releases lack them, and so train as before.
+    The flags below turn on newer behavior. Models from earlier releases lack them, and so train as before.
 
     shuffles: Whether sorted files may be shuffled by default.
     rates_vectors: Whether a feed also counts clicks by the hash buckets of its items' vector attributes.
@@ -116,6 +118,7 @@ class ModelRecipe(Struct, frozen=True):
     settling_layers: bool = False
     batches_if_wide: bool = False
     compresses_numbers: bool = False
+    item: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,8 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     inferred: Decision[InferredSlates | None]
     inferred = Decision(None) if groups else infer_slates(given, features)
     keys = (inferred.value.column,) if inferred.value else ()
-    features = replace(features, slate_columns=groups.keys if groups else keys)
+    item = _item_feature(given, features)
+    features = replace(features, slate_columns=groups.keys if groups else keys, item=item)
     features, pairs = with_cross_counts(given, features)
     features, statistics = with_statistics(given, features, slates.value)
     stacking = (
@@ -72,8 +73,17 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
         batches_if_wide=stored is None or stored.batches_if_wide,
         settling_layers=defaults.has_settling_layers(stored),
         fast_layers=defaults.has_fast_layers(stored),
+        item=item,
     )
     return recipe, features
+
+
+def _item_feature(given: RecipeInputs, features: FeatureSpec) -> str | None:
+    """Return the feature that identifies a request's candidates. A loaded model keeps the one of its training job."""
+    impressions = given.job.settings.serve.impressions
+    if given.stored is None or not given.is_loaded or (impressions and impressions.item):
+        return features.item
+    return given.stored.item if given.stored.item in features.layout.field_names else features.item
 
 
 def _label_encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:
