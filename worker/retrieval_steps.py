@@ -9,7 +9,7 @@ from trilith.model.recommender.exposure import Exposure
 from trilith.model.recommender.retrieval_logs import retrieval_logs, retrieval_updates
 from trilith.ps.client import RoutingClient
 from trilith.worker.learning.enrichment import EnrichmentStep, supervised_steps
-from trilith.worker.pacing.item_arrivals import number_arrivals_in_turn
+from trilith.worker.pacing.item_arrivals import ItemArrivals
 
 if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
@@ -34,8 +34,8 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
         from trilith.worker.learning.feed import ViewCountStep
 
         item = str(features.recommended)
-        steps.append(ViewCountStep(client, exposure, item, context.partition_share))
-        number_arrivals_in_turn(context.client, exposure)
+        relist = ItemArrivals(context.client, exposure, context.partition_share).relist
+        steps.append(ViewCountStep(client, exposure, item, context.partition_share, relist))
     if context.sampler is not None:
         steps.append(partial(context.sampler.attach_sample, client))
     return steps
@@ -46,8 +46,10 @@ def recommender_steps(context: StepContext) -> list[BatchStep]:
     from trilith.worker.learning.recommender_learner import PushPlanner
 
     model = cast("RecommenderCore", context.model)
-    number_arrivals_in_turn(context.client, model.retrieval.exposure)
-    planner = PushPlanner(model, context)
+    relist = None
+    if (exposure := model.retrieval.exposure) is not None:
+        relist = ItemArrivals(context.client, exposure, context.partition_share).relist
+    planner = PushPlanner(model, context, relist)
     return [*supervised_steps(context), planner.check_catalog, planner.plan]
 
 

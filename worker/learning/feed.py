@@ -21,7 +21,7 @@ from trilith.model.recommender.updates import concat_updates
 from trilith.model.record_kinds import Effect
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.features.enricher import Pull
@@ -29,10 +29,14 @@ if TYPE_CHECKING:
     from trilith.model.recommender.retrieval import Retrieval
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import StateUpdate
+    from trilith.ps.stream import Spans
     from trilith.worker.learning.batch_reads import BatchReads
     from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.counted import CountedExamples
     from trilith.worker.stream.preparation import PreparedBatch
+
+    # Corrects the updates of a batch that is repeated after a failure. See worker.pacing.item_arrivals.
+    Relist = Callable[[Spans, U64, I64, dict[str, StateUpdate]], dict[str, StateUpdate]]
 
 _US = 1_000_000
 
@@ -52,9 +56,11 @@ def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
 class ViewCountStep:
     """The step that counts views and clicks for the selection rules, in a supervised job with serve.recommend."""
 
-    def __init__(self, client: RoutingClient, exposure: Exposure, item: str, share: float) -> None:
+    def __init__(
+        self, client: RoutingClient, exposure: Exposure, item: str, share: float, relist: Relist
+    ) -> None:
         self._pull, self._exposure, self._item = client.pull, exposure, item
-        self._share = share
+        self._share, self._relist = share, relist
         # The number that the next new item gets in the @arrivals table. The shards have this counter too, but their
         # value may not include this worker's unacknowledged batches.
         self._arrivals = 0
@@ -67,7 +73,10 @@ class ViewCountStep:
         shown = extract_exposures(seen, *(seen.batch.columns[name].fids for name in names))
         counted = self._exposure.count_impressions(shown, self._pull, self._arrivals, self._share)
         self._arrivals = counted.arrivals
-        return ready.with_updates(counted.updates)
+        updates = self._relist(
+            ready.prepared.batch.spans, shown.items, shown.event_ts_us, counted.updates
+        )
+        return ready.with_updates(updates)
 
 
 def feed_updates(

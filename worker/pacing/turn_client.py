@@ -62,7 +62,7 @@ class TurnTakingClient(RoutingClient):
         self._pushed = 0
         # A hook that may rewrite a push's state updates just before they are sent (worker.pacing.item_arrivals). It may
         # call wait_for_others() to read state that includes all earlier batches.
-        self.revise: Callable[[StateUpdates], StateUpdates] = lambda updates: updates
+        self.revise: Callable[[Spans, StateUpdates], StateUpdates] = lambda _, updates: updates
 
     def select(self, stream: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
         """Yield this worker's batches of the stream that all workers read."""
@@ -84,13 +84,14 @@ class TurnTakingClient(RoutingClient):
     def begin_push(self, push: Push) -> CompletedCall[PushReceipt]:
         """Send the push in its turn. Unlike the base method, this blocks until every shard has applied it."""
         with self._next_turn(push.spans) as turn:
-            return CompletedCall(self._send(replace(push, state=self.revise(push.state)), turn))
+            push = replace(push, state=self.revise(push.spans, push.state))
+            return CompletedCall(self._send(push, turn))
 
     @contextmanager
     def in_stream_order(self, examples: ExamplePush) -> Iterator[ExamplePush]:
         with self._next_turn(examples.spans) as turn:
             self.wait_for_others()
-            yield replace(examples, state=self.revise(examples.state))
+            yield replace(examples, state=self.revise(examples.spans, examples.state))
             self._send(Push((), 0), turn)
 
     def wait_for_others(self) -> bool:

@@ -1,0 +1,134 @@
+"""New items stay reachable for their trials after a shard has lost pushes."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import numpy as np
+import pytest
+
+from tests.e2e.jobs import write_job
+from trilith.base.clock import ManualClock
+from trilith.job import load_job
+from trilith.job.opening.stream import open_stream
+from trilith.job.planner import resolve_plan
+from trilith.model.recommender.exposure import OUTCOMES, Exposure, item_arrival_count
+from trilith.ps.client import RoutingClient
+from trilith.ps.server.turns import Meeting, TurnOrder
+from trilith.ps.shard.handle import CompletedCall, ShardHandle
+from trilith.ps.shard.shard import Shard
+from trilith.worker.accounting.quarantine import Quarantine
+from trilith.worker.assigned_stream import AssignedStream
+from trilith.worker.batch_loop import BatchLoop
+from trilith.worker.metrics.stages import StageTimer
+from trilith.worker.reporting.heartbeat import Assignment
+
+pytestmark = pytest.mark.system
+
+ITEMS, FIRST_S = 600, 1_700_000_000
+FEED = {"model": {"kind": "recommender", "user": "user", "item": "item"}}
+RULES = {"model": {"kind": "fm"}, "serve": {"recommend": {"item": "item", "selection": {}}}}
+# Each log has one or two records (time, item) for each item.
+LOGS = {
+    "bulk load": [(0, item) for item in range(ITEMS)],
+    "one by one": [(item, item) for item in range(ITEMS)],
+    "second record is older": [(item - age, item) for item in range(ITEMS) for age in (0, 1)],
+}
+
+
+class SharedShard(ShardHandle):
+    """A handle through which several threads use one shard, and can take turns."""
+
+    def __init__(self, shard):
+        self._shard, self._lock, self._order = shard, threading.Lock(), TurnOrder()
+        self.meet = Meeting().arrive
+
+    def _call(self, method, *args, **options):
+        with self._lock:
+            return getattr(self._shard, method)(*args, **options)
+
+    def begin_pull(self, fids, *, dense):
+        return self._call("begin_pull", fids, dense=dense)
+
+    def begin_push(self, push):
+        apply = partial(self._call, "push", push)
+        return CompletedCall(self._order.apply_in_turn(push.turn, apply) if push.turn else apply())
+
+    def fence(self, owners):
+        self._call("fence", owners)
+
+    def positions(self):
+        return self._call("positions")
+
+
+class Job:
+    """A job whose records are dealt to two files, and the calls that train on them and read its trials."""
+
+    def __init__(self, folder, log, shards, changes=FEED):
+        for file in (0, 1):
+            lines = [f"{FIRST_S + at},1,{item},0" for at, item in LOGS[log] if item % 2 == file]
+            (folder / f"{file}.csv").write_text("\n".join(["ts,user_id,item_id,click", *lines, ""]))
+        job = {
+            "source": {"format": "csv", "path": "*.csv"},
+            "event_time": {"column": "ts", "unit": "s"},
+            "label": {"column": "click"},
+            "train": {"batch_size": 64, "shards": shards},
+        }
+        self.plan = resolve_plan(load_job(write_job(folder, **job | changes)))
+        self.files = tuple(self.plan.source.partitions())
+        features = self.plan.examples.features
+        self.exposure = Exposure(features.selection, features.fid_features[1].slot, (), False)
+
+    def new_shards(self):
+        return [*map(Shard, self.plan.shards)]
+
+    def train(self, shards, files, batches=None, **sharing):
+        """Train with a new worker, to the end of the files or for about this many batches."""
+        plan, clock = self.plan, ManualClock()
+        opening = partial(open_stream, plan, clock)
+        loop = BatchLoop(plan.make_model(), plan.parts(), opening, plan.train, StageTimer(clock))
+        stream = AssignedStream(Assignment(1, files, {}, **sharing), plan.train, Quarantine())
+        client = stream.claim_partitions(shards, [])
+        loop.train(
+            stream, client, lambda: "land" if batches and stream.batches >= batches else None
+        )
+
+    def reachable_items(self, shards):
+        """Return the items that requests can sample, in order and with any repetitions."""
+        pull = RoutingClient(shards).pull
+        count = item_arrival_count(
+            pull({OUTCOMES: self.exposure.global_counter_keys[1:]})[OUTCOMES]
+        )
+        return sorted(self.exposure.arrivals_at_ages(np.linspace(0, 1, count), count, pull))
+
+
+@pytest.mark.parametrize(
+    ("log", "changes"), [*((log, FEED) for log in LOGS), ("one by one", RULES)]
+)
+@pytest.mark.parametrize("restored", [(0,), (1,), (2,), (0, 2)])
+def test_each_item_is_listed_once_after_shards_are_restored(tmp_path, log, changes, restored):
+    job = Job(tmp_path, log, 3, changes)
+    shards = job.new_shards()
+    job.train(shards, job.files)
+    expected = job.reachable_items(shards)
+    assert len(expected) == ITEMS
+    for shard in restored:
+        job.train(checkpoint := job.new_shards(), job.files, batches=1 + shard)
+        shards[shard] = checkpoint[shard]
+    # The files are repeated in another order, as by two workers, so even a restored counter gives other numbers.
+    for file in reversed(job.files):
+        job.train(shards, (file,))
+    assert job.reachable_items(shards) == expected
+
+
+@pytest.mark.parametrize("restored", [0, 1])
+def test_workers_that_take_turns_list_each_item_once_on_a_restored_shard(tmp_path, restored):
+    job = Job(tmp_path, "bulk load", 2)
+    shards = job.new_shards()
+    job.train(shards, job.files)
+    expected = job.reachable_items(shards)
+    shards[restored] = job.new_shards()[restored]
+    shared = [*map(SharedShard, shards)]
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda at: job.train(shared, job.files, member=at, members=3), range(3)))
+    assert job.reachable_items(shards) == expected
