@@ -73,6 +73,7 @@ class Guard:
     alarms: The current anomalies, which pause model publishing and baseline updates. They are cleared by the
         first normal window that began after the last alarm.
     has_bad_data: False if the alarms are known to involve only a drop in traffic, or served predictions.
+    accepted: The names of the metrics whose anomalies raise no alarm. See accept_as_normal().
     served_from: The first window whose served predictions the caller should pass in. It is saved with the baseline.
     """
 
@@ -86,6 +87,7 @@ class Guard:
         self.settings = settings or GuardSection()
         self.alarms: tuple[Alarm, ...] = ()
         self.has_bad_data = True
+        self.accepted = frozenset[str]()
         self.served_from = 0
         self._metric_set = MetricSet(columns)
         # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
@@ -98,8 +100,6 @@ class Guard:
         self._waiting = self._empty_observation
         self._windows = 0
         self._first_window = self._last_alarm_window = self._last_learned_window = -1
-        # The names of the metrics whose anomalies raise no alarm. See accept_as_normal().
-        self._accepted: set[str] = set()
         # The first window after the backfill, and how many windows the baseline has learned since.
         self._live_from = 0 if until_us is None else -(-until_us // self._window_us)
         self._live_windows = _SETTLING_WINDOWS if until_us is None else 0
@@ -172,7 +172,7 @@ class Guard:
         if judged is not None:
             if not found:
                 unmeasured = compress(self._metric_set.names, np.isnan(judged.metrics.values))
-                self._accepted.intersection_update(unmeasured)
+                self.accepted = self.accepted.intersection(unmeasured)
             # An accepted anomaly must not widen the range of good windows.
             is_good = settled and len(alarms) == len(found)
             away = judged.away if is_good else np.zeros_like(judged.away)
@@ -189,11 +189,11 @@ class Guard:
         accepted for longer than others, such as those of served predictions, which are ignored just after a hold.
         """
         self.alarms = ()
-        self._accepted = {RATE, *self._metric_set.names}
+        self.accepted = frozenset((RATE, *self._metric_set.names))
         self._waiting = self._empty_observation
 
     def _without_accepted(self, anomalies: tuple[Alarm, ...]) -> tuple[Alarm, ...]:
-        return tuple(alarm for alarm in anomalies if alarm.figure not in self._accepted)
+        return tuple(alarm for alarm in anomalies if alarm.figure not in self.accepted)
 
     def _settled_windows(self, number: int) -> int:
         """Return how many live windows the baseline has learned, up to the number that it needs to settle."""
@@ -292,7 +292,7 @@ class Guard:
             "first": self._first_window,
             "learned": self._last_learned_window,
             "live": self._live_windows,
-            "accepted": sorted(self._accepted),
+            "accepted": sorted(self.accepted),
             "served_from": self.served_from,
             "rates": pack_floats(self._rates.largest.values),
             "history": self._baseline.to_dict(),
@@ -308,13 +308,14 @@ class Guard:
             rates = unpack_floats(state["rates"], self._rates.largest.values)
             windows, first = int(state["windows"]), int(state["first"])
             learned, live = int(state["learned"]), int(state.get("live", _SETTLING_WINDOWS))
-            accepted, served_from = set(state.get("accepted", ())), int(state.get("served_from", 0))
+            accepted = frozenset(state.get("accepted", ()))
+            served_from = int(state.get("served_from", 0))
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
         self._rates.largest.values, self._windows = rates, windows
         self._first_window, self._last_learned_window = first, learned
-        self._accepted, self.served_from = accepted, served_from
+        self.accepted, self.served_from = accepted, served_from
         if learned >= self._live_from:
             self._live_windows = live
 

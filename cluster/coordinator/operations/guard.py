@@ -139,6 +139,7 @@ class PublishingGuard:
         self._record_checkpoint()
         for number, seen in self._windows.take_closed_windows(live):
             self._mark_history_good(number)
+            accepted = self._guard.accepted
             self._guard.close_window(number, self._drop_stale_predictions(number, seen))
             self._latest_window = number
             # Decide after each guard window. Otherwise a normal one later in this loop could hide an anomalous one.
@@ -148,7 +149,8 @@ class PublishingGuard:
                 self._hold_publishing()
             else:
                 self._mark_last_good(number)
-                self._save_baseline()
+                # If the end of an acceptance were lost, the guard would accept bad data after a restart.
+                self._save_baseline(at_once=self._guard.accepted != accepted)
         self._report_unchecked_windows()
         opened = self._windows.current_window(live)
         if opened is not None:

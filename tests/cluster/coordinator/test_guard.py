@@ -134,6 +134,14 @@ def test_predictions_served_before_an_operator_resumes_raise_no_alarm(closed_loo
     assert window(served=BAD) == "holding"
 
 
+def test_a_restart_does_not_renew_an_acceptance_that_has_ended(closed_loop):
+    guard, window = closed_loop
+    assert window(served=GOOD, at_training=BAD) == "holding"
+    guard.release_hold()
+    assert window(served=GOOD, restarts=True) == "watching"
+    assert window(served=GOOD, at_training=BAD) == "holding"
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("at_training", [GOOD, BAD], ids=["only served", "both"])
 def test_an_operator_can_accept_worse_served_predictions_as_normal(
