@@ -33,9 +33,12 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
     if (exposure := Exposure.from_spec(features)) is not None:
         from trilith.worker.learning.feed import ViewCountStep
 
-        item = str(features.recommended)
-        relist = ItemArrivals(context.client, exposure, context.partition_share).relist
-        steps.append(ViewCountStep(client, exposure, item, context.partition_share, relist))
+        item, share = str(features.recommended), context.partition_share
+        arrivals = ItemArrivals(context.client, exposure, share)
+        step = ViewCountStep(
+            client, exposure, item, share, relist=arrivals.relist, is_counted=arrivals.is_counted
+        )
+        steps.append(step)
     if context.sampler is not None:
         steps.append(partial(context.sampler.attach_sample, client))
     return steps

@@ -121,6 +121,18 @@ def test_each_item_is_listed_once_after_shards_are_restored(tmp_path, log, chang
     assert job.reachable_items(shards) == expected
 
 
+@pytest.mark.parametrize("changes", [FEED, RULES], ids=["feed", "rules"])
+@pytest.mark.parametrize("restored", [0, 1])
+def test_items_that_follow_the_repeated_batches_are_reachable(tmp_path, changes, restored):
+    job = Job(tmp_path, "one by one", 2, changes)
+    shards = job.new_shards()
+    job.train(shards, job.files, batches=3)
+    assert 0 < len(job.reachable_items(shards)) < ITEMS
+    shards[restored] = job.new_shards()[restored]
+    job.train(shards, job.files)
+    assert len(set(job.reachable_items(shards))) == ITEMS
+
+
 @pytest.mark.parametrize("restored", [0, 1])
 def test_workers_that_take_turns_list_each_item_once_on_a_restored_shard(tmp_path, restored):
     job = Job(tmp_path, "bulk load", 2)

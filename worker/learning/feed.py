@@ -57,10 +57,18 @@ class ViewCountStep:
     """The step that counts views and clicks for the selection rules, in a supervised job with serve.recommend."""
 
     def __init__(
-        self, client: RoutingClient, exposure: Exposure, item: str, share: float, relist: Relist
+        self,
+        client: RoutingClient,
+        exposure: Exposure,
+        item: str,
+        share: float,
+        *,
+        relist: Relist,
+        is_counted: Callable[[Spans], bool],
     ) -> None:
+        """Create the step. `relist` and `is_counted` are methods of worker.pacing.item_arrivals.ItemArrivals."""
         self._pull, self._exposure, self._item = client.pull, exposure, item
-        self._share, self._relist = share, relist
+        self._share, self._relist, self._is_counted = share, relist, is_counted
         # The number that the next new item gets in the @arrivals table. The shards have this counter too, but their
         # value may not include this worker's unacknowledged batches.
         self._arrivals = 0
@@ -72,10 +80,10 @@ class ViewCountStep:
         names = self._exposure.rules.user or self._item, self._item
         shown = extract_exposures(seen, *(seen.batch.columns[name].fids for name in names))
         counted = self._exposure.count_impressions(shown, self._pull, self._arrivals, self._share)
-        self._arrivals = counted.arrivals
-        updates = self._relist(
-            ready.prepared.batch.spans, shown.items, shown.event_ts_us, counted.updates
-        )
+        spans = ready.prepared.batch.spans
+        if not self._is_counted(spans):
+            self._arrivals = counted.arrivals
+        updates = self._relist(spans, shown.items, shown.event_ts_us, counted.updates)
         return ready.with_updates(updates)
 
 

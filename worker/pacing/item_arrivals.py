@@ -5,8 +5,9 @@ and that number selects a page, which is a row of limited capacity. An item that
 module chooses other pages in the two cases in which the counter misleads a worker (docs/design/retrieval.md#feed):
 
 - Workers that take turns read the counter at the same time, and would overfill one page.
-- A repeated batch gets other numbers than the first time. Only the lagging shards apply that batch, so an item whose
-  page was lost could get a page on a shard that ignores the push.
+- A shard that was restored from a checkpoint lags behind the others, so workers repeat the batches that it lost. Their
+  items get other numbers than the first time. Only the lagging shards apply a repeated batch, so an item whose page
+  was lost could get a page on a shard that ignores the push.
 """
 
 from __future__ import annotations
@@ -50,9 +51,11 @@ class ItemArrivals:
         self._exposure = exposure
         # The fraction of a page's free places that this worker may fill. The rest is for other workers and later items.
         self._quota = min(share / client.workers, 0.5)
-        # The latest scan: its lagging shards, the sorted items on all pages, and a page's key for each free place.
+        # The shards that lagged at the latest scan of the pages, and the sorted items that the scan found.
         self._scanned_for: list[int] = []
-        self._listed, self._free_places = np.empty(0), np.empty(0, np.uint64)
+        self._listed = np.empty(0)
+        # The page key of each free place on those shards, best first, and how many of the places have been used.
+        self._free_places = np.empty(0, np.uint64)
         self._used_places = 0
         if isinstance(client, TurnTakingClient):
             client.revise = self._renumber_in_turn
@@ -66,7 +69,8 @@ class ItemArrivals:
         """
         if not (lagging := self._lagging_shards(spans)):
             return updates
-        # FIRST holds the time of an item's first record plus 1, or 0 if the shard has not seen the item.
+        # FIRST holds the time of an item's first record plus 1, or 0 if the shard has not seen the item. So an item is
+        # new if a lagging shard has not seen it, or if another shard first saw it at the time of one of these records.
         first_seen = as_float64(self._client.pull({OUTCOMES: items})[OUTCOMES])[:, FIRST]
         times_s = event_ts_us / 1e6
         is_new = first_seen == np.where(self._is_on(lagging, items), 0, times_s + 1)
@@ -85,6 +89,11 @@ class ItemArrivals:
             updates = concat_updates(updates, {OUTCOMES: counted})
         return updates | {ARRIVALS: StateUpdate(keys, pack_entries(new[is_lost], times_s[is_lost]))}
 
+    def is_counted(self, spans: Spans) -> bool:
+        """Return whether a batch is repeated, and the counter already includes its new items."""
+        lagging = self._lagging_shards(spans)
+        return bool(lagging) and not self._is_on(lagging, self._exposure.global_counter_keys)[1]
+
     def _scan_pages(self, lagging: list[int], since_s: float) -> None:
         """Find the listed items, and order the lagging shards' free places for items first seen at `since_s` or later."""
         count, size = self._read_counter(self._client), _PAGES_PER_SHARD * len(self._client.shards)
@@ -101,8 +110,8 @@ class ItemArrivals:
         pages, places = np.nonzero((items == 0) & self._is_on(lagging, keys)[:, None])
         filled = np.count_nonzero(items, axis=1)[pages]
         is_over_quota = places - filled >= (2 * PAGE_ITEMS - filled) * self._quota
-        # The last key matters most. Prefer pages that requests can sample, then places within the quota, then the pages
-        # written since `since_s`, then the emptiest page, and then the newest.
+        # Prefer pages that requests can sample, then places within the quota, then the pages written since `since_s`,
+        # then the emptiest page, and then the newest. lexsort() takes these criteria in reverse order.
         order = np.lexsort(
             (-pages, places, pages < first_recent, is_over_quota, np.maximum(pages, last))
         )
