@@ -54,7 +54,7 @@ def test_only_one_module_makes_calls_that_differ_between_platforms():
 
 def test_memory_files_work_without_os_memfd_create_or_huge_pages(monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
-    monkeypatch.setattr(mmap, "MADV_HUGEPAGE", 9_999, raising=False)  # the kernel rejects it
+    monkeypatch.setattr(system, "_MADV_HUGEPAGE", 9_999)  # the kernel rejects it
     parcel = SharedPayload("value")
     assert _load_payload(parcel.file) == "value"
     assert not os.get_inheritable(parcel.file)

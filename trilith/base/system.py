@@ -18,6 +18,7 @@ IS_LINUX = sys.platform == "linux"
 
 # Linux's constants that some Python builds lack. Other systems give these numbers other meanings.
 _MAP_NORESERVE, _MADV_POPULATE_WRITE, _MFD_CLOEXEC, _PR_SET_PDEATHSIG = 0x4000, 23, 1, 1
+_MADV_HUGEPAGE = 14
 _MAP_FIXED = 0x10  # on Linux, macOS and the BSDs
 _ANONYMOUS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
 # Fields of /proc/PID/stat, counted after the program name, which may contain spaces and parentheses.
@@ -39,8 +40,8 @@ def map_anonymous_memory(size: int) -> mmap.mmap:
 
 
 def prefer_huge_pages(mapping: mmap.mmap) -> None:
-    with suppress(AttributeError, OSError):  # a system without huge pages
-        mapping.madvise(mmap.MADV_HUGEPAGE)
+    with suppress(OSError):  # a kernel without huge pages
+        mapping.madvise(_MADV_HUGEPAGE if IS_LINUX else mmap.MADV_NORMAL)
 
 
 def commit_pages(address: int, size: int) -> bool:
