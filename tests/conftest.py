@@ -138,7 +138,13 @@ def _reduce_max_examples(test: Any) -> None:
         test._hypothesis_internal_use_settings = settings(given, max_examples=examples)
 
 
-def pytest_collection_finish() -> None:
-    """Keep what is there by now out of every later collection: it is much, and stays to the end."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the garbage collector from scanning the imported modules and the tests, which live until the process exits."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()

@@ -7,7 +7,11 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import IO
+
+import pytest
 
 from tests.quick_tier import FILES
 
@@ -37,25 +41,36 @@ def run_quick() -> bool:
 def run_system() -> bool:
     """Run all other tests. Return whether all passed.
 
-    The unit tests run first and alone, because their load would make real-time tests fail. The tests on Ray share a cluster and mostly
-    wait, so they run in one process beside the other system tests.
+    The unit tests run first and alone, because their load would make real-time tests fail. Then two processes run the system tests,
+    and a third runs the tests that cannot share a process with them.
     """
     codes = [subprocess.call([*REST, *BY_FILE, "-m", "not system"], cwd=ROOT)]
-    on_ray = [*REST, "-m", "ray", "--deselect", ALONE]
-    with (
-        tempfile.TemporaryFile("w+") as output,
-        subprocess.Popen(on_ray, cwd=ROOT, stdout=output, stderr=subprocess.STDOUT) as ray,
-    ):
+    with tempfile.TemporaryFile("w+") as output, ThreadPoolExecutor(1) as pool:
+        others = pool.submit(run_ray_and_separate_tests, output)
         codes.append(subprocess.call([*REST, *BY_FILE, "-m", "system and not ray"], cwd=ROOT))
-        print("waiting for the tests on Ray", flush=True)
-        codes.append(ray.wait())
+        print("waiting for the tests on Ray and those with separate libraries", flush=True)
+        codes += others.result()
         output.seek(0)
         print(output.read(), end="", flush=True)
     codes.append(subprocess.call([*REST, ALONE], cwd=ROOT))
-    for folder, paths in SEPARATE.items():
-        environment = {**os.environ, "PYTHONPATH": str(Path(sys.prefix, folder))}
-        codes.append(subprocess.call([*REST, *BY_FILE, *paths], cwd=ROOT, env=environment))
     return not any(codes)
+
+
+def run_ray_and_separate_tests(output: IO[str]) -> list[int]:
+    """Run the tests that share a Ray cluster, and then each group of SEPARATE. Return pytest's exit codes."""
+    runs = [(("-m", "ray", "--deselect", ALONE), {})]
+    runs += [
+        (paths, {"PYTHONPATH": str(Path(sys.prefix, name))}) for name, paths in SEPARATE.items()
+    ]
+    codes = []
+    for arguments, variables in runs:
+        command, environment = [*REST, *arguments], os.environ | variables
+        codes.append(
+            subprocess.call(command, cwd=ROOT, env=environment, stdout=output, stderr=output)
+        )
+        if codes[-1] == pytest.ExitCode.INTERRUPTED:  # Ctrl-C must not start the next run
+            break
+    return codes
 
 
 def main(tier: str) -> None:
