@@ -26,7 +26,7 @@ TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 # Tests start hundreds of processes. Without cached bytecode, each spends 1.5 s compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-cluster test test-system kernels faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
+.PHONY: help demo demo-cluster test test-system kernels bytecode faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
 
 help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
@@ -65,7 +65,7 @@ $(INSTALLED_DEV): $(INSTALLED)
 
 # Installed separately, because pyarrow imports pandas and numba imports SciPy if they can, which slows each process.
 $(PANDAS): $(INSTALLED_DEV)
-	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ \
+	$(BIN)/python -m pip install --quiet --no-deps --no-compile --upgrade --constraint constraints.txt --target $@ \
 		pandas scipy scikit-learn river lightgbm joblib narwhals threadpoolctl
 	touch $@
 
@@ -120,6 +120,11 @@ test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) $(CLOUDS) $(NODE) ker
 # Precompile the kernels that make test-system uses most.
 kernels: $(INSTALLED_DEV)
 	$(BIN)/python -m tests.compiled
+
+# Cache the bytecode of the tests and their imports, which both test processes would otherwise compile at the same time.
+# The tests themselves report any error.
+bytecode: $(INSTALLED_DEV) $(INSTALLED_TORCH)
+	-$(BIN)/python -m pytest --collect-only >/dev/null
 
 faults: $(INSTALLED_DEV) $(INSTALLED_TORCH)
 	$(BIN)/python -m tests.faults --minutes $(MINUTES)
