@@ -64,7 +64,8 @@ class GuardWindows:
 
     def record(self, source: Hashable, observed: ObservedWindows) -> None:
         if not observed.clock_us:
-            # Ignore a worker without examples. Its report would make a window that all others skipped count as empty.
+            # Ignore a worker without examples. If the other workers discarded a window's statistics, its report would
+            # suggest that the window had no traffic.
             return
         known = self._sources.setdefault(source, _WorkerObservations())
         if (was_open := self.window_index_at(known.clock_us)) < observed.first:

@@ -119,7 +119,7 @@ class DelayedLabels:
         return batch
 
     def _release_segments(self, span: Span, oldest: int) -> None:
-        """Mark the files of saved values whose labels have all arrived by the end of `span`, so they can be deleted.
+        """Mark a file of saved feature values for deletion once all of its records have their labels, as of `span`.
 
         oldest: The source offset before which no record still waits for its label.
         """

@@ -113,7 +113,7 @@ class Learner(Protocol):
     An error is raised by the method that encounters it. After an error, only close() and wait_closed() work.
     """
 
-    # Whether batches must come with lookups. A learner that trains inside the shard needs none.
+    # Whether each batch must list its distinct feature IDs (Ready.lookups), so that the learner can pull their rows.
     needs_lookups: bool
 
     @property

@@ -33,8 +33,9 @@ class OffsetSizes(NamedTuple):
     """The number of examples that each stream offset counts as when batches are cut, if that is not always one.
 
     of_records: Returns the number of examples that each record becomes, at least 1, as int64[n].
-    of_skipped: The size of an offset without a record. It must be above 0, or a batch could cover any number of
-        offsets. Adding it up must be exact in floating point, or batches would depend on the source's chunk sizes.
+    of_skipped: The number of examples that an offset without a record counts as. It must be above 0, or a batch could
+        cover any number of offsets. A fraction must have exact sums in floating point, as 1/8 does, or batches would
+        depend on the source's chunk sizes.
     """
 
     of_records: Callable[[pa.RecordBatch], I64] | None = None

@@ -67,7 +67,8 @@ class Dcn:
         self._scratch = Scratch()
         self._parts = layout.input_widths(dim)
         self._cross = CrossNet("cross", self._parts, cross_layers, rank, self._scratch)
-        # A changed job keeps weights by input name. New names stop a stacked MLP from reusing a parallel MLP's weights.
+        # A job that resumes with new settings keeps the weights of inputs with the same name. The prefix keeps a
+        # stacked MLP from inheriting the weights of a parallel one.
         crossed = tuple((f"crossed\t{name}", extent) for name, extent in self._parts)
         self._mlp = Mlp("mlp", self._parts if self._parallel else crossed, hidden, self._scratch)
         self._pending: SavedForward[tuple[F32, F32]] = SavedForward()
