@@ -18,6 +18,7 @@ class _Detector:
     """Raises an alarm for as long as `cluster.has_bad_data`."""
 
     has_bad_data = True  # as opposed to a stream that only stalled
+    accepted = frozenset()
 
     def __init__(self, cluster):
         self._cluster = cluster
