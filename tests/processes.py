@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import signal
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import psutil
@@ -50,7 +51,9 @@ class Forked:
             return
         if number == signal.SIGSTOP:
             suspend(self.pid)
-        else:
+            return
+        # The fork server reaps a process before it reports the exit code, so the process may be gone already.
+        with suppress(ProcessLookupError):
             os.kill(self.pid, number)
 
     def end(self, timeout_s: float) -> int:
