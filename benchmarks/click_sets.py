@@ -21,7 +21,7 @@ from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, Synt
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 DATA = Path(os.environ.get("TRILITH_DATA", Path(__file__).resolve().parents[2] / "shared/data"))
 TIME = "event_ts_s"

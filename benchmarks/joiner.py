@@ -46,7 +46,8 @@ from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.streams import LogStreams
-from trilith.ingest.stream.events import EventChunk, Source
+from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.source import Source
 from trilith.job import load_job
 from trilith.job.opening.join import open_join
 from trilith.model.columns.packed import pack_column

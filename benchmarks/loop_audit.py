@@ -9,7 +9,7 @@ import numpy as np
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.joiner.keys import compute_join_keys
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import tally_kinds
+from trilith.ingest.stream.joiner_marks import tally_kinds
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.model.columns.packed import unpack_column

@@ -35,7 +35,7 @@ from trilith.worker.metrics.auc import exact_auc
 if TYPE_CHECKING:
     from benchmarks.harness import Figures
     from trilith.base.arrays import F32
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.plan import Plan
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
     from benchmarks.harness import Figures
     from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 _BATCH = 8_192
 _PRODUCERS = 16

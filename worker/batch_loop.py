@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.jit.compilation import is_compiling
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import map_stream
+from trilith.ingest.stream.closing import map_stream
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.stream import current_stream_stage, parse_stage_partition

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.members import Members
     from trilith.cluster.coordinator.sharing import Sharing
     from trilith.cluster.coordinator.store import JobStore
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Stage

@@ -11,15 +11,15 @@ from trilith.cluster.coordinator.parallelism import WorkerLimit
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import FilePart
 from trilith.ingest.sources.staged import source_for_partitions
+from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.event_times import parsable_event_times
-from trilith.ingest.stream.events import close_stream
 from trilith.model.assembly.event_time import EventTimeSpec
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.cluster.coordinator.parallelism import Parallelism
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.model.assembly.event_time import OffsetClock
     from trilith.worker.settings import TrainingSettings
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.ingest.sources.staged import StagedSource
-from trilith.ingest.stream.events import ReadFailures
+from trilith.ingest.stream.source import ReadFailures
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.worker.loop import WorkerLoop

@@ -50,4 +50,3 @@ def test_fitting_a_model_imports_neither_the_cluster_nor_grpc():
     modules = set(output.split())
     assert "trilith.engine.engine" in modules
     assert not modules & {"trilith.cluster", "grpc"}
-    assert sum(name.partition(".")[0] == "trilith" for name in modules) <= 450

@@ -36,7 +36,7 @@ from trilith.worker.stream.replay import ReplaySpec
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.ps.admission import Admission
     from trilith.worker.learning.grain import Grain
 

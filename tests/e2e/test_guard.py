@@ -18,7 +18,8 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.sources.staged import StagedSource
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.ingest.stream.events import Source, idle_marker_chunk
+from trilith.ingest.stream.events import idle_marker_chunk
+from trilith.ingest.stream.source import Source
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.serving.client import PredictClient
 from trilith.worker.guard import observer

@@ -29,7 +29,7 @@ from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.staged import StagedSource
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts

@@ -18,7 +18,7 @@ from tests.e2e.plans import FEATURES, TABLE, Job, plan_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.demo.site import ClickModel, Site
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import NOT
+from trilith.ingest.stream.joiner_marks import NOT
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.job.planner import resolve_plan

@@ -23,7 +23,8 @@ from trilith.ingest.joiner import inputs
 from trilith.ingest.joiner import process as process_module
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
-from trilith.ingest.stream.events import EventChunk, Source, idle_marker_chunk
+from trilith.ingest.stream.events import EventChunk, idle_marker_chunk
+from trilith.ingest.stream.source import Source
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

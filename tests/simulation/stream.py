@@ -11,7 +11,8 @@ import numpy as np
 import pyarrow as pa
 
 from tests.simulation.store import URL
-from trilith.ingest.stream.events import EventChunk, Source
+from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.source import Source
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.model.assembly.assemble import ExampleSpec

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from tests.worker.elsewhere import Shards
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.store.manifest import Skips

@@ -9,7 +9,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import EventChunk, RejectedRecord, Source
+from trilith.ingest.stream.events import EventChunk, RejectedRecord
+from trilith.ingest.stream.source import Source
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamReader

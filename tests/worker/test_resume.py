@@ -28,7 +28,7 @@ from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.skip_ranges import drop_skipped_records
 
 if TYPE_CHECKING:
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.block.block import Block

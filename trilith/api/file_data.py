@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from trilith.api.model_keys import Keys
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.source import Source
     from trilith.job.model_spec import ModelSpec
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob

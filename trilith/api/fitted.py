@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from trilith.api.inline.served_inputs import ServedInputs
     from trilith.api.inline.single_records import SingleRecords
     from trilith.api.model_keys import Keys
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.columns.arrow import Column
 

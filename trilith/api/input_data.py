@@ -16,7 +16,7 @@ from trilith.job.recipe.resolve import stored_recipe
 if TYPE_CHECKING:
     from trilith.api.file_data import FileData
     from trilith.api.model_keys import Keys
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob
     from trilith.ps.store.location import Location

@@ -12,14 +12,14 @@ from trilith.ingest.events_service.arrival import fill_missing_times
 from trilith.ingest.events_service.payload import dicts_to_batch
 from trilith.ingest.events_service.python_records import to_plain_record
 from trilith.ingest.log.writer import LogSettings, LogWriter
-from trilith.ingest.stream.events import WrappedSource
+from trilith.ingest.stream.source import WrappedSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 # The maximum number of records per write. A live iterable is written one record at a time.
 _AT_ONCE = 1_000

@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.api.model_keys import Keys
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.source import Source
     from trilith.job.model_recipe import ModelRecipe
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob

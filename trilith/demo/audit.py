@@ -12,7 +12,7 @@ import pyarrow as pa
 from trilith.demo.history import FILE
 from trilith.demo.loop import stage_offsets, stage_records
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import COUNTER, tally_kinds
+from trilith.ingest.stream.joiner_marks import COUNTER, tally_kinds
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.fids import make_fid
 from trilith.model.record_kinds import Kind, is_kind

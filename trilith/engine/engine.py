@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.ps.block.block import Block
     from trilith.serving.predict.predictor import Predictor
     from trilith.worker.accounting.ledger import Ledger

@@ -8,12 +8,14 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import Source, close_stream
+from trilith.ingest.stream.closing import close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
 
     import pyarrow as pa
+
+    from trilith.ingest.stream.source import Source
 
 
 @dataclass(frozen=True, slots=True)

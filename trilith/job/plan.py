@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.base.rpc.service_keys import TracingSection
     from trilith.ingest.events_service.settings import EventsServiceSection
     from trilith.ingest.joiner.process import JoinPlan
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.data_sample import DataSample
     from trilith.ps.store.serving_record import ModelSource
     from trilith.ps.store.settings import InitFromSection, StoreSection

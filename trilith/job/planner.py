@@ -33,7 +33,7 @@ from trilith.job.spec_builder import JobSpecBuilder, adapt_spec_to_stream, build
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
     from trilith.ps.store.serving_record import ModelSource

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 import numpy as np
 
 from trilith.base.errors import NonFiniteGradientError
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.closing import close_stream
 from trilith.model.batch import Inputs
 from trilith.model.features.flatten import Flattener
 from trilith.model.features.lookup import LookupBuilder

@@ -11,7 +11,7 @@ from trilith.ingest.arrow import arrow_array, concat_batches, filter_rows
 from trilith.ingest.joiner.keys import hash_column
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import CORRECTS, ITEM, REQUEST, TIME
-from trilith.ingest.stream.events import FINAL_LABEL, tally_kinds
+from trilith.ingest.stream.joiner_marks import FINAL_LABEL, tally_kinds
 from trilith.model.columns.arrow import dictionary_encode
 from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.ingest.stream.events import final_label_mask
+from trilith.ingest.stream.joiner_marks import final_label_mask
 from trilith.model.columns.arrow import dictionary_encode, to_simplest_type
 from trilith.model.columns.values import as_strings
 from trilith.model.labeling.labels import binary_labels

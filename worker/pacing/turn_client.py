@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from xxhash import xxh3_64_intdigest
 
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.closing import close_stream
 from trilith.ps.client import RoutingClient, collect_results, merge_receipts
 from trilith.ps.messages import Push, Turn
 from trilith.ps.shard.handle import CompletedCall, LendingShard

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import OperationalError
 from trilith.ingest.errors import SourceError, WorkerError
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.closing import close_stream
 from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.shard.alignment import Membership, Report, Window
 from trilith.ps.shard.handle import AligningShard

@@ -22,7 +22,8 @@ from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
 from trilith.ingest.sources.parts import FilePart
 from trilith.ingest.sources.passes import strip_pass_suffix
-from trilith.ingest.stream.events import KEY_BITS, close_stream
+from trilith.ingest.stream.closing import close_stream
+from trilith.ingest.stream.events import KEY_BITS
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
 
 if TYPE_CHECKING:

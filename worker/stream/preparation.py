@@ -9,7 +9,8 @@ import numpy as np
 
 from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, delay_column, with_delay_columns
 from trilith.ingest.sources.passes import LABELS, pass_number
-from trilith.ingest.stream.events import NO_TIME, is_tallied, replace_bad_times, tally_kinds
+from trilith.ingest.stream.events import NO_TIME, replace_bad_times
+from trilith.ingest.stream.joiner_marks import is_tallied, tally_kinds
 from trilith.model.assembly.assemble import AssembledBatch, select_rows
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import format_scalar

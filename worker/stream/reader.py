@@ -19,19 +19,15 @@ import pyarrow as pa
 from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.event_times import (
     BEFORE_ALL,
     TimeContext,
     iter_timed_chunks,
     parsable_event_times,
 )
-from trilith.ingest.stream.events import (
-    PREVIEWED_RECORDS,
-    EventChunk,
-    RejectedRecord,
-    close_stream,
-    replace_bad_times,
-)
+from trilith.ingest.stream.events import EventChunk, RejectedRecord, replace_bad_times
+from trilith.ingest.stream.source import PREVIEWED_RECORDS
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.stream import Span, min_positions
@@ -54,8 +50,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.base.clock import Clock
     from trilith.ingest.stream.event_times import TimedChunk
-    from trilith.ingest.stream.events import Source
     from trilith.ingest.stream.skimming import Skim
+    from trilith.ingest.stream.source import Source
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.features.slates import InferredSlates
     from trilith.ps.deletions import Deletions

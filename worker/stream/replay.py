@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.stream.events import map_stream
+from trilith.ingest.stream.closing import map_stream
 from trilith.model.assembly.assemble import concat_batches
 from trilith.ps.stream import Span
 

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.joiner.delayed import SHOWN_AT, delay_column
-from trilith.ingest.stream.events import map_stream, replace_bad_times
+from trilith.ingest.stream.closing import map_stream
+from trilith.ingest.stream.events import replace_bad_times
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.closing import close_stream
 from trilith.model.features.slates import SLATE_REACH, slate_starts
 from trilith.worker.stream.micro_batch import concat_micro_batches
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.spec import TIME
-from trilith.ingest.stream.events import ACTION_DELAY
+from trilith.ingest.stream.joiner_marks import ACTION_DELAY
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.id_names import extract_id_strings

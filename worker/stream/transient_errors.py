@@ -7,7 +7,8 @@ import logging
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream, idle_marker_chunk
+from trilith.ingest.stream.closing import close_stream
+from trilith.ingest.stream.events import idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

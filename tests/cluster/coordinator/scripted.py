@@ -27,7 +27,7 @@ from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.coordinator.store import NoStore
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import ShardServerStatus

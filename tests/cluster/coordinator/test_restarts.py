@@ -15,7 +15,7 @@ from trilith.cluster.coordinator.operations import guard
 from trilith.cluster.coordinator.ownership import Partitions
 from trilith.cluster.coordinator.recovery import FittedPlan, check_plan
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.definition import Definition, read_definition
 from trilith.ps.store.manifest import encode_manifest

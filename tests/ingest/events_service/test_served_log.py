@@ -26,7 +26,7 @@ from trilith.ingest.events_service.server import EventsLimits, EventsServer
 from trilith.ingest.log.retention import Retention, committed_offsets
 from trilith.ingest.log.writer import LogSettings
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import read_with_context
+from trilith.ingest.stream.source import read_with_context
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from tests.ingest.joiner.reference import Action, Impression, records
-from trilith.ingest.stream.events import EventChunk, Source
+from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.source import Source
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

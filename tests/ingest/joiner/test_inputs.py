@@ -20,7 +20,8 @@ from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import EventChunk, Source, idle_marker_chunk
+from trilith.ingest.stream.events import EventChunk, idle_marker_chunk
+from trilith.ingest.stream.source import Source
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

@@ -21,7 +21,8 @@ from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.records import BEFORE_ALL
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, read_saved_state
-from trilith.ingest.stream.events import EventChunk, Source
+from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.source import Source
 from trilith.ps.stream import Span
 
 SECOND_US = 1_000_000

@@ -21,7 +21,7 @@ from trilith.ingest.stream.event_times import iter_timed_chunks
 from trilith.model.assembly.event_time import EventTimeSpec
 
 if TYPE_CHECKING:
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 pytest.importorskip("confluent_kafka")
 pytestmark = pytest.mark.system

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 
 # Readers by the suffix of the files they read; the argument is chunk_rows.

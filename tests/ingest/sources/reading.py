@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

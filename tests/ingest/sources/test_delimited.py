@@ -16,7 +16,7 @@ from trilith.ingest.sources.delimited_text import DelimitedFormat
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 
 def csv_of(tmp_path: Path, data: bytes, file_format: DelimitedFormat | None = None) -> Source:

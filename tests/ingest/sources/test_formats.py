@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.source import Source
 
 
 def read_until_error(path: Path, error: str) -> Callable[[Source], list[EventChunk]]:

@@ -16,7 +16,7 @@ from trilith.ingest.sources.jsonl import JsonLinesReader
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 
 def jsonl_of(tmp_path: Path, *lines: object, **options: object) -> Source:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 pytest.importorskip("pandas", reason="needs the 'data' extra")
 # By file: rows, and rows of a group. Groups below, at and above what the reader cuts them into.

@@ -27,13 +27,9 @@ from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.sources.passes import SourcePass
 from trilith.ingest.sources.staged import StagedSource, StageSource
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.ingest.stream.events import (
-    PREVIEWED_RECORDS,
-    EventChunk,
-    Source,
-    WrappedSource,
-)
+from trilith.ingest.stream.events import EventChunk
 from trilith.ingest.stream.skimming import Skim
+from trilith.ingest.stream.source import PREVIEWED_RECORDS, Source, WrappedSource
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import Span
 

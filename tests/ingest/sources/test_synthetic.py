@@ -24,7 +24,7 @@ from trilith.worker.metrics.auc import exact_auc
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
 
 
 def narrow(**spec: Any) -> Source:

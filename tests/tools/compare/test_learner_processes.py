@@ -17,7 +17,7 @@ from tests.processes import wait_until_gone
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.errors import RunError
 from trilith.ingest.errors import SourceError, UnusableDataError
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.tools.compare.comparison import TrialConfig, compare_trials, training_only_plan

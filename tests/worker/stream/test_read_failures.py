@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tests.worker.streams import UNTIMED, ListSource
-from trilith.ingest.stream.events import ReadFailures, idle_marker_chunk
+from trilith.ingest.stream.events import idle_marker_chunk
+from trilith.ingest.stream.source import ReadFailures
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from tests.e2e.plans import Job, plan_of
 from tests.worker.learning import LonelyWorker, make_shard, prepared, records
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 from trilith.job.opening import stream
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamRequest

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.joiner.spec import CORRECTS, MOST_WEIGHT, SCORE, TIME, WEIGHT
-from trilith.ingest.stream.events import (
+from trilith.ingest.stream.joiner_marks import (
     ACTED,
     ACTION_DELAY,
     COUNTER,

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.source import Source
     from trilith.ps.stream import Positions
 
 # The number of chunks to prefetch per partition.

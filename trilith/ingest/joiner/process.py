@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.records import JoinCounts, NewActions, NewImpressions
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.sink import EventSink
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.model.assembly.catalog_updates import UpdateRule
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.ps.deletions import Deletions

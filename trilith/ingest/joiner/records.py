@@ -14,7 +14,7 @@ from trilith.base.metrics import counter
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.keys import compute_join_keys, request_keys
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
-from trilith.ingest.stream.events import COUNTER, OUTSIDE
+from trilith.ingest.stream.joiner_marks import COUNTER, OUTSIDE
 from trilith.model.columns.arrow import (
     as_lists,
     empty_text_mask,

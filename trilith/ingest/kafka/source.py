@@ -25,12 +25,8 @@ from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schema_payload import SchemaPayload
 from trilith.ingest.kafka.schemas import SchemaCache
 from trilith.ingest.sources.stored_columns import nested_column_names
-from trilith.ingest.stream.events import (
-    PREVIEWED_RECORDS,
-    Source,
-    chunks_for_lost_range,
-    idle_marker_chunk,
-)
+from trilith.ingest.stream.events import chunks_for_lost_range, idle_marker_chunk
+from trilith.ingest.stream.source import PREVIEWED_RECORDS, Source
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.ingest.stream.events import map_stream
+from trilith.ingest.stream.closing import map_stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

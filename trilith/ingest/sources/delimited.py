@@ -16,12 +16,8 @@ from trilith.ingest.sources.headers import MOST_LINES, find_header, header_names
 from trilith.ingest.sources.last_line import LastLinePolicy
 from trilith.ingest.sources.localized_numbers import CHECKED_RECORDS
 from trilith.ingest.sources.records import PREVIEW_BYTES, RecordScanner
-from trilith.ingest.stream.events import (
-    DEFAULT_CHUNK_ROWS,
-    PREVIEWED_RECORDS,
-    EventChunk,
-    idle_marker_chunk,
-)
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, idle_marker_chunk
+from trilith.ingest.stream.source import PREVIEWED_RECORDS
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

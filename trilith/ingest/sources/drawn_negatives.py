@@ -22,8 +22,9 @@ from xxhash import xxh3_64_intdigest
 from trilith.base.section import Text, key, section
 from trilith.ingest.arrow import arrow_array, concat_batches
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.stream.events import BEYOND, EventChunk, WrappedSource, read_with_context
+from trilith.ingest.stream.events import EventChunk
 from trilith.ingest.stream.hashing import hash_uniform, salted_hash
+from trilith.ingest.stream.source import BEYOND, WrappedSource, read_with_context
 from trilith.model.assembly.catalog_updates import MARK, read_marks
 from trilith.model.assembly.explode import LABEL
 from trilith.model.columns.values import to_identifiers
@@ -35,8 +36,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from trilith.base.arrays import I64, U64, Bool
-    from trilith.ingest.stream.events import Source
     from trilith.ingest.stream.skimming import Skim
+    from trilith.ingest.stream.source import Source
     from trilith.model.assembly.catalog_updates import UpdateRule
 
 logger = logging.getLogger(__name__)

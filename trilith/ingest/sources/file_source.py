@@ -23,7 +23,7 @@ from trilith.ingest.sources.parts import (
 )
 from trilith.ingest.sources.recognition import KnownPartitions, assign_partition_names
 from trilith.ingest.sources.shuffled import Shuffler
-from trilith.ingest.stream.events import Source, count_records
+from trilith.ingest.stream.source import Source, count_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -18,15 +18,16 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.fingerprint import read_blocks
 from trilith.ingest.stream.event_times import parsable_event_times
-from trilith.ingest.stream.events import EventChunk, WrappedSource
+from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.source import WrappedSource
 from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.ingest.sources.item_rows import ItemRows
-    from trilith.ingest.stream.events import Source
     from trilith.ingest.stream.skimming import Skim
+    from trilith.ingest.stream.source import Source
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.recommender.events import EventWeights
 

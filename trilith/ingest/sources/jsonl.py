@@ -9,12 +9,8 @@ from trilith.ingest.sources.json_columns import member_names
 from trilith.ingest.sources.json_records import ObjectParser, parse_object_leniently
 from trilith.ingest.sources.last_line import LastLinePolicy
 from trilith.ingest.sources.records import PREVIEW_BYTES, Framing, RecordScanner
-from trilith.ingest.stream.events import (
-    DEFAULT_CHUNK_ROWS,
-    PREVIEWED_RECORDS,
-    EventChunk,
-    idle_marker_chunk,
-)
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, idle_marker_chunk
+from trilith.ingest.stream.source import PREVIEWED_RECORDS
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

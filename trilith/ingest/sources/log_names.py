@@ -11,7 +11,7 @@ from abc import abstractmethod
 from typing import TYPE_CHECKING
 
 from trilith.ingest.sources.file_source import natural_key
-from trilith.ingest.stream.events import PREVIEWED_RECORDS, Source
+from trilith.ingest.stream.source import PREVIEWED_RECORDS, Source
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence

@@ -10,8 +10,9 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream, count_records
+from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.hashing import hash_uniform
+from trilith.ingest.stream.source import count_records
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import to_identifiers

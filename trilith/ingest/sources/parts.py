@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol, Self, runtime_checkable
 
 from trilith.ingest.errors import CutShortError
 from trilith.ingest.sources.reader import Reader
-from trilith.ingest.stream.events import count_records
+from trilith.ingest.stream.source import count_records
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

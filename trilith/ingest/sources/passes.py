@@ -9,13 +9,13 @@ import re
 from itertools import count
 from typing import TYPE_CHECKING
 
-from trilith.ingest.stream.events import WrappedSource
 from trilith.ingest.stream.offset_ranges import union_ranges
+from trilith.ingest.stream.source import WrappedSource
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.ps.store.manifest import Skips
 
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.event_times import BEFORE_ALL, iter_timed_chunks, parsable_event_times
-from trilith.ingest.stream.events import PREVIEWED_RECORDS, Source, WrappedSource
+from trilith.ingest.stream.source import PREVIEWED_RECORDS, Source, WrappedSource
 from trilith.model.features.rows import InputRows
 from trilith.ps.stream import parse_stage_partition, stage_partition_name
 

@@ -12,7 +12,8 @@ import pyarrow as pa
 from trilith.base.section import Count, Duration, RatePerS, bounded, key, section, tag_key
 from trilith.ingest.arrow import arrow_array, filter_rows, list_array
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, Source
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord
+from trilith.ingest.stream.source import Source
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from trilith.ingest.sources.content import BrokenStreamError, TextContent, read_
 from trilith.ingest.sources.file_source import natural_key
 from trilith.ingest.sources.files import DataFile, is_tfrecord
 from trilith.ingest.sources.tf_example import REASONS, ExampleParser, feature_names
-from trilith.ingest.stream import events
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, idle_marker_chunk
+from trilith.ingest.stream.source import PREVIEWED_RECORDS
 from trilith.ps.stream import Span
 
 # A chunk of long records ends early, so that memory is bounded in bytes as well.
@@ -31,7 +31,7 @@ class TfRecordReader(ExampleParser):
         return names
 
     def head(self, file: DataFile) -> EventChunk | None:
-        chunk = next(self.read(file, 0, events.PREVIEWED_RECORDS), None)
+        chunk = next(self.read(file, 0, PREVIEWED_RECORDS), None)
         return None if chunk is None or chunk.is_idle_marker else chunk
 
     def read(
@@ -42,7 +42,7 @@ class TfRecordReader(ExampleParser):
             if len(spans):
                 yield self.parse_spans(span, np.arange(at, span.end), data, spans, faults)
             else:
-                yield events.idle_marker_chunk(file.partition, at)
+                yield idle_marker_chunk(file.partition, at)
 
 
 def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[tuple[int, U8, I64, U8]]:

@@ -15,7 +15,8 @@ from trilith.ingest.errors import CutShortError, MovedError, SourceError
 from trilith.ingest.sources.constant_columns import hive_partition_values
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.missing_columns import find_missing_columns
-from trilith.ingest.stream.events import close_stream, idle_marker_chunk
+from trilith.ingest.stream.closing import close_stream
+from trilith.ingest.stream.events import idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -1,4 +1,4 @@
 """The chunks of events that every source yields, and their event times.
 
-Interface: `events.Source`, `events.EventChunk`, `event_times`, `clock_errors` and `prefetch.Prefetcher`.
+Interface: `source.Source`, `events.EventChunk`, `closing`, `joiner_marks`, `event_times`, `clock_errors` and `prefetch.Prefetcher`.
 """

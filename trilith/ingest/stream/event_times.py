@@ -28,15 +28,14 @@ from trilith.ingest.stream.clock_errors import (
     corrected_times,
     has_time_jump,
 )
-from trilith.ingest.stream.events import (
+from trilith.ingest.stream.events import NO_TIME, reject_rows
+from trilith.ingest.stream.joiner_marks import (
     FINAL_LABEL,
-    NO_TIME,
     final_label_mask,
     has_final_labels,
-    read_with_context,
-    reject_rows,
     tally_kinds,
 )
+from trilith.ingest.stream.source import read_with_context
 from trilith.ingest.stream.time_units import find_wrong_time_units
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import format_scalar

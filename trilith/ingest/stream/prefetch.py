@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Generic, Literal, Self, TypeVar
 
 from trilith.base.contexts import CloseOnExit
 from trilith.base.jit.compilation import is_compiling, on_compile
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.closing import close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

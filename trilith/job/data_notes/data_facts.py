@@ -14,7 +14,7 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.ingest.sources.parts import in_file_order
-from trilith.ingest.stream.events import BEYOND
+from trilith.ingest.stream.source import BEYOND
 from trilith.job.data_notes.labels import read_numbers
 from trilith.job.data_notes.notes import check_values, merge_warnings
 from trilith.job.model_spec import source_columns
@@ -33,7 +33,7 @@ from trilith.worker.stream.reader import StreamReader
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureSpec
     from trilith.worker.stream.micro_batch import MicroBatch

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
 

@@ -11,7 +11,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.sources.parts import in_file_order
 from trilith.ingest.sources.synthetic import SyntheticSource
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.closing import close_stream
 from trilith.job.schema.event_source import FilesSource
 
 if TYPE_CHECKING:
@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.store import JoinState
     from trilith.ingest.kafka.sink import KafkaSink
     from trilith.ingest.sink import EventSink
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.join import JoinSection
     from trilith.model.assembly.event_time import EventTimeSpec

@@ -28,7 +28,7 @@ from trilith.ingest.sources.synthetic import (
     WideSyntheticClicks,
 )
 from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
-from trilith.ingest.stream.events import ACTION_DELAY, COUNTER, FINAL_LABEL
+from trilith.ingest.stream.joiner_marks import ACTION_DELAY, COUNTER, FINAL_LABEL
 from trilith.job.opening.events import events_address, resolve_events_section
 from trilith.job.opening.formats import ReadOptions, make_reader
 from trilith.job.recipe.examples import resolve_timestamps
@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.reader import Reader
     from trilith.ingest.sources.shuffled import ShuffleRule
     from trilith.ingest.sources.tables.lake_table import LakeTable
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob
 
 

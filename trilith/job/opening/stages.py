@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.ingest.sources.shuffled import ShuffleRule
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.sources import StagesSection
     from trilith.model.assembly.event_time import EventTimeSpec

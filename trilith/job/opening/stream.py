@@ -20,13 +20,9 @@ from trilith.ingest.sources.passes import (
     strip_pass_suffix,
 )
 from trilith.ingest.sources.staged import source_for_partitions
-from trilith.ingest.stream.events import (
-    COUNTER,
-    DEFAULT_CHUNK_ROWS,
-    FINAL_LABEL,
-    is_tallied,
-    map_stream,
-)
+from trilith.ingest.stream.closing import map_stream
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
+from trilith.ingest.stream.joiner_marks import COUNTER, FINAL_LABEL, is_tallied
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.job.recipe.training_mode import batch_size_schedule
@@ -48,8 +44,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import ReadFailures, Source
     from trilith.ingest.stream.skimming import Skim
+    from trilith.ingest.stream.source import ReadFailures, Source
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
     from trilith.ps.stream import Positions, Span, Stage

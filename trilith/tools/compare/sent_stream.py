@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import Source
+    from trilith.ingest.stream.source import Source
     from trilith.tools.compare.learner_messages import Opened
     from trilith.tools.compare.shared_batches import SharedTrialStream
 

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from trilith.base.clock import thread_cpu_s
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import Source, close_stream
+from trilith.ingest.stream.closing import close_stream
+from trilith.ingest.stream.source import Source
 from trilith.job.opening.stream import open_stream
 from trilith.model.features.lookup import LookupBuilder
 from trilith.worker.stream.batching import batches_per_read

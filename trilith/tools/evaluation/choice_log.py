@@ -15,7 +15,14 @@ from trilith.ingest.joiner.keys import compute_join_keys
 from trilith.ingest.joiner.spec import CORRECTS, PLANNED, REQUEST, TIME
 from trilith.ingest.log.reader import LogCursor, LogReader, is_log_folder
 from trilith.ingest.sources.files import find_files
-from trilith.ingest.stream.events import ACTED, COUNTER, LABELED, OUTSIDE, SHOWN, final_label_mask
+from trilith.ingest.stream.joiner_marks import (
+    ACTED,
+    COUNTER,
+    LABELED,
+    OUTSIDE,
+    SHOWN,
+    final_label_mask,
+)
 from trilith.job.opening.file import all_columns_reader
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.columns.numbers import parse_numbers

@@ -18,7 +18,8 @@ from trilith.ingest.sources.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.sources.unrelated_files import DataFileFinder
-from trilith.ingest.stream.events import close_stream, count_records
+from trilith.ingest.stream.closing import close_stream
+from trilith.ingest.stream.source import count_records
 from trilith.job.data_notes.data_facts import SAMPLE_RECORDS, partitions_to_sample, sample_spans
 from trilith.job.opening.file import (
     all_columns_reader,

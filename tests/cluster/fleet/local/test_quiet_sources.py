@@ -14,7 +14,7 @@ from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

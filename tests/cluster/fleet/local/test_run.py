@@ -17,7 +17,7 @@ from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.ingest.stream.events import Source
+from trilith.ingest.stream.source import Source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

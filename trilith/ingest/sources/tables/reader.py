@@ -17,7 +17,8 @@ from trilith.ingest.sources.reader import Reader
 from trilith.ingest.sources.stored_columns import find_column, project_columns
 from trilith.ingest.sources.tables.columns import MappedTable
 from trilith.ingest.sources.tables.row_values import row_hashes
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
+from trilith.ingest.stream.closing import close_stream
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.rows import InputRows
 

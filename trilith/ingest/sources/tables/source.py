@@ -22,7 +22,9 @@ from trilith.ingest.sources.tables.reader import (
     drop_skipped_rows,
 )
 from trilith.ingest.sources.tables.rewrites import RewriteTracker
-from trilith.ingest.stream.events import Source, chunks_for_lost_range, close_stream
+from trilith.ingest.stream.closing import close_stream
+from trilith.ingest.stream.events import chunks_for_lost_range
+from trilith.ingest.stream.source import Source
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
