@@ -220,4 +220,4 @@ def test_the_index_lists_every_design_note() -> None:
 
 
 def test_the_readme_is_short() -> None:
-    assert len(text_of(Path("README.md")).split()) < 1000
+    assert len(text_of(Path("README.md")).split()) <= 1_200

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 
@@ -37,16 +38,20 @@ def paused_workers(
     """
     by_s = job.clock.monotonic_s() + deadline_s
     while True:
-        number = job.barrier.request_pause()  # 1
+        crash_point("barrier.request")
+        number = job.barrier.request_pause()
         job.fleet.request_heartbeat()
         try:
-            _wait_until_paused(job, number, what, by_s, requested)  # 2
-            if _are_offsets_aligned(job, what, by_s, requested):  # 3
+            crash_point("barrier.wait")
+            _wait_until_paused(job, number, what, by_s, requested)
+            crash_point("barrier.check_offsets")
+            if _are_offsets_aligned(job, what, by_s, requested):
                 requested.end_wait()
                 yield
                 return
         finally:
-            job.barrier.release_pause()  # 4
+            crash_point("barrier.release")
+            job.barrier.release_pause()
             job.fleet.request_heartbeat()
         if job.clock.monotonic_s() >= by_s:
             raise JobBusyError(

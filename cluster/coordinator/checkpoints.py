@@ -7,6 +7,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
     BlockGapError,
     FileMissingError,
@@ -148,7 +149,8 @@ class Checkpoints:
             if not is_wanted(has_metrics):
                 return None
             self._drop_replaced_blocks(saved, whole=whole)
-            return self._commit(saved, counted, self._job.ownership.skips)  # 4
+            crash_point("checkpoint.commit")
+            return self._commit(saved, counted, self._job.ownership.skips)
 
     def commit_all(
         self,
@@ -191,11 +193,13 @@ class Checkpoints:
             epoch, is_cut, counted = job.epochs.next_epoch(), False, None
             if job.fleet.stops_at_checkpoints:
                 is_cut, counted = self._seal_between_batches(epoch)
-            saved = self._seal_shards(  # 1
+            crash_point("checkpoint.seal")
+            saved = self._seal_shards(
                 "seal a checkpoint", _SEAL_S, epoch, whole=whole, requested=requested
             )
         saved.is_cut, saved.counted = is_cut, counted
-        self._save_shards(saved, whole=whole, requested=requested)  # 2
+        crash_point("checkpoint.save")
+        self._save_shards(saved, whole=whole, requested=requested)
         return saved
 
     def _sealing_lock(self) -> AbstractContextManager[object]:
@@ -255,7 +259,8 @@ class Checkpoints:
         """Return the encoded worker state, and whether its metrics cover the saved blocks."""
         if saved.is_cut:
             return None if saved.counted is None else saved.counted.encode(), True
-        has_metrics = self._wait_for_worker_state(saved.heads())  # 3
+        crash_point("checkpoint.wait_for_metrics")
+        has_metrics = self._wait_for_worker_state(saved.heads())
         return self._current_worker_state(), has_metrics
 
     def _current_worker_state(self) -> bytes | None:

@@ -6,6 +6,7 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import JobBusyError, StoreError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.base.formatting import summarize_reasons
@@ -119,7 +120,8 @@ class Coordinator:
         if plan.store is not None:
             from trilith.engine.checkpoint_store import CheckpointStore
 
-            store = CheckpointStore(  # 1
+            crash_point("start.open_store")
+            store = CheckpointStore(
                 plan.name,
                 plan.store,
                 clock=clock,
@@ -140,7 +142,8 @@ class Coordinator:
                     partitions.source = fitted.plan.source
                 plan = fitted.plan.with_pinned_encoders()
                 changes, start = fitted.changes, fitted.start
-                recovery = plan_recovery(plan, store, wanted, successor=successor, start=start)  # 2
+                crash_point("start.plan_recovery")
+                recovery = plan_recovery(plan, store, wanted, successor=successor, start=start)
                 if plan.definition is not None and not successor:
                     store.save_definition(plan.definition)
             except BaseException:
@@ -222,7 +225,8 @@ class Coordinator:
                     notify(note)
             if self._is_new:
                 store.next_generation()  # base snapshots may have been written at the previous generation
-                self.checkpoints.commit_chains()  # 3
+                crash_point("start.commit_bases")
+                self.checkpoints.commit_chains()
         except BaseException:
             self._close()
             raise
@@ -408,11 +412,14 @@ class Coordinator:
             if to_end:
                 self.schedule.purge_deleted_ids()  # a short run ends before the loop's turn
             with self.operations.track_shutdown("stop") as requested:
-                self._last_checkpoint.commit(requested, to_end=to_end)  # 1
+                crash_point("stop.commit")
+                self._last_checkpoint.commit(requested, to_end=to_end)
         finally:
-            self._heartbeats.request_exit()  # 2
+            crash_point("stop.request_exit")
+            self._heartbeats.request_exit()
             job.fleet.request_heartbeat()
-            self._close()  # 3
+            crash_point("stop.close")
+            self._close()
         if to_end and not self._last_checkpoint.holds_all:
             why = job.lifecycle.replaced or "a shard or a worker failed while the job was ending"
             raise StoreError(

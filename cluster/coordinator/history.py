@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import PsError, error_signature
 from trilith.base.formatting import format_timestamp
 from trilith.ingest.errors import SourceError
@@ -83,21 +84,24 @@ class HistorySwitch:
             if not has_looked:
                 has_looked = True
                 self._find_first_event_time()
-            has_read_all = job.members.wait_for(lambda: self._training.has_read_all, _POLL_S)  # 1
+            crash_point("history.wait")
+            has_read_all = job.members.wait_for(lambda: self._training.has_read_all, _POLL_S)
             if has_read_all and not self.step():
                 job.lifecycle.stopped.wait(_AGAIN_S)
 
     def step(self) -> bool:
         """Switch to the live stream if the history is finished, and return whether that happened."""
         job = self._job
-        if not self._operating.acquire(blocking=False):  # 2
+        crash_point("history.lock")
+        if not self._operating.acquire(blocking=False):
             return False
         try:
             if not (job.ownership.is_in_history and self._training.has_read_all):
                 return False
             if not self._try_checkpoint_history():
                 return False
-            job.ownership.revoke(job.ownership.skips, job.members.merged_state(), stage="live")  # 5
+            crash_point("history.go_live")
+            job.ownership.revoke(job.ownership.skips, job.members.merged_state(), stage="live")
         except (PsError, SourceError) as error:
             is_replaced = isinstance(error, PsError) and job.lifecycle.stop_if_replaced(error)
             if not is_replaced and error_signature(str(error)) != self._reported:
@@ -117,9 +121,11 @@ class HistorySwitch:
         if self._job.plan.store is None:
             return True  # the shards live and die with this process
         counted = self._job.members.metrics_positions
-        manifest = self._checkpoints.commit_all()  # 3
+        crash_point("history.checkpoint")
+        manifest = self._checkpoints.commit_all()
         self.checkpoint, self.heartbeats = manifest.at, dict(self._job.members.worker_heartbeats())
-        return all(manifest.positions.get(name, 0) >= at for name, at in counted.items())  # 4
+        crash_point("history.check_offsets")
+        return all(manifest.positions.get(name, 0) >= at for name, at in counted.items())
 
     def progress(self) -> HistoryProgress | None:
         """Return the progress through the historical data, or None once the job reads the live stream."""

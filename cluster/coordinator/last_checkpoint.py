@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
     BlockGapError,
     JobBusyError,
@@ -68,12 +69,16 @@ class LastCheckpoint:
         by_s = job.clock.monotonic_s() + retrain_s
         try:
             for _ in range(_ATTEMPTS):
-                if finished != job.leaders.routing_table.version:  # 1
+                crash_point("last_checkpoint.wait")
+                if finished != job.leaders.routing_table.version:
                     finished = self._wait_until_done(by_s, requested)
-                with paused_workers(job, "stopping", _BARRIER_S, requested):  # 2
-                    if not self._try_commit(whole=True):  # 3
+                crash_point("last_checkpoint.pause")
+                with paused_workers(job, "stopping", _BARRIER_S, requested):
+                    crash_point("last_checkpoint.commit")
+                    if not self._try_commit(whole=True):
                         continue
-                    self.holds_all = (  # 4
+                    crash_point("last_checkpoint.check_leaders")
+                    self.holds_all = (
                         finished == job.leaders.routing_table.version
                         and job.lifecycle.replaced is None
                     )

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
@@ -248,19 +249,24 @@ class LeaderElector:
         """
         job = self._job
         before = job.leaders.leader_of(shard)
-        job.leaders.remove_leader(shard)  # 1
+        crash_point("election.remove_leader")
+        job.leaders.remove_leader(shard)
         may_keep = self._elections.get(shard, True)
-        choice = self._elect(shard, may_keep=may_keep, avoid=avoid)  # 2
+        crash_point("election.choose")
+        choice = self._elect(shard, may_keep=may_keep, avoid=avoid)
         instance = choice.candidate.instance
         if choice.how == "restore":
             if before is not None and before.is_up:
                 _step_down(before, job.term)
             self._restores[shard] = instance, self._restores.get(shard, (instance, 0))[1] + 1
-            self.restore(  # 3
+            crash_point("election.restore")
+            self.restore(
                 instance, job.layout.specs[shard], job.shard_count, job.store.latest_manifest()
             )
-        generation = job.store.next_generation()  # 4
-        status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5
+        crash_point("election.next_generation")
+        generation = job.store.next_generation()
+        crash_point("election.lead")
+        status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)
         if has_uncommitted_rollback(
             status, self.saved_cursor(shard)
         ):  # a command that arrived late
@@ -270,7 +276,8 @@ class LeaderElector:
             )
         job.deletions.send_to(instance.port)
         leader = Leader(shard, status.address, generation)
-        job.leaders.put(shard, ShardLeader(leader, instance, status.process))  # 6
+        crash_point("election.route")
+        job.leaders.put(shard, ShardLeader(leader, instance, status.process))
         job.fleet.request_heartbeat()
         is_first = shard not in self.sources
         self.sources[shard] = "store" if choice.how == "restore" else "standby"

@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
 from trilith.ps.block.pieces import make_closing_block, make_opening_block, make_rows_block
@@ -315,7 +316,8 @@ class ConcurrentShard:
                     return
                 self._cut_rows = _row_counts(self._shard)
                 number = max(epoch or 0, self._shard.cursor.epoch + 1)
-                self._shard.begin_seal(sealed_us, number)  # 1
+                crash_point("seal.begin")
+                self._shard.begin_seal(sealed_us, number)
                 self._requested_epoch = epoch or self._requested_epoch
                 if gather_rows:
                     self._unpublished_block = self._shard.gather(gather_rows)
@@ -457,8 +459,9 @@ class ConcurrentShard:
             with self._lock.first:
                 if self._unpublished_block is None and not self._shard.is_sealing:
                     return
+                crash_point("seal.gather")
                 # The shard returns each block only once, so keep it until it is published.
-                self._unpublished_block = self._unpublished_block or self._shard.gather(  # 2
+                self._unpublished_block = self._unpublished_block or self._shard.gather(
                     _GATHER_ROWS
                 )
             if self._unpublished_block is not None:
@@ -472,11 +475,13 @@ class ConcurrentShard:
 
     def _publish_block(self, block: Block, rows: dict[str, int]) -> None:
         if self.uncommitted.newest_cursor != block.cursor:
-            self.uncommitted.add(block, rows)  # 3
+            crash_point("seal.keep")
+            self.uncommitted.add(block, rows)
         if not self._limits.has_store:
             self.uncommitted.drop_through(block.cursor)
         if self._limits.has_readers:
-            self.log.append(block)  # 4
+            crash_point("seal.publish")
+            self.log.append(block)
 
     def _check_positions(self, positions: Positions) -> None:
         found = self._shard.positions()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.server.port import SavedBlock
 from trilith.ps.server.uncommitted import SealedBlock
@@ -36,14 +37,18 @@ def save_blocks(
     idempotent. A crash after step 4 leaves an unreferenced file. Raises StoreError, or BlockGapError for a
     missing update.
     """
-    uncommitted.drop_through(after)  # 1
-    before, blocks = uncommitted.take(after, upto)  # 2
+    crash_point("save.drop_committed")
+    uncommitted.drop_through(after)
+    crash_point("save.take")
+    before, blocks = uncommitted.take(after, upto)
     if not blocks:
         return SavedBlock(replace(before.head, after=after), 0, before.rows, quiet=True)
-    merged = SealedBlock(merge_blocks([entry.block for entry in blocks]), blocks[-1].rows)  # 3
+    crash_point("save.merge")
+    merged = SealedBlock(merge_blocks([entry.block for entry in blocks]), blocks[-1].rows)
     if has_no_data_changes(before.block, [entry.block for entry in blocks]):
         return SavedBlock(merged.head, 0, merged.rows, quiet=True)
-    n_bytes = write_block(location, merged.block, on_progress)  # 4
+    crash_point("save.write")
+    n_bytes = write_block(location, merged.block, on_progress)
     return SavedBlock(merged.head, n_bytes, merged.rows)
 
 

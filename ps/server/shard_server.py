@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.allocator import trim_heap
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import SpecError, StaleTermError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
@@ -161,16 +162,20 @@ class ShardServer(ShardAccess):
         A former leader starts a new copy, because its old copy has changes that were never published. The old
         copy is dropped first if there is a checkpoint, and otherwise stays until the new one has caught up.
         """
-        self.step_down(term)  # 1
+        crash_point("follow.step_down")
+        self.step_down(term)
         with self._command_lock, self._lock:
             self._accept_term_locked(term)
             self._share_bytes = share_bytes
             saved = shard_cursor(manifest, spec.shard, shards)
             if self._held_shard is not None and saved is not None:
-                self._held_shard.uncommitted.drop_through(saved)  # 2
+                crash_point("follow.drop_committed")
+                self._held_shard.uncommitted.drop_through(saved)
             if self._replication is None or self._followed != (leader, spec, shards):
-                self._stop_following()  # 3
-                self._start_following(spec, shards, manifest, leader)  # 4
+                crash_point("follow.stop")
+                self._stop_following()
+                crash_point("follow.start")
+                self._start_following(spec, shards, manifest, leader)
         return self.hello()
 
     def lead(self, term: int, generation: int, *, epoch: int) -> ShardServerStatus:
@@ -184,11 +189,14 @@ class ShardServer(ShardAccess):
         """
         self._accept_term(term)
         with self._command_lock:
-            self._accept_term(term)  # 1
+            crash_point("lead.accept_term")
+            self._accept_term(term)
             self._require_loaded_shard("lead")
             with self._lock:
-                self._stop_following()  # 2
-            self._require_loaded_shard("lead").lead(generation, epoch)  # 3
+                crash_point("lead.stop_following")
+                self._stop_following()
+            crash_point("lead.begin")
+            self._require_loaded_shard("lead").lead(generation, epoch)
         return self.hello()
 
     def step_down(self, term: int) -> ShardServerStatus:
@@ -255,20 +263,21 @@ class ShardServer(ShardAccess):
                 self._last_rollback = (generation, RollbackResult(0, 0))
                 return RollbackResult(0, 0)
             state = held.change_token_at(shard_chain(present, held.number).positions)
-            found = Comparison(  # 1
-                held, partial(self._restore_shard, manifest, held.spec, held.shards)
-            )
+            crash_point("shard_rollback.compare")
+            found = Comparison(held, partial(self._restore_shard, manifest, held.spec, held.shards))
             result = found.summary(self._limits.rollback_bytes)
             # The coordinator cannot write a base snapshot from a shard without files.
             if result.is_too_large and all(chain.cursor.epoch for chain in manifest.shards):
                 return result
-            earlier, result = found.load_earlier_state(), replace(result, is_too_large=False)  # 2
+            crash_point("shard_rollback.load")
+            earlier, result = found.load_earlier_state(), replace(result, is_too_large=False)
             with self._lock:
                 self._accept_term_locked(term)
                 self._stop_following()
             trim_heap()  # release the memory used for loading
             write = partial(found.apply, earlier, self._progress_hook("load"))
-            held.roll_back(earlier, write, generation, epoch, state)  # 3
+            crash_point("shard_rollback.apply")
+            held.roll_back(earlier, write, generation, epoch, state)
             self._last_rollback = (generation, result)
         return result
 

@@ -20,6 +20,7 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING, Self
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
     CorruptFileError,
     FencedError,
@@ -82,8 +83,10 @@ def acquire_lease(
     is_current: Returns False once a successor may have been started. It is called between steps 3 and 4, so a
         successor's lease either makes step 4 or 5 fail, or comes later and wins.
     """
-    ensure_identity(location, clock.now_us())  # 1
-    lock, lock_state = _StoreLock.try_acquire(location)  # 2
+    crash_point("lease.ensure_identity")
+    ensure_identity(location, clock.now_us())
+    crash_point("lease.lock")
+    lock, lock_state = _StoreLock.try_acquire(location)
     try:
         return _claim_next_lease(
             location, holder, clock, lease_s, takeover, above, is_current, lock, lock_state
@@ -117,7 +120,8 @@ def _claim_next_lease(
     lock_state: LockState,
 ) -> Lease:
     for _ in range(_ATTEMPTS):
-        newest, record = newest_lease(location)  # 3
+        crash_point("lease.read")
+        newest, record = newest_lease(location)
         is_ours = record is not None and record.holder.nonce == holder.nonce
         now_us = clock.now_us()
         if (
@@ -137,11 +141,13 @@ def _claim_next_lease(
             lease_us=int(lease_s * _MICROSECONDS),
             locked=lock is not None,
         )
-        if not location.create(lease_name(own.fencing_token), encode_lease(own)):  # 4
+        crash_point("lease.create")
+        if not location.create(lease_name(own.fencing_token), encode_lease(own)):
             continue
         lease = Lease(location, own, clock, lock)
         try:
-            lease.check()  # 5
+            crash_point("lease.check")
+            lease.check()
         except FencedError as error:
             raise StoreInUseError(location.url, _describe_newest_holder(location)) from error
         return lease

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.backoff import RetryDelays
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
     CorruptFileError,
     FencedError,
@@ -407,7 +408,8 @@ class Maintenance:
         3. Start future manifests from the new files. Existing manifests do not change.
         """
         policy, after = self._policy, self._policy.compact_after
-        sized = [(chain, sizes) for chain, _, sizes in self._measure_store() if chain.blocks]  # 1
+        crash_point("compaction.plan")
+        sized = [(chain, sizes) for chain, _, sizes in self._measure_store() if chain.blocks]
         plans = [
             (chain, group_blocks_to_merge(chain, sizes, after.memory_bytes // _MERGE_COPIES))
             for chain, sizes in sized
@@ -424,9 +426,11 @@ class Maintenance:
                     StoreTask("compacting", chain.shard, partial(_merge_chain, chain, runs))
                     for chain, runs in plans
                 ]
-                merged = run(self._location, merges, self._raise_if_abandoned)  # 2
+                crash_point("compaction.merge_blocks")
+                merged = run(self._location, merges, self._raise_if_abandoned)
                 for (chain, _), blocks in zip(plans, merged, strict=True):
-                    self._writer.use_merged_blocks(chain, blocks)  # 3
+                    crash_point("compaction.use_blocks")
+                    self._writer.use_merged_blocks(chain, blocks)
             else:
                 tasks = [
                     StoreTask(
@@ -436,10 +440,10 @@ class Maintenance:
                     )
                     for chain, _ in plans
                 ]
-                run(self._location, tasks, self._raise_if_abandoned)  # 2
-                self._writer.use_base_snapshots(  # 3
-                    {chain.shard: chain.cursor for chain, _ in plans}
-                )
+                crash_point("compaction.write_bases")
+                run(self._location, tasks, self._raise_if_abandoned)
+                crash_point("compaction.use_bases")
+                self._writer.use_base_snapshots({chain.shard: chain.cursor for chain, _ in plans})
         finally:
             self.compacting = False
         self._measure_store()

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import CorruptFileError, StoreError
 from trilith.ps.store.age import ages_from_times
 from trilith.ps.store.inventory import ReachableFiles, age_sort_key, newest_first
@@ -124,7 +125,6 @@ def prune(
     writing_since: int | None = None,
     ages: CheckpointAges | None = None,
     dry_run: bool = False,
-    on_step: Callable[[str], None] | None = None,
     unused: Callable[[tuple[Cursor, ...]], tuple[Cursor, ...]] = lambda planned: planned,
 ) -> PrunePlan:
     """Delete the checkpoints and files beyond the limits. Only the lease holder may call this.
@@ -136,15 +136,14 @@ def prune(
     5. Delete leftovers.
 
     A crash leaves only intact checkpoints and unneeded files, which the next run deletes. Returns what was
-    deleted, or would be with dry_run. on_step is called after each step, for crash tests. Raises the errors
-    of plan_pruning(), and StoreUnavailableError.
+    deleted, or would be with dry_run. Raises the errors of plan_pruning(), and StoreUnavailableError.
 
     unused: Given the checkpoints that the plan drops, returns those that no operation is using.
     """
-    step = on_step or _ignore_step
     location = catalog.location
     unfinished = location.list_unfinished()
-    planned = plan_pruning(  # 1
+    crash_point("prune.plan")
+    planned = plan_pruning(
         catalog.take_inventory(),
         limits,
         now_us=now_us,
@@ -157,11 +156,11 @@ def prune(
     planned = replace(planned, leftover_bytes=_total_bytes(planned.leftovers, location, unfinished))
     if dry_run:
         return planned
-    step("prune.1")
+    crash_point("prune.delete_manifests")
     planned = replace(planned, checkpoints=unused(planned.checkpoints))
-    location.delete([manifest_name(at) for at in planned.checkpoints])  # 2
-    step("prune.2")
-    inventory = catalog.take_inventory()  # 3
+    location.delete([manifest_name(at) for at in planned.checkpoints])
+    crash_point("prune.plan_again")
+    inventory = catalog.take_inventory()
     left = plan_pruning(
         inventory,
         KeepSection.only(),
@@ -169,11 +168,10 @@ def prune(
         chains=chains,
         writing_since=writing_since,
     )
-    step("prune.3")
-    location.delete(left.files)  # 4
-    step("prune.4")
-    location.delete([*planned.leftovers, *_unused_offset_files(location, inventory)])  # 5
-    step("prune.5")
+    crash_point("prune.delete_files")
+    location.delete(left.files)
+    crash_point("prune.delete_leftovers")
+    location.delete([*planned.leftovers, *_unused_offset_files(location, inventory)])
     return replace(planned, files=left.files, bytes=left.bytes)
 
 
@@ -313,7 +311,3 @@ def _old_damaged_checkpoints(inventory: Inventory, kept: set[Cursor]) -> list[Cu
     oldest = min(map(age_sort_key, kept))
     damaged = (at for at in inventory.manifest_files if manifest_name(at) in inventory.faults)
     return [at for at in damaged if age_sort_key(at) < oldest]
-
-
-def _ignore_step(step: str) -> None:
-    del step

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import FileMissingError, NoCheckpointError, SpecError
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import Snapshot, decode_snapshot, encode_snapshot
@@ -26,8 +27,10 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
     """
     location = catalog.location
     file = snapshot_file_name(name)
-    snapshot = Snapshot(name, now_us, catalog.read(at))  # 1
-    if not location.create(file, encode_snapshot(snapshot)):  # 2
+    crash_point("pin.read_manifest")
+    snapshot = Snapshot(name, now_us, catalog.read(at))
+    crash_point("pin.create")
+    if not location.create(file, encode_snapshot(snapshot)):
         existing = decode_snapshot(location.read(file), file)
         if existing.manifest.at != at:
             raise SpecError(
@@ -35,7 +38,8 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
                 "another name, or delete that snapshot"
             )
         return existing
-    missing = catalog.take_inventory().missing_files(snapshot.manifest)  # 3
+    crash_point("pin.check_files")
+    missing = catalog.take_inventory().missing_files(snapshot.manifest)
     if missing:
         location.delete([file])
         raise NoCheckpointError(

@@ -6,6 +6,7 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import StoreError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.inventory import blocks_added
@@ -88,11 +89,14 @@ class StoreWriter:
         """
         with self._lock:
             chains = self._extend_chains(written.headers)
-            self._lease.renew()  # 1
-            self._lease.check()  # 2
+            crash_point("manifest.renew_lease")
+            self._lease.renew()
+            crash_point("manifest.check_lease")
+            self._lease.check()
             self._location.sizes(_added_files(self._committed, chains))
             manifest = self._build_manifest(chains, written)
-            self._location.write(manifest_name(manifest.at), [encode_manifest(manifest)])  # 3
+            crash_point("manifest.write")
+            self._location.write(manifest_name(manifest.at), [encode_manifest(manifest)])
             self.chains = self._committed = chains
             self._last_manifest = manifest
             return manifest

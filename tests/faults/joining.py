@@ -6,7 +6,7 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.faults.marks import die_before
+from tests.faults.crash_points import die_at
 from trilith.base.clock import SystemClock
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
@@ -18,7 +18,6 @@ from trilith.ingest.sources.log_source import LogSource
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from tests.faults.marks import Mark
 
 _LABELS = (LabelSpec("click", "click", 1_000), LabelSpec("purchase", "purchase", 5_000))
 SPECS = {
@@ -35,12 +34,12 @@ def join(
     folder: str,
     policy: str,
     follow: bool,
-    crash_at: tuple[Mark, int] | None = None,
+    crash_at: tuple[str, int] | None = None,
     idle_s: float = NEVER_S,
 ) -> None:
     """Join the streams in a folder; follow: for ever, else to their end. idle_s: see ingest.joiner.inputs.JoinInputs."""
     if crash_at is not None:
-        die_before(*crash_at)
+        die_at(*crash_at)
     events = Path(folder)
     with LogStreams(events, SystemClock()) as streams:
         plan = JoinPlan(

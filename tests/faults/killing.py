@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.faults import trainee
-from tests.faults.marks import marks_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +17,6 @@ if TYPE_CHECKING:
 
     import numpy as np
 
-    from tests.faults.marks import Mark
 
 DEADLINE_S = 120.0
 # Forked from a server that has the imports and kernels: a life costs tens of milliseconds to begin.
@@ -52,8 +50,7 @@ def train_and_kill(
     """
     outcome_file = job.with_suffix(".outcome")
     outcome_file.unlink(missing_ok=True)
-    commit = marks_in("cluster/coordinator/checkpoints.py")[0]
-    assert train_and_crash(job, commit, 3), "the run ended before its third checkpoint"
+    assert train_and_crash(job, "checkpoint.commit", 3), "the run ended before its third checkpoint"
     kills = 1
     while kills < most_kills:
         process = _start_process(job, outcome_file)
@@ -68,9 +65,9 @@ def train_and_kill(
     return Ended(read_outcome(outcome_file), kills)
 
 
-def train_and_crash(job: Path, mark: Mark, occurrence: int, operation: str | None = None) -> bool:
+def train_and_crash(job: Path, point: str, occurrence: int, operation: str | None = None) -> bool:
     """One life that dies before a step of a protocol; whether it came to that step."""
-    process = _start_process(job, job.with_suffix(".outcome"), (mark, occurrence), operation)
+    process = _start_process(job, job.with_suffix(".outcome"), (point, occurrence), operation)
     process.join(DEADLINE_S)
     assert process.exitcode in (0, -signal.SIGKILL), f"the run ended with {process.exitcode}"
     return process.exitcode == -signal.SIGKILL
@@ -109,7 +106,7 @@ def start_trainee(job: Path) -> BaseProcess:
 def _start_process(
     job: Path,
     outcome_file: Path,
-    crash_at: tuple[Mark, int] | None = None,
+    crash_at: tuple[str, int] | None = None,
     operation: str | None = None,
 ) -> BaseProcess:
     process = _processes.Process(

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from tests.faults import history
+from tests.faults.crash_points import crash_points_of
 from tests.faults.history import write_staged_job
 from tests.faults.killing import read_outcome, run_trainee, train_and_crash, train_uninterrupted
-from tests.faults.marks import Mark, marks_in
 from tests.faults.trainee import equal_counts
 
 if TYPE_CHECKING:
@@ -26,18 +26,18 @@ KILLS = 60 if ALL else 3
 # Of one job; then it may come to its end.
 MOST_KILLS = 5
 LONGEST_S = 0.15
-MARKS = marks_in("cluster/coordinator/history.py")
+POINTS = crash_points_of("history")
 # Before the checkpoint, and between it and the live stream.
-SOME_MARKS = [mark for mark in MARKS if mark.number in (3, 5)]
+SOME_POINTS = ["history.checkpoint", "history.go_live"]
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("mark", MARKS if ALL else SOME_MARKS, ids=str)
+@pytest.mark.parametrize("point", POINTS if ALL else SOME_POINTS)
 def test_crash_while_switching_from_backfill_to_live_data_loses_nothing(
-    tmp_path: Path, mark: Mark
+    tmp_path: Path, point: str
 ) -> None:
-    job = write_staged_job(tmp_path, seed=mark.number, records=1_200)
-    assert train_and_crash(job.file, mark, 1), "the run did not come to this step"
+    job = write_staged_job(tmp_path, seed=POINTS.index(point), records=1_200)
+    assert train_and_crash(job.file, point, 1), "the run did not come to this step"
     assert equal_counts(train_uninterrupted(job.file)["counts"], job.counts)
 
 

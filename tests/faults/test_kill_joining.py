@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
+from tests.faults.crash_points import crash_points_of
 from tests.faults.joined import Flow, expected_of, join_to_end, start_joiner
 from tests.faults.joining import SPECS
 from tests.faults.killing import DEADLINE_S, kill
-from tests.faults.marks import Mark, marks_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -48,14 +48,14 @@ def test_a_killed_joiner_writes_each_example_once_with_its_labels(
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("mark", marks_in("ingest/joiner/process.py"), ids=str)
+@pytest.mark.parametrize("point", crash_points_of("joiner"))
 @pytest.mark.parametrize("occurrence", [1, 2, 5] if ALL else [2])
 def test_joiner_resumes_after_a_crash_before_any_step(
-    tmp_path: Path, mark: Mark, occurrence: int, record_property: Callable[[str, object], None]
+    tmp_path: Path, point: str, occurrence: int, record_property: Callable[[str, object], None]
 ) -> None:
     flow = Flow(tmp_path, 1, 1, IMPRESSIONS)
     flow.end()
-    process = start_joiner(tmp_path, "wait", follow=False, crash_at=(mark, occurrence))
+    process = start_joiner(tmp_path, "wait", follow=False, crash_at=(point, occurrence))
     process.join(DEADLINE_S)
     assert process.exitcode == -signal.SIGKILL, "the run did not come to this step"
     record_property("joiners_killed", 1)
@@ -63,4 +63,4 @@ def test_joiner_resumes_after_a_crash_before_any_step(
 
 
 def test_joiner_protocol_has_crash_points() -> None:
-    assert [mark.number for mark in marks_in("ingest/joiner/process.py")] == [1, 2, 3]
+    assert len(crash_points_of("joiner")) >= 3

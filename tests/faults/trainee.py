@@ -14,7 +14,7 @@ import numpy as np
 
 from tests.cluster.fleet.counting import item_events
 from tests.cluster.fleet.local.operated import rows_of
-from tests.faults.marks import Mark, die_before
+from tests.faults.crash_points import die_at
 from trilith.base.clock import SystemClock
 from trilith.cli.exit_codes import Exit
 from trilith.cluster.fleet.local.run import LocalRun
@@ -50,7 +50,7 @@ PARTITION = "part-0.jsonl"
 def train(
     job_file: str,
     outcome_file: str,
-    crash_at: tuple[Mark, int] | None = None,
+    crash_at: tuple[str, int] | None = None,
     operation: str | None = None,
 ) -> None:
     """Train; write the outcome once the run is whole. crash_at: die before that step, the n-th time.
@@ -58,7 +58,7 @@ def train(
     operation: rollback, reshard or snapshot, done once in the middle of the run.
     """
     if crash_at is not None:
-        die_before(*crash_at)
+        die_at(*crash_at)
     plan = resolve_plan(load_job(Path(job_file)))
     prune_often = partial(MaintenancePolicy, prune_checkpoints=PRUNE_EVERY)
     checkpoint_store.MaintenancePolicy = prune_often  # type: ignore[assignment,misc]

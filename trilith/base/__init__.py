@@ -1,6 +1,6 @@
 """Foundations that do not depend on models: time, errors, settings, kernel compilation and RPC servers.
 
-Interface: `arrays`, `clock`, `contexts`, `errors`, `formatting`, `metrics`, `redaction`, `section`, `system`,
+Interface: `arrays`, `clock`, `contexts`, `crash_points`, `errors`, `formatting`, `metrics`, `redaction`, `section`, `system`,
 `units`, `jit` and `rpc`.
 """
 

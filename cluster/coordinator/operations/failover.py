@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
     JobBusyError,
     NoStoreError,
@@ -62,21 +63,22 @@ def _replace_leader(
     job = coordinator.job
     began_s = job.clock.monotonic_s()
     before = job.leaders.leader_of(shard)
-    if not _wait_for_standby(coordinator, shard, requested):  # 1
+    crash_point("failover.wait_for_standby")
+    if not _wait_for_standby(coordinator, shard, requested):
         if job.plan.store is None:
             raise NoStoreError(
                 f"failover of shard {shard}, which has no standby that has caught up,"
             )
         try:
-            coordinator.checkpoints.commit(requested=requested)  # 2
+            crash_point("failover.checkpoint")
+            coordinator.checkpoints.commit(requested=requested)
         except OperationCancelledError:
             raise
         except PsError as error:
             job.notify(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
     requested.mark_uncancelable()
-    coordinator.leadership.ensure_leader(  # 3
-        shard, avoid=None if before is None else before.process
-    )
+    crash_point("failover.elect")
+    coordinator.leadership.ensure_leader(shard, avoid=None if before is None else before.process)
     led, left_s = job.leaders.leader_of(shard), coordinator.leadership.make_stall_timer(_LED_S)
     while led is None or led is before or coordinator.leadership.is_electing(shard):
         if not left_s() or job.lifecycle.stopped.is_set():

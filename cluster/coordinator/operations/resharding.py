@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.leaders import (
@@ -77,7 +78,8 @@ def reshard(
     current = _running_shard_count(job)
     supervisor.cancel_retirement()
     try:
-        job.fleet.resize(shards, _ROOM_S, requested)  # 1
+        crash_point("reshard.resize")
+        job.fleet.resize(shards, _ROOM_S, requested)
         await_checkpoint(coordinator, requested)
         with turn():
             checked = _validate_reshard(coordinator, shards, is_detour=is_detour)
@@ -87,7 +89,8 @@ def reshard(
             job.fleet.retire(max(current, job.shard_count))
         raise
     finally:
-        supervisor.retire()  # 9
+        crash_point("reshard.retire")
+        supervisor.retire()
         job.lifecycle.woken.set()
 
 
@@ -102,25 +105,31 @@ def _reshard(
     before = job.shard_count
     with store.compaction_canceled():
         await_maintenance(job, store, requested)
+    crash_point("reshard.pause")
     with (
         store.compaction_canceled(),  # another compaction may have started since
         store.maintenance_paused(),
-        paused_workers(job, "resharding", PAUSE_WORKERS_S, requested),  # 2
+        paused_workers(job, "resharding", PAUSE_WORKERS_S, requested),
         coordinator.leadership.suspend_elections(_REPLACED_S, requested),
         coordinator.checkpoints.block_checkpoints(requested),
     ):
         began_s = job.clock.monotonic_s()
-        present = commit_current_state(coordinator, requested)  # 3
+        crash_point("reshard.save_present")
+        present = commit_current_state(coordinator, requested)
         requested.mark_uncancelable()
         try:
             at = Cursor(job.epochs.next_epoch(), job.store.next_generation())
-            chains = store.reshard(present, shards, at)  # 4
-            instances = _restore_new_shards(  # 5
+            crash_point("reshard.write_bases")
+            chains = store.reshard(present, shards, at)
+            crash_point("reshard.restore")
+            instances = _restore_new_shards(
                 coordinator, specs, replace(present, shards=chains), requested
             )
             generation = job.store.next_generation()
-            led = _activate_leaders(job, instances, generation, requested)  # 6
-            committed = _commit_new_shards(coordinator, store, chains)  # 7
+            crash_point("reshard.lead")
+            led = _activate_leaders(job, instances, generation, requested)
+            crash_point("reshard.commit")
+            committed = _commit_new_shards(coordinator, store, chains)
         except BaseException:
             # A process that was reused for a new shard no longer leads its old one.
             coordinator.supervisor.report_unresponsive(range(before))
@@ -128,7 +137,8 @@ def _reshard(
             raise
         coordinator.checkpoints.clear_row_counts()
         job.layout.specs = specs
-        job.leaders.replace(led)  # 8
+        crash_point("reshard.route")
+        job.leaders.replace(led)
         job.fleet.request_heartbeat()
     return ReshardReport(
         dry_run=False,

@@ -6,6 +6,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
@@ -130,13 +131,15 @@ def _roll_back(
 ) -> RollbackReport:
     job = coordinator.job
     learned_again = subtract_ranges(job.ownership.skips, left_out)
+    crash_point("rollback.pause")
     with (
-        paused_workers(job, "rollback", PAUSE_WORKERS_S, requested),  # 1
+        paused_workers(job, "rollback", PAUSE_WORKERS_S, requested),
         coordinator.leadership.suspend_elections(_REPLACED_S, requested),
         coordinator.checkpoints.block_checkpoints(requested),
     ):
         began_s = job.clock.monotonic_s()
-        present = commit_current_state(coordinator, requested)  # 2
+        crash_point("rollback.save_present")
+        present = commit_current_state(coordinator, requested)
         job.deletions.prepare_return_to(target.at.epoch)
         stage = current_stream_stage(target.positions) or "history"
         manifest, generation, went = switch_to_checkpoint(
@@ -178,7 +181,8 @@ def switch_to_checkpoint(
     """Perform steps 3 to 7 of roll_back(). Return the new checkpoint, its generation and the shards' results."""
     job = coordinator.job
     requested.mark_uncancelable()
-    generation = job.store.next_generation()  # 3
+    crash_point("rollback.next_generation")
+    generation = job.store.next_generation()
     ends = without_worker_state(target), without_worker_state(present)
     newest = job.epochs.newest
 
@@ -186,15 +190,19 @@ def switch_to_checkpoint(
         return port.roll_back(job.term, *ends, generation, epoch=newest)
 
     try:
-        went = _call_all_leaders(job, "roll back", roll_back_shard, requested)  # 4
-        manifest = _save_rollback(coordinator, target, left_out, went, requested)  # 5
+        crash_point("rollback.roll_back_shards")
+        went = _call_all_leaders(job, "roll back", roll_back_shard, requested)
+        crash_point("rollback.commit")
+        manifest = _save_rollback(coordinator, target, left_out, went, requested)
     except Exception:
         # Include shards that did not respond, because their command may still arrive.
         _restore_leaders(coordinator)
         raise
     uneven = misaligned_in_checkpoint(target)
-    job.ownership.revoke(left_out, read_worker_state(target), stage=stage, uneven=uneven)  # 6
-    for shard, led in job.leaders.by_shard().items():  # 7
+    crash_point("rollback.revoke_partitions")
+    job.ownership.revoke(left_out, read_worker_state(target), stage=stage, uneven=uneven)
+    crash_point("rollback.route")
+    for shard, led in job.leaders.by_shard().items():
         job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
     return manifest, generation, went
 

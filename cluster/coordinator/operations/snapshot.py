@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+from trilith.base.crash_points import crash_point
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
@@ -48,13 +49,17 @@ def create_snapshot(
     """
     job = coordinator.job
     store = job.store.require_store("a snapshot")
-    check_snapshot_name(store, name)  # 1
+    crash_point("snapshot.check_name")
+    check_snapshot_name(store, name)
     with ExitStack() as pins:
-        with paused_workers(job, "a snapshot", PAUSE_WORKERS_S, requested):  # 2
-            manifest = commit_current_state(coordinator, requested, forced=True)  # 3
+        crash_point("snapshot.pause")
+        with paused_workers(job, "a snapshot", PAUSE_WORKERS_S, requested):
+            crash_point("snapshot.commit")
+            manifest = commit_current_state(coordinator, requested, forced=True)
             pins.enter_context(store.maintenance.pin_checkpoint(manifest.at))
         requested.mark_uncancelable()
-        return pin_checkpoint(store, name, manifest.at.epoch, job.clock)  # 4
+        crash_point("snapshot.pin")
+        return pin_checkpoint(store, name, manifest.at.epoch, job.clock)
 
 
 def commit_current_state(

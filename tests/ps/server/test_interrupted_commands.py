@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import sys
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.faults.marks import Mark, marks_in
+from tests.faults.crash_points import crash_points_of, on_reaching
 from tests.ps.server.servers import World, push, wait_for_catch_up
 from tests.ps.shards import SPEC, make_push
 from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from types import FrameType
 
     from trilith.ps.server.shard_server import ShardServer
 
@@ -25,28 +23,18 @@ class StoppedError(Exception):
 
 
 @contextmanager
-def interrupt_before(mark: Mark) -> Iterator[list[Mark]]:
-    """This thread is stopped when it comes to a step; in the list if it came there."""
-    file, came = mark.source, list[Mark]()
+def interrupt_before(point: str) -> Iterator[list[str]]:
+    """Abort the block at a crash point. The yielded list then contains the point."""
 
-    def in_function(frame: FrameType, event: str, _: Any) -> Any:
-        if event == "line" and frame.f_lineno == mark.line and not came:
-            came.append(mark)
-            raise StoppedError(str(mark))
-        return in_function
+    def stop() -> None:
+        raise StoppedError(point)
 
-    before = sys.gettrace()
-    sys.settrace(lambda frame, *_: in_function if frame.f_code.co_filename == file else None)
-    try:
-        yield came
-    except StoppedError:
-        pass
-    finally:
-        sys.settrace(before)
+    with on_reaching(point, stop) as reached, suppress(StoppedError):
+        yield reached
 
 
-SAVING = marks_in("ps/server/concurrent_shard.py", "ps/server/saving.py")
-COMMANDS = marks_in("ps/server/shard_server.py")
+SAVING = crash_points_of("seal", "save")
+COMMANDS = crash_points_of("follow", "lead", "shard_rollback")
 
 
 def expected(steps: int, seed: int = 1) -> str:
@@ -62,15 +50,15 @@ def learn_again(server: ShardServer, steps: int) -> None:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("mark", SAVING, ids=str)
-def test_leader_crash_at_any_seal_or_save_step_is_recoverable(world: World, mark: Mark) -> None:
+@pytest.mark.parametrize("point", SAVING)
+def test_leader_crash_at_any_seal_or_save_step_is_recoverable(world: World, point: str) -> None:
     leader = world.start_leader("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
     wait_for_catch_up(standby, world.seal(leader))
     world.save(leader)
     push(leader, 1, 1)
-    with interrupt_before(mark) as came:
+    with interrupt_before(point) as came:
         world.seal(leader)
         leader.save(1, world.store_cursor)
     assert came
@@ -82,12 +70,12 @@ def test_leader_crash_at_any_seal_or_save_step_is_recoverable(world: World, mark
     assert world.restored().digest() == standby.digest() == expected(3)
 
 
-@pytest.mark.parametrize("mark", SAVING, ids=str)
-def test_interrupted_seal_and_save_can_be_retried(world: World, mark: Mark) -> None:
+@pytest.mark.parametrize("point", SAVING)
+def test_interrupted_seal_and_save_can_be_retried(world: World, point: str) -> None:
     leader = world.start_leader("a")
     reader = Shard(SPEC)
     push(leader, 1, 0)
-    with interrupt_before(mark) as came:
+    with interrupt_before(point) as came:
         world.seal(leader)
         leader.save(1, world.store_cursor)
     assert came
@@ -101,17 +89,17 @@ def test_interrupted_seal_and_save_can_be_retried(world: World, mark: Mark) -> N
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("mark", COMMANDS, ids=lambda mark: f"{mark}-line-{mark.line}")
-def test_interrupted_follow_lead_and_rollback_can_be_retried(world: World, mark: Mark) -> None:
+@pytest.mark.parametrize("point", COMMANDS)
+def test_interrupted_follow_lead_and_rollback_can_be_retried(world: World, point: str) -> None:
     """One after another in every world, so that each step is come to."""
-    came: list[Mark] = []
+    came: list[str] = []
     leader = world.start_leader("a")
     for step in range(3):
         push(leader, 1, step)
         world.seal(leader)
         world.save(leader)
     standby = world.server("b")
-    with interrupt_before(mark) as found:
+    with interrupt_before(point) as found:
         world.follow(standby, leader)
     came += found
     world.follow(standby, leader)
@@ -119,13 +107,13 @@ def test_interrupted_follow_lead_and_rollback_can_be_retried(world: World, mark:
     push(leader, 1, 3)
     wait_for_catch_up(standby, world.seal(leader))
     world.save(leader)
-    with interrupt_before(mark) as found:
+    with interrupt_before(point) as found:
         world.follow(standby, leader)
     came += found
     world.follow(standby, leader)
     world.kill(leader)
     world.generation += 1
-    with interrupt_before(mark) as found:
+    with interrupt_before(point) as found:
         standby.lead(1, world.generation, epoch=world.epoch)
     came += found
     standby.lead(1, world.generation, epoch=world.epoch)
@@ -135,7 +123,7 @@ def test_interrupted_follow_lead_and_rollback_can_be_retried(world: World, mark:
     world.save(standby)
     world.generation += 1
     back = (world.manifests[1], world.manifests[-1], world.generation)
-    with interrupt_before(mark) as found:
+    with interrupt_before(point) as found:
         standby.roll_back(1, *back, epoch=world.epoch)
     came += found
     standby.roll_back(1, *back, epoch=world.epoch)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 import xxhash
 
+from tests.faults.crash_points import crash_points_of, on_reaching
 from tests.more import extra_cases
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError, StoreError
@@ -246,28 +247,16 @@ class KilledError(Exception):
     pass
 
 
-STEPS = [f"prune.{step}" for step in range(1, 6)]
-
-
-@pytest.mark.parametrize("last", STEPS)
-def test_crash_between_steps_leaves_every_checkpoint_intact(location: Location, last: str) -> None:
+@pytest.mark.parametrize("point", crash_points_of("prune"))
+def test_crash_between_steps_leaves_every_checkpoint_intact(location: Location, point: str) -> None:
     put(location, history(6, 4, 1))
     create_snapshot(CheckpointCatalog(location), "pinned", Cursor(3, 1), now_us=START_US)
-    done: list[str] = []
 
-    def crash(step: str) -> None:
-        done.append(step)
-        if step == last:
-            raise KilledError
+    def crash() -> None:
+        raise KilledError
 
-    with pytest.raises(KilledError):
-        prune(
-            CheckpointCatalog(location),
-            KeepSection.only(checkpoints=2),
-            now_us=START_US + 1,
-            on_step=crash,
-        )
-    assert done == STEPS[: STEPS.index(last) + 1]
+    with on_reaching(point, crash), pytest.raises(KilledError):
+        prune(CheckpointCatalog(location), KeepSection.only(checkpoints=2), now_us=START_US + 1)
     assert {3, 5, 6} <= set(epochs(location))
     run_prune(location, KeepSection.only(checkpoints=2))
     assert epochs(location) == [3, 5, 6]
@@ -294,11 +283,11 @@ def test_crash_within_any_step_leaves_every_checkpoint_intact(
 
 
 def test_a_snapshot_made_while_pruning_keeps_its_files(store: Location) -> None:
-    def make(step: str) -> None:
-        if step == "prune.1":
-            create_snapshot(CheckpointCatalog(store), "late", Cursor(2, 1), now_us=START_US)
+    def make() -> None:
+        create_snapshot(CheckpointCatalog(store), "late", Cursor(2, 1), now_us=START_US)
 
-    prune(CheckpointCatalog(store), KeepSection.only(checkpoints=1), now_us=START_US, on_step=make)
+    with on_reaching("prune.delete_manifests", make):
+        prune(CheckpointCatalog(store), KeepSection.only(checkpoints=1), now_us=START_US)
     assert epochs(store) == [2, 12]
 
 

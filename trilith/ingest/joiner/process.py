@@ -21,6 +21,7 @@ import numpy as np
 
 from trilith.base.clock import SystemClock
 from trilith.base.contexts import CloseOnExit
+from trilith.base.crash_points import crash_point
 from trilith.ingest.arrow import concat_batches, filter_rows
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.entries import ENDED, WAITING, WRITTEN, JoinEntries
@@ -293,7 +294,8 @@ class JoinerProcess(CloseOnExit):
         if ACTIONS in records:
             records[ACTIONS] = self._forward_catalog_updates(records[ACTIONS])
         warned = {*self._joiner.warnings}
-        joined = self._joiner.step(  # 1
+        crash_point("joiner.join")
+        joined = self._joiner.step(
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.max_time_us
         )
         self._changes.add(joined)
@@ -346,7 +348,8 @@ class JoinerProcess(CloseOnExit):
             counts=replace(joiner.counts),
             eras=(*self._state.eras[:-1], era),
         )
-        self._store.commit(  # 2
+        crash_point("joiner.commit")
+        self._store.commit(
             state,
             changes,
             examples,
@@ -355,7 +358,8 @@ class JoinerProcess(CloseOnExit):
             oldest_us=joiner.dedup_horizon_us,
         )
         if examples is not None:
-            self._append_examples(examples, state)  # 3
+            crash_point("joiner.append")
+            self._append_examples(examples, state)
         self._state, self._changes = state, PendingChanges()
         self._unsaved = self._unwritten_bytes = 0
         self._first_open_segment = joiner.segments.newest

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import msgpack
 
+from trilith.base.crash_points import crash_point
 from trilith.base.system import sync_file, sync_folder
 from trilith.ingest.log.frame import FrameKind, encode_frame
 from trilith.ingest.log.records import encode_records, encode_schema
@@ -76,11 +77,15 @@ class ActiveSegment:
         start = encode_segment_header(identity, producers, offset, now_us)
         fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         try:
-            _pwrite_all(fd, start, 0)  # 1
-            sync_file(fd)  # 2
+            crash_point("segment.write")
+            _pwrite_all(fd, start, 0)
+            crash_point("segment.sync")
+            sync_file(fd)
             segment.index.unlink(missing_ok=True)
-            draft.rename(segment.path)  # 3
-            sync_folder(folder)  # 4
+            crash_point("segment.rename")
+            draft.rename(segment.path)
+            crash_point("segment.sync_folder")
+            sync_folder(folder)
             return cls(segment, fd, len(start), 0)
         except BaseException:
             os.close(fd)

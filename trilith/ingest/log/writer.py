@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from trilith.base.contexts import CloseOnExit
+from trilith.base.crash_points import crash_point
 from trilith.base.system import sync_file
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import CorruptSegmentError, LogWriteError, RecordsError, SinkError
@@ -118,14 +119,16 @@ class LogWriter(CloseOnExit):
         self._rejected_until_s = 0.0
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            self._lease = LogLease(folder)  # 1
+            crash_point("log_open.lease")
+            self._lease = LogLease(folder)
         except OSError as error:
             raise LogWriteError(str(folder), error) from error
         try:
             self._watermark_file = WatermarkFile(folder, writable=True)
             self._watermark_file.write_heartbeat(0)
             self._active = self._open_active_segment()
-            self._publish()  # 4
+            crash_point("log_open.publish")
+            self._publish()
             self._watermark_file.sync()
         except BaseException as error:
             self._lease.release()
@@ -158,8 +161,10 @@ class LogWriter(CloseOnExit):
             tail = find_valid_tail(fd, newest, size, self._watermark_file.read())
             if tail.position < size:
                 logger.info("%s: removed %d torn bytes", newest.path, size - tail.position)
-                os.ftruncate(fd, tail.position)  # 2
-            sync_file(fd)  # 3
+                crash_point("log_open.truncate")
+                os.ftruncate(fd, tail.position)
+            crash_point("log_open.sync")
+            sync_file(fd)
             self.identity, self._producers, self._end = tail.identity, tail.producers, tail.end
             if not tail.is_damaged:
                 newest.index.write_bytes(tail.index)
@@ -249,17 +254,20 @@ class LogWriter(CloseOnExit):
         if not parts:
             return
         before = self._active.position
-        end = self._active.write(parts, self._end, now_us)  # 1
+        crash_point("log_append.write")
+        end = self._active.write(parts, self._end, now_us)
         if self._settings.sync_every_s is None:
             try:
-                self._active.sync()  # 2
+                crash_point("log_append.sync")
+                self._active.sync()
             except OSError:
                 self._active.truncate(before)
                 raise
         self._producers.update(taken)
         self._end = end
         if self._settings.sync_every_s is None:
-            self._publish()  # 3
+            crash_point("log_append.publish")
+            self._publish()
 
     @property
     def _first_offset(self) -> int:
