@@ -6,12 +6,15 @@ import gc
 import os
 import sys
 from contextlib import nullcontext
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import pytest
+import typer.testing
 from hypothesis import HealthCheck, settings
 
 from tests.home import use_temporary_home
+from tests.pairwise import redundant_cases
 from tests.ports import refusing_address
 from tests.ray_cluster import cluster, end_jobs, shared_folder
 from tests.run import SEPARATE
@@ -61,6 +64,12 @@ os.environ.setdefault("TRILITH_BFLOAT16", "slow")
 
 # A runner that spreads tests over processes tells them how wide its own terminal is.
 os.environ.pop("COLUMNS", None)
+
+# CliRunner would build all commands from their annotations at each call, which takes longer than most commands.
+typer.testing._get_command = cache(typer.testing._get_command)
+
+# By default, the garbage collector runs after every 700 new objects, and takes about 4% of the tests' time.
+gc.set_threshold(20_000)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -120,14 +129,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         key=lambda item: (not item.get_closest_marker("ray"), long.isdisjoint(item.path.parts))
     )
     if not ALL:
-        config.hook.pytest_deselected(items=[item for item in items if _has_more_marker(item)])
-        items[:] = [item for item in items if not _has_more_marker(item)]
+        _deselect(config, items, [item for item in items if item.get_closest_marker("more")])
+        _deselect(config, items, redundant_cases(items))
         for test in {getattr(item.obj, "__func__", item.obj) for item in items}:
             _reduce_max_examples(test)
 
 
-def _has_more_marker(item: pytest.Item) -> bool:
-    return item.get_closest_marker("more") is not None
+def _deselect(config: pytest.Config, items: list[pytest.Item], unwanted: list[pytest.Item]) -> None:
+    config.hook.pytest_deselected(items=unwanted)
+    dropped = set(unwanted)
+    items[:] = [item for item in items if item not in dropped]
 
 
 def _reduce_max_examples(test: Any) -> None:

@@ -31,6 +31,9 @@ os.environ |= {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # a head on loopback
     # Machines are started by forks of this process, in which gRPC's threads are not there.
     "GRPC_ENABLE_FORK_SUPPORT": "0",
+    # Ray would start an idle process for each CPU whenever a test connects.
+    "RAY_enable_worker_prestart": "0",
+    "RAY_prestart_worker_first_driver": "0",
 }
 
 NUM_CPUS = 4
