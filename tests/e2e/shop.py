@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import cache
 
 import numpy as np
 
@@ -24,8 +25,13 @@ BEFORE = {"name": "before", "kind": "history", "of": "item", "by": "user", "last
 FEATURES = [USER, ITEM, BRAND, PRICE, LOOK, BEFORE]
 
 
+@cache
+def _look(item: int) -> tuple[float, ...]:
+    return tuple(np.random.default_rng(item).normal(size=3).round(3).tolist())
+
+
 def item_attributes(item: int) -> dict:
-    vector = np.random.default_rng(item).normal(size=3).round(3).tolist()
+    vector = [*_look(item)]
     return {"item": f"i{item}", "brand": f"b{item % 5}", "price": 1 + item % 40 / 4, "look": vector}
 
 
@@ -36,7 +42,7 @@ def records(count: int = 1_500, items: int = ITEMS) -> list[dict]:
         user, item = int(rng.integers(12)), item_attributes(at * 7 % items)
         click = int(rng.random() < (0.8 if (item["look"][0] > 0) == user % 2 else 0.1))
         more = {
-            "tags": "|".join(rng.choice([*"abcd"], rng.integers(3))),
+            "tags": "|".join("abcd"[rng.integers(4)] for _ in range(rng.integers(3))),
             "age": int(rng.integers(-2, 9)),
         }
         found.append(

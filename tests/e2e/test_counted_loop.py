@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,7 +22,7 @@ from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
-from trilith.model.assembly.assemble import concat_batches, select_rows
+from trilith.model.assembly.assemble import concat_batches
 from trilith.model.fids import make_fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor
@@ -41,7 +42,7 @@ Bits = dict[tuple[str, int], bytes]
 
 # What some requests say themselves.
 GIVEN = "item click rate 1h"
-REQUESTS, CANDIDATES, SHOWN = 200, 12, 8
+REQUESTS, CANDIDATES, SHOWN = 100, 20, 16
 
 
 def statistics_of(ready: Ready, width: int) -> Bits:
@@ -80,7 +81,7 @@ def test_served_statistics_are_logged_and_trained_on_bit_for_bit(
             for number in range(REQUESTS):
                 user, items = (
                     int(rng.integers(5)),
-                    rng.choice(20, CANDIDATES, replace=False).tolist(),
+                    rng.choice(30, CANDIDATES, replace=False).tolist(),
                 )
                 now_us = clock.now_us()
                 candidates: list[dict[str, Any]] = [{"item_id": item} for item in items]
@@ -190,11 +191,15 @@ REMEMBERED = [
 ]
 
 
-def inputs_of(batch, row):
-    example = select_rows(batch, np.array([row]))
-    return {
-        name: own.fids.tolist() for name, own in example.columns.items()
-    }, example.dense.tobytes()
+def inputs_of(batch):
+    """Return each example's feature IDs by column, and the bytes of its numbers."""
+    examples = [({}, numbers.tobytes()) for numbers in batch.dense]
+    for name, column in batch.columns.items():
+        fids = column.fids.tolist()
+        offsets = range(batch.size + 1) if column.offsets is None else column.offsets.tolist()
+        for (ids, _), (begin, end) in zip(examples, pairwise(offsets), strict=True):
+            ids[name] = fids[begin:end]
+    return examples
 
 
 @pytest.mark.parametrize("model", [{"kind": "fm", "dim": 2}, *extra_cases([TORCH])], ids=str)
@@ -203,8 +208,8 @@ def test_training_uses_histories_and_attributes_as_served(tmp_path, monkeypatch,
     served, learned = {}, {}
 
     def observe(records, batch, _):
-        for row, record in enumerate(records.columns.to_pylist()):
-            learned[record["request_id"], record["item_id"]] = inputs_of(batch, row)
+        for record, inputs in zip(records.columns.to_pylist(), inputs_of(batch), strict=True):
+            learned[record["request_id"], record["item_id"]] = inputs
 
     job = write_job(tmp_path, **LOOP, features=REMEMBERED, model=model)
     with (
@@ -221,8 +226,8 @@ def test_training_uses_histories_and_attributes_as_served(tmp_path, monkeypatch,
                 "look": rng.random(3),
             }
             response = client.predict({"user_id": int(rng.integers(3))}, candidates)
-            for row, item in enumerate(items):
-                served[response.request_id, item] = inputs_of(responded[-1], row)
+            for item, inputs in zip(items, inputs_of(responded[-1]), strict=True):
+                served[response.request_id, item] = inputs
             client.feedback(response, items[1])
             return len({tuple(ids["before"]) for ids, _ in served.values()}) > 4
 

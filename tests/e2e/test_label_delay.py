@@ -73,7 +73,7 @@ class Replay:
                 self.offsets += records.sources()[1].tolist()
                 self.known_us += delay_column(records.columns, KNOWN).tolist()
                 self.served += probabilities.tolist()
-                self.inputs += [inputs_of(batch, row) for row in range(batch.size)]
+                self.inputs += inputs_of(batch)
             if stop_after is not None and len(self.offsets) >= stop_after:
                 stop.set()
 
@@ -168,12 +168,12 @@ def test_a_shard_that_is_killed_twice_loses_and_repeats_nothing(tmp_path):
 
 
 def test_every_process_warms_up_for_a_stacked_model(tmp_path):
-    plan = plan_of(tmp_path, clicks(), **WITH_STATE, train={"standbys": 1})
+    plan = plan_of(tmp_path, clicks(1_000), **WITH_STATE, train={"standbys": 1})
     assert {"quantiles", "stacking"} <= {variable.name for variable in plan.shards[0].dense}
     warm_up_shard(plan.shards[0])
     for role in get_args(ProcessRole):
         warm_up(plan, role)
-    assert Replay(plan).progress.examples == 3_000
+    assert Replay(plan).progress.examples == 1_000
 
 
 def test_max_examples_counts_impressions_and_pending_labels_survive_a_resume(tmp_path):
@@ -340,7 +340,7 @@ def test_replay_supports_lists_several_labels_and_sampled_negatives(tmp_path):
 def test_compare_scores_each_model_as_train_does(tmp_path, processes):
     expected = [
         Replay(
-            plan_of(tmp_path, clicks(), statistics="auto", model={"kind": "fm", "dim": dim})
+            plan_of(tmp_path, clicks(1_000), statistics="auto", model={"kind": "fm", "dim": dim})
         ).digest
         for dim in (2, 4)
     ]
@@ -388,7 +388,7 @@ def test_the_replay_has_the_examples_and_metrics_of_the_closed_loop(tmp_path):
     inputs, served = [], []
 
     def observe(records, batch, probabilities):
-        inputs.extend(inputs_of(batch, row) for row in range(batch.size))
+        inputs.extend(inputs_of(batch))
         served.extend(probabilities.tolist())
         log.extend(records.columns.to_pylist())
 
