@@ -108,13 +108,18 @@ def write_job(folder, keys):
     return shop_job(folder, LOG, **usual | keys)
 
 
-def responses(job, user):
-    """Return a user's response on each path that the job has."""
+def responses(job, *users):
+    """Return each user's response on each path that the job has."""
     model = trilith.load(job.with_name("store"))
+    copied = deepcopy(model)
     predictor = open_job_store(job).predictor(SystemClock())
+    return [user_responses(model, copied, predictor, user) for user in users]
+
+
+def user_responses(model, copied, predictor, user):
     spec, by_path = predictor.spec, {}
     if spec.recommended:
-        for name, each in (("recommend", model), ("copy", deepcopy(model))):
+        for name, each in (("recommend", model), ("copy", copied)):
             best = each.recommend({"user": user}, 8, request_id="1")
             by_path[name] = [*best.items, *best.probabilities]
         if not spec.selection:
@@ -133,7 +138,7 @@ def responses(job, user):
         "explain": predictor.explain(query(predictor, context, items[:1])).probability,
         "score": model.predict(rows),
         "one": [model.predict_one(row) for row in rows],
-        "copy": deepcopy(model).predict(rows),
+        "copy": copied.predict(rows),
     }
 
 
@@ -152,10 +157,10 @@ def test_the_jobs_have_every_kind(tmp_path):
 @pytest.mark.parametrize("name", JOBS)
 def test_a_deleted_user_is_a_stranger(tmp_path, name):
     train(job := write_job(tmp_path, JOBS[name]))
-    ada, bob, stranger = (responses(job, user) for user in (ADA, BOB, STRANGER))
+    ada, bob, stranger = responses(job, ADA, BOB, STRANGER)
     assert not [path for path in ada if np.array_equal(ada[path], stranger[path])]
     assert ps_admin("forget", "user", ADA, "--yes", "-t", str(tmp_path / "store")).exit_code == 0
-    np.testing.assert_equal([responses(job, ADA), responses(job, BOB)], [stranger, bob])
+    np.testing.assert_equal(responses(job, ADA, BOB), [stranger, bob])
     shown = repr(trilith.load(tmp_path / "store").metrics)
     assert (ADA in shown, BOB in shown) == (False, name != "next item")
     if name == "exported":
@@ -171,12 +176,14 @@ def test_a_deleted_id_that_is_also_a_number_becomes_a_missing_number(tmp_path):
     features = [USER, ITEM, {"name": "number", "kind": "numeric", "column": "user"}]
     keys = {"features": features, "model": {"kind": "logistic"}, "pairs": "auto"}
     train(job := shop_job(tmp_path, records(600, items=40), **keys))
-    other, stranger = responses(job, 4), responses(job, None)["general"]
+    other, missing = responses(job, 4, None)
+    stranger = missing["general"]
     assert ps_admin("forget", "user", "3", "--yes", "-t", str(tmp_path / "store")).exit_code == 0
-    np.testing.assert_equal(responses(job, 4), other)
+    deleted, kept = responses(job, 3, 4)
+    np.testing.assert_equal(kept, other)
     assert export(job, "--format", "onnx", "--job", job).exit_code == 0
     exported = exported_predict(job)([{"user": 3, "item": f"i{n}"} for n in range(8)])
-    for path, scores in (responses(job, 3) | {"export": exported[:, 0]}).items():
+    for path, scores in (deleted | {"export": exported[:, 0]}).items():
         np.testing.assert_allclose(scores, stranger[: np.size(scores)], atol=1e-5, err_msg=path)
 
 

@@ -1,10 +1,15 @@
 """A module's own loss, raw logits and context encoder, and tables with their own embedding sizes."""
 
 import importlib.util
+import multiprocessing
+import pickle
 import runpy
 import shutil
+import subprocess
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -30,6 +35,7 @@ from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
 from trilith.model.features.lookup import LookupBuilder
+from trilith.model.models import torch_onnx
 from trilith.model.models.torch_onnx import Runtime
 from trilith.tools.backtest.run import backtest_plan
 
@@ -63,15 +69,48 @@ def predictions(folder, shown, **keys):
     return np.stack([*response.heads.values()] or [response.probabilities], axis=1)
 
 
-@pytest.mark.parametrize("reduction", ["sum", "mean", "none"])
-@pytest.mark.parametrize("name", ["LogLoss", "WeightedLogLoss", "LossOfExtras"])
-def test_own_log_loss_trains_like_the_built_in_one(tmp_path, name, reduction):
+@pytest.fixture(scope="module")
+def export_process():
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        yield pool
+
+
+@pytest.fixture
+def shared_exporter(export_process, monkeypatch):
+    """Run all ONNX exports in one process, because imports take most of an export's time.
+
+    test_pytorch.py tests the process that Trilith itself starts for an export.
+    """
+
+    def run(command, **options):
+        graph = export_process.submit(torch_onnx._export_module, pickle.loads(options["input"]))  # noqa: S301
+        Path(command[-1]).write_bytes(graph.result(options["timeout"]))
+        return subprocess.CompletedProcess(command, 0)
+
+    replacement = SimpleNamespace(run=run, TimeoutExpired=subprocess.TimeoutExpired)
+    monkeypatch.setattr(torch_onnx, "subprocess", replacement)
+
+
+def two_label_predictions(folder, model):
     # The last batch has one example, and the second label is missing without a click.
     shown = [{**r, "buy": int(r["age"] > 3), "w": 0.5 + r["user"] / 7} for r in records(201, 20)]
     labels = [{"column": "click"}, {"column": "buy", "given": "click", "weight": 3}]
     keys = {"label": None, "labels": labels, "weight": {"column": "w", "counts": False}}
-    expected = predictions(tmp_path / "a", shown, model=module("Plain", raw_logits=True), **keys)
-    own = predictions(tmp_path / "b", shown, model=module(name, reduction), **keys)
+    return predictions(folder, shown, model=model, **keys)
+
+
+@pytest.fixture(scope="module")
+def built_in_loss_predictions(tmp_path_factory):
+    return two_label_predictions(tmp_path_factory.mktemp("plain"), module("Plain", raw_logits=True))
+
+
+@pytest.mark.parametrize("reduction", ["sum", "mean", "none"])
+@pytest.mark.parametrize("name", ["LogLoss", "WeightedLogLoss", "LossOfExtras"])
+def test_own_log_loss_trains_like_the_built_in_one(
+    tmp_path, built_in_loss_predictions, name, reduction
+):
+    expected = built_in_loss_predictions
+    own = two_label_predictions(tmp_path, module(name, reduction))
     assert expected.std(axis=0).min() > 0.05
     np.testing.assert_allclose(own, expected, atol=1e-4)
 
@@ -222,6 +261,7 @@ def test_long_histories_are_scored_in_chunks(tmp_path, monkeypatch):
     assert model.core._module.sizes[-4:] == [12, 5, 5, 2]
 
 
+@pytest.mark.usefixtures("shared_exporter")
 def test_onnx_runtime_gets_a_shared_history_once(tmp_path, monkeypatch):
     predictor = encoder_predictor(tmp_path, "expand")
     queries = [query(predictor, {}, shown) for shown in (candidates(), candidates(user=2))]
@@ -254,9 +294,10 @@ def test_gradients_with_several_sizes_match_central_differences(tmp_path, model,
 
 
 @SIZED_MODELS
+@pytest.mark.usefixtures("shared_exporter")
 def test_export_with_several_sizes_matches_the_server(tmp_path, model, history):
     keys = {"tables": SIZES, "train": {"batch_size": 50, "floor": False, "shards": 2}}
-    check_export(shop_job(tmp_path, model=model, features=[*SIZED, history], **keys))
+    check_export(shop_job(tmp_path, records(600), model=model, features=[*SIZED, history], **keys))
 
 
 def test_retrieval_with_several_sizes_finds_the_best_items():
@@ -296,8 +337,15 @@ def test_unusable_job_is_rejected_before_startup(tmp_path, keys, message):
         resolve_plan(load_job(shop_job(tmp_path, records(1), **keys)))
 
 
+@pytest.fixture(scope="module")
+def examples(tmp_path_factory):
+    """Return a copy of the examples, with the log that views.py writes."""
+    folder = tmp_path_factory.mktemp("copy") / "examples"
+    shutil.copytree(Path(__file__).parents[2] / "examples", folder)
+    runpy.run_path(str(folder / "views.py"), run_name="__main__")
+    return folder
+
+
 @pytest.mark.parametrize("name", ["din", "two-tasks"])
-def test_example_learns_from_its_sequences(tmp_path, name):
-    examples = shutil.copytree(Path(__file__).parents[2] / "examples", tmp_path / "examples")
-    runpy.run_path(str(examples / "views.py"), run_name="__main__")
+def test_example_learns_from_its_sequences(examples, name):
     assert train(examples / f"{name}.yaml")[1].auc > 0.65  # it is 0.5 without the sequences
