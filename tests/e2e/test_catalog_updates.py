@@ -39,6 +39,7 @@ KINDS = {
         "model": {"kind": "recommender", "user": "user", "item": "item"},
     },
 }
+LARGE_BATCHES = {"train": {"batch_size": 500}}
 
 
 def timed(records):
@@ -102,7 +103,9 @@ def test_updates_add_change_withdraw_and_restore_items(tmp_path, kind) -> None:
 @pytest.mark.parametrize("kind", ["fm", "drawn", "recommender"])
 def test_a_record_clears_the_attributes_that_it_lists(tmp_path, kind) -> None:
     update = {"item": "i1", "stock": True, "@cleared": "price\ttags"}
-    _, recommend = train_and_serve(tmp_path, [*clicks(1_200), update], **KINDS[kind])
+    _, recommend = train_and_serve(
+        tmp_path, [*clicks(1_200), update], **KINDS[kind], **LARGE_BATCHES
+    )
     assert recommend(price=Between(at_most=1)) == ["i0"]
     assert recommend(tags=[None]) == ["i1"]
 
@@ -112,7 +115,9 @@ def test_a_record_clears_the_attributes_that_it_lists(tmp_path, kind) -> None:
 )
 def test_a_mark_tells_updates_from_clicks_without_a_user(tmp_path, caplog, mark, updates, warnings):
     ambiguous = [{"item": "i1", "price": 1, "@update": mark}, {"item": "lamp", "@update": True}]
-    progress, recommend = train_and_serve(tmp_path, clicks(1_200) + ambiguous, **KINDS["drawn"])
+    progress, recommend = train_and_serve(
+        tmp_path, clicks(1_200) + ambiguous, **KINDS["drawn"], **LARGE_BATCHES
+    )
     assert (progress.catalog_updates, progress.quarantined) == (updates, {})
     assert "lamp" in recommend()
     assert caplog.text.count("@update") == warnings

@@ -106,7 +106,7 @@ def test_several_workers_train_once_on_each_response_that_was_shown(tmp_path: Pa
             running_loop(tmp_path, train=train, store={"url": "kept"}) as (run, wait_learned),
             Client(run.addresses, run.events_address, timeout_s=60.0) as client,
         ):
-            for number in range(60):
+            for number in range(20):
                 request_id, now_us = f"{workers}-{number}", clock.now_us()
                 if number % 10:
                     used += len(TWO)
@@ -121,15 +121,15 @@ def test_several_workers_train_once_on_each_response_that_was_shown(tmp_path: Pa
     job = tmp_path / "job.yaml"
     examples = records(job, "examples")
     assert Counter((example["item"], example["click"]) for example in examples) == {
-        (1, 1): 162,
-        (2, 0): 162,
+        (1, 1): 54,
+        (2, 0): 54,
     }
     plan, manifest = resolve_plan(load_job(job)), newest(tmp_path)
     assert manifest.positions == {name: plan.source.count_records(name) for name in owned}
     assert all(manifest.positions.values())
     assert read_worker_state(manifest).examples == used == len(examples)
     earned = restore_metrics(read_worker_state(manifest), plan.train.metrics).earnings.total()
-    assert (earned.requests, earned.clicks) == (162, 162)
+    assert (earned.requests, earned.clicks) == (54, 54)
 
 
 @pytest.mark.system

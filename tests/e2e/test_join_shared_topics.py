@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 import uuid
 from collections import Counter
 from contextlib import ExitStack
@@ -13,7 +14,7 @@ import pyarrow as pa
 import pytest
 from typer.testing import CliRunner
 
-from tests.conditions import until
+from tests.conditions import DEADLINE_S
 from tests.e2e.jobs import write_job
 from tests.ingest.joiner.reference import Action, Impression
 from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, produce
@@ -181,13 +182,12 @@ def test_action_in_the_wrong_partition_reaches_the_joiner_that_owns_it(
         loop.send("impressions", SHOWN)
         loop.send("actions", [action for action in ACTED if action != stray])
         loop.send("actions", [stray], 0)
-
-        def have_all_actions() -> bool:
+        # A joiner waits for its input, so the pauses of until() would only add time.
+        deadline_s = time.monotonic() + DEADLINE_S
+        while sum(joiner.counts.actions for joiner in joiners) != len(ACTED):
+            assert time.monotonic() < deadline_s, "joiner 1 has not read the partition of joiner 0"
             for joiner in joiners:
                 joiner.process_next_chunk()
-            return sum(joiner.counts.actions for joiner in joiners) == len(ACTED)
-
-        until(have_all_actions, "joiner 1 has read the partition of joiner 0")
         for joiner in joiners:
             joiner.commit()
     loop.join(0, 1)

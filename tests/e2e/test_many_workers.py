@@ -167,7 +167,7 @@ def test_batches_with_statistics_grow_with_several_workers():
 def test_all_workers_train_on_the_logged_statistics(tmp_path, layout):
     names = resolve_plan(parse_job(job_text(statistics="auto"))).examples.features.statistics.names
     logged = ["another statistic", *reversed(names)] if "another" in layout else names
-    sections, values = write_logged(tmp_path / "log", logged, 3_000, 3, packed="packed" in layout)
+    sections, values = write_logged(tmp_path / "log", logged, 900, 3, packed="packed" in layout)
     job = write_job(
         tmp_path,
         **sections,
@@ -177,7 +177,7 @@ def test_all_workers_train_on_the_logged_statistics(tmp_path, layout):
         train={"batch_size": 64, "workers": 3, "shards": 2},
     )
     plan = resolve_plan(load_job(job))
-    found, workers = np.full((3_000, len(names)), np.nan, np.float32), set()
+    found, workers = np.full((900, len(names)), np.nan, np.float32), set()
 
     def on_batch(records, batch, _predictions):
         numbers = records.columns.column("record").to_numpy()

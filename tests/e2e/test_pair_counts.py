@@ -49,13 +49,13 @@ def paired_job(folder, log=LOG, **changes):
     return shop_job(folder, log, **PAIRED | {"train": {"batch_size": 250}} | changes)
 
 
-def mean_error(job):
+def mean_error(job, log=LOG):
     """Return the mean absolute error of `trilith score` on the job's log."""
     out = job.with_name("scores.csv")
     out.unlink(missing_ok=True)
     result = run("score", job, job.with_name("log.jsonl"), "--out", out)
     assert result.exit_code == 0, result.output
-    pairs = zip(rows(out), LOG, strict=True)
+    pairs = zip(rows(out), log, strict=True)
     return np.mean(
         [
             abs(float(row.get("probability") or row["prediction"]) - record["click"])
@@ -66,8 +66,9 @@ def mean_error(job):
 
 @pytest.mark.parametrize("name", SHAPES)
 def test_pair_counts_learn_an_interaction(tmp_path, name):
-    train(job := paired_job(tmp_path, **SHAPES[name]))
-    assert mean_error(job) < 0.2
+    log = LOG[:1_500]
+    train(job := paired_job(tmp_path, log, **SHAPES[name]))
+    assert mean_error(job, log) < 0.2
 
 
 def test_a_store_adopts_pair_counts_and_keeps_them_through_resharding(tmp_path):

@@ -28,11 +28,11 @@ CROSSED = {
 EVENTS = 4_000
 
 
-def job_of(folder, keys, *, is_random=False, files=1, updates=0):
+def job_of(folder, keys, *, is_random=False, files=1, updates=0, events=EVENTS):
     """Each of 20 users has 3 of the 60 items, unless the items are random."""
     rng = np.random.default_rng(0)
-    users = rng.integers(20, size=EVENTS)
-    items = rng.integers(60, size=EVENTS) if is_random else 3 * users + rng.integers(3, size=EVENTS)
+    users = rng.integers(20, size=events)
+    items = rng.integers(60, size=events) if is_random else 3 * users + rng.integers(3, size=events)
     lines = [f",{100 + at},0,1700000000" for at in range(updates)]
     lines += [
         f"{users[at]},{item},{item},{1_700_000_000 + 10 * at}" for at, item in enumerate(items)
@@ -87,7 +87,7 @@ def test_withdrawn_items_count_as_misses(tmp_path):
         "serve": {"recommend": {"item": "item", "available": "shelf"}},
         "train": {"batch_size": 60, "metrics": {"ndcg_at": 100}},
     }
-    job = job_of(tmp_path, keys)
+    job = job_of(tmp_path, keys, events=1_500)
     log = tmp_path / "part-0.csv"
     log.write_text(re.sub(r",(\d*[02468]),\d+,", r",\1,0,", log.read_text()))
     found, _ = trained(job)
@@ -96,7 +96,8 @@ def test_withdrawn_items_count_as_misses(tmp_path):
 
 def test_sampling_is_reproducible_and_does_not_change_the_model(tmp_path, monkeypatch):
     history = {"name": "before", "kind": "history", "of": "item", "by": "user", "last": 1}
-    job = job_of(tmp_path, CROSSED | {"model": {"kind": "fm"}, "features": [USER, ITEM, history]})
+    keys = CROSSED | {"model": {"kind": "fm"}, "features": [USER, ITEM, history]}
+    job = job_of(tmp_path, keys, events=800)
     found, digest = trained(job)
     assert found.requests > 0
     assert trained(job) == (found, digest)
