@@ -22,7 +22,9 @@ from contextlib import ExitStack, redirect_stdout
 from functools import cache
 from importlib.util import find_spec
 from io import StringIO
+from multiprocessing import forkserver
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 import yaml
@@ -30,6 +32,7 @@ from typer.testing import CliRunner
 
 from scripts.build_site import first_example_end, is_tested_command
 from tests.conditions import until
+from tests.e2e.processes import start_with_descriptors
 from tests.e2e.serving import serving
 from tests.ports import free_port
 from tests.test_docs import FENCE, PAGES, ROOT, assert_same_output, commands, text_of
@@ -37,6 +40,9 @@ from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 pytestmark = pytest.mark.system
 
@@ -46,7 +52,7 @@ _FILE_NAME = re.compile(r"# ([\w-]+\.\w+)\n")
 _ADDRESS = re.compile(r"127\.0\.0\.1:(8\d{3})\b")
 _ROW = re.compile(r"^│ (.+?) +│ +(0\.\d{4})[ │]", re.MULTILINE)
 _TESTED_BY = re.compile(r"<!-- tested by (\S+)::(\w+) -->")
-_SERVERS: dict[tuple[object, ...], subprocess.Popen[bytes]] = {}
+_STOP_SERVER: dict[tuple[object, ...], Callable[[], None]] = {}
 _MANUAL = [page for page in PAGES if page.parent.name in ("tutorials", "guides")]
 
 
@@ -73,23 +79,37 @@ def steps(page: Path) -> list[tuple[str, str, str]]:
     return found
 
 
-def start_server(words: list[str], servers: ExitStack) -> None:
-    if earlier := _SERVERS.get(command := (Path.cwd(), *words)):
-        earlier.terminate()
-        earlier.wait(120)
+def start_server(words: list[str], servers: ExitStack, *, is_forked: bool) -> None:
+    if stop_earlier := _STOP_SERVER.get(command := (Path.cwd(), *words)):
+        stop_earlier()
     log = Path(f"server-{len(list(Path().glob('server-*.log')))}.log")
     with log.open("w") as output:
-        server = servers.enter_context(subprocess.Popen(words, stdout=output, stderr=output))
+        if is_forked:
+            descriptors = (0, output.fileno(), output.fileno())
+            server = start_with_descriptors(
+                descriptors, "tests.cli.in_folder", Path.cwd(), *words[1:]
+            )
+            servers.callback(server.join)
+        else:
+            server = servers.enter_context(subprocess.Popen(words, stdout=output, stderr=output))
     servers.callback(server.kill)
-    _SERVERS[command] = server
+
+    def has_exited() -> bool:
+        return (server.exitcode if is_forked else server.poll()) is not None
+
+    def stop() -> None:
+        server.terminate()
+        until(has_exited, "the server has stopped")
+
+    _STOP_SERVER[command] = stop
     until(
-        lambda: server.poll() is not None or re.search(r"serving \S+ on ", log.read_text()),
+        lambda: has_exited() or re.search(r"serving \S+ on ", log.read_text()),
         "the server has started",
     )
-    assert server.poll() is None, log.read_text()
+    assert not has_exited(), log.read_text()
 
 
-def run(line: str, servers: ExitStack, patch: pytest.MonkeyPatch) -> str:
+def run(line: str, servers: ExitStack, patch: pytest.MonkeyPatch, *, forks: bool = False) -> str:
     """Run a command and return its output. Trilith's own commands run in this process, which saves their startup time."""
     words = shlex.split(os.path.expandvars(line), comments=True)
     if words[0] == "export":
@@ -99,7 +119,7 @@ def run(line: str, servers: ExitStack, patch: pytest.MonkeyPatch) -> str:
         while re.match(r"[A-Z_]+=", words[0]):
             once.setenv(*words.pop(0).split("=", 1))
         if words[:2] == ["trilith", "serve"]:
-            start_server(words, servers)
+            start_server(words, servers, is_forked=forks)
             return ""
         if words[0] not in _APPS or {"|", ">", "&&"} & set(words):
             shell = ["bash", "-o", "pipefail", "-c", line]
@@ -125,6 +145,11 @@ def test_examples_on_each_doc_page_run(
 ) -> None:
     if any("import torch" in text for _, _, text in steps(page)) and not find_spec("torch"):
         pytest.skip("needs the torch extra")
+    # The README's server starts from the installed script. The others are forked, which saves their imports.
+    forks = page != Path("README.md")
+    if forks and any(subject.startswith("trilith serve") for _, subject, _ in steps(page)):
+        # Later tests share the fork server, so it must not inherit this test's folder and environment.
+        forkserver.ensure_running()
     port = cache(lambda _: free_port())
 
     def with_free_ports(text: str) -> str:
@@ -150,7 +175,8 @@ def test_examples_on_each_doc_page_run(
                             keys + with_free_ports("serve: {listen: 127.0.0.1:8500}\n")
                         )
             else:
-                printed = _ROW.findall(run(with_free_ports(subject), servers, monkeypatch))
+                line = with_free_ports(subject)
+                printed = _ROW.findall(run(line, servers, monkeypatch, forks=forks))
                 if subject.startswith("trilith init") and (job := Path("job.yaml")).exists():
                     job.write_text(with_free_ports(job.read_text()))
                 for name, shown in _ROW.findall(text):
