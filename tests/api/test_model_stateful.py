@@ -4,6 +4,7 @@ import pickle
 import shutil
 import tempfile
 import warnings
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,9 +14,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 import trilith
 from tests.api.clicks import clicks, model_of
+from tests.api.small_pages import small_pages
 from tests.api.test_long_running import ctrl_c_in_push, without_labels_from
 
 pytestmark = pytest.mark.system
+
+__all__ = ["small_pages"]
 
 LOG = clicks(4_000)
 ROWS = st.sampled_from([1, 7, 40])
@@ -24,6 +28,13 @@ FOREIGN = ["ids/customers.parquet", "ids/user.parquet", "data/notes.txt", "store
 
 def new_model():
     return model_of(features={"user": "categorical", "item": "categorical"}, batch_size=1)
+
+
+@cache
+def reference(rows):
+    """Return the digest, the log loss and the item embeddings of a new model that trained on these rows."""
+    model = new_model().fit(LOG.take(list(rows)))
+    return model.digest(), model.metrics["log_loss"], model.embeddings("item")
 
 
 class ModelMachine(RuleBasedStateMachine):
@@ -43,10 +54,11 @@ class ModelMachine(RuleBasedStateMachine):
         return LOG[self.next - count : self.next]
 
     def assert_holds(self, model, rows):
-        expected = new_model().fit(LOG.take(rows))
-        assert (model.digest(), model.metrics["examples"]) == (expected.digest(), len(rows))
-        assert model.metrics["log_loss"] == pytest.approx(expected.metrics["log_loss"])
-        return expected
+        digest, log_loss, embeddings = reference(tuple(rows))
+        metrics = model.metrics
+        assert (model.digest(), metrics["examples"]) == (digest, len(rows))
+        assert metrics["log_loss"] == pytest.approx(log_loss)
+        return embeddings
 
     @initialize()
     def start(self):
@@ -121,8 +133,8 @@ class ModelMachine(RuleBasedStateMachine):
 
     @invariant()
     def equals_the_reference(self):
-        expected = self.assert_holds(self.model, self.rows)
-        assert self.model.embeddings("item").equals(expected.embeddings("item"))
+        embeddings = self.assert_holds(self.model, self.rows)
+        assert self.model.embeddings("item").equals(embeddings)
         assert {(self.folder / name).read_text() for name in self.foreign} == self.foreign
 
 

@@ -5,12 +5,14 @@ import pickle
 import threading
 import urllib.error
 import urllib.request
+from functools import cache
 
 import numpy as np
 import pytest
 from typer.testing import CliRunner
 
 import trilith
+from tests.api.small_pages import small_pages
 from tests.conditions import until
 from tests.e2e.serving import serving
 from tests.e2e.shop import open_job_store
@@ -29,12 +31,15 @@ from trilith.serving.server.traffic_split import TrafficSplit
 
 pytestmark = pytest.mark.system
 
+__all__ = ["small_pages"]
+
 ITEMS, BEGIN_S = 20, 1_700_000_000
 READ = {"name": "read", "kind": "history", "of": "item", "by": "user", "last": 3}
 # In the order of time. The guest's items are 1, 5 and 9, and the user's are 3 and 7.
 LOGIN = [("anon", 1), ("ada", 3), ("anon", 5), ("ada", 7), ("anon", 9)]
 
 
+@cache
 def log():
     """Each user likes either the even items or the odd ones."""
     rng = np.random.default_rng(0)
@@ -56,9 +61,15 @@ def trained(kind, history=READ):
     return trilith.Model(kind, label="click", time="ts", **keys).fit(log())
 
 
+@cache
+def shared_model(kind):
+    """Return a trained model that no test may train further."""
+    return trained(kind)
+
+
 @pytest.fixture(scope="module", params=["recommender", "fm"])
 def model(request):
-    return trained(request.param)
+    return shared_model(request.param)
 
 
 @pytest.fixture(scope="module")
@@ -124,7 +135,7 @@ def test_repeated_guest_events_keep_earlier_items_excluded(model):
 
 
 def test_histories_are_merged_in_time_order_and_can_be_passed_by_name():
-    model = trained("fm")
+    model = shared_model("fm")
     merged = model.recommend("ada", ITEMS, guest="anon", include_had=True)
     assert merged.reasons[merged.items.index("7")] == "seen before"
     for given in (
@@ -244,8 +255,9 @@ def test_invalid_calls_raise_errors_that_suggest_a_fix():
             call()
 
 
-def stored_predictor(kind, folder, history=READ):
-    trained(kind, history).save(folder)
+def stored_predictor(kind, folder, history=None):
+    model = shared_model(kind) if history is None else trained(kind, history)
+    model.save(folder)
     predictor = open_job_store(folder / "job.yaml").predictor(SystemClock())
     predictor.name = kind
     return predictor
