@@ -6,6 +6,7 @@ import pytest
 
 import trilith
 from tests.e2e.test_label_delay import clicks
+from tests.more import extra_cases
 
 pytestmark = pytest.mark.system
 
@@ -19,10 +20,11 @@ def model_of(**keys):
 def test_metrics_use_predictions_made_before_the_labels_arrived(tmp_path):
     log = clicks()
     log = log.set_column(4, "click", [log["item_id"].to_numpy() % 2])
-    assert model_of().fit(log).metrics["auc"] > 0.95
+    auc_without_delay = model_of().fit(log).metrics["auc"]
+    assert auc_without_delay > 0.95
     assert model_of(delay="30d").fit(log).metrics["auc"] == pytest.approx(0.5, abs=0.03)
     model = model_of(known_at="known").fit(log)
-    assert 0.6 < model.metrics["auc"] < model_of().fit(log).metrics["auc"]
+    assert 0.6 < model.metrics["auc"] < auc_without_delay
     pq.write_table(log, tmp_path / "log.parquet")
     with pytest.warns(trilith.DataWarning, match="item_id may leak the label"):
         assert model_of(known_at="known").fit(tmp_path / "log.parquet").metrics == model.metrics
@@ -45,8 +47,9 @@ def test_saved_model_resumes_with_its_label_delay(tmp_path):
     assert np.array_equal(loaded.predict(log), model.predict(log))
 
 
-@pytest.mark.parametrize("in_file", [False, True])
-@pytest.mark.parametrize("late", [0, 1])
+@pytest.mark.parametrize(
+    ("late", "in_file"), [(0, False), (1, True), *extra_cases([(0, True), (1, False)])]
+)
 def test_late_labels_of_one_class_suggest_a_delay_that_fixes_calibration(tmp_path, late, in_file):
     log = clicks()
     waits = np.where(log["click"].to_numpy() == late, 3_600, 10)

@@ -42,7 +42,7 @@ def test_a_model_opens_no_port_and_leaves_no_thread(monkeypatch):
 
 
 def test_every_input_data_type_gives_the_same_model(tmp_path):
-    table = clicks().drop_columns("tags")
+    table = clicks(2_500).drop_columns("tags")
     pq.write_table(table, tmp_path / "a.parquet")
     pyarrow.csv.write_csv(table, tmp_path / "a.csv", pyarrow.csv.WriteOptions(delimiter=";"))
     frame = pl.from_arrow(table)

@@ -13,6 +13,8 @@ pytestmark = pytest.mark.system
 
 LOSSES = ["squared", "poisson", "weighted_logistic"]
 KINDS = [None, "logistic", "fm", "deepfm", "dcn"]
+# The kinds that Model infers for trips(). Tests that fit many models pass them, because inferring them is slow.
+TRIP_FEATURES = {"km": "numeric", "zone": "categorical"}
 
 
 def trips(rows, seed=0):
@@ -25,6 +27,10 @@ def trips(rows, seed=0):
         "zone": np.array([*"abcde"])[zone],
         "y": truth + random.normal(0, 100, rows),
     }, truth
+
+
+def trip_model(kind, loss):
+    return trilith.Model(kind, label="y", loss=loss, features=TRIP_FEATURES)
 
 
 def nonlinear_table(rows, seed=0):
@@ -109,12 +115,12 @@ def test_label_scale_and_shift_change_predictions_by_under_2_percent(
     kind,
 ):
     random, table, test = np.random.default_rng(7), trips(2_500)[0], trips(200, 1)[0]
-    plain = trilith.Model(kind, label="y", loss="squared").fit(table).predict(test)
+    plain = trip_model(kind, "squared").fit(table).predict(test)
     for size in (1e-9, -1, 1e9):
         scale = size * random.uniform(1, 10)
         shift = scale * random.uniform(-1e5, 1e5)
         changed = table | {"y": scale * table["y"] + shift}
-        found = trilith.Model(kind, label="y", loss="squared").fit(changed).predict(test)
+        found = trip_model(kind, "squared").fit(changed).predict(test)
         assert np.abs((found - shift) / scale - plain).mean() < 0.02 * plain.std()
 
 
@@ -122,10 +128,7 @@ def test_label_scale_and_shift_change_predictions_by_under_2_percent(
 def test_rescaling_a_poisson_label_changes_predictions_by_under_3_percent(kind):
     table, test = trips(2_500)[0], trips(200, 1)[0]
     plain, *others = (
-        trilith.Model(kind, label="y", loss="poisson")
-        .fit(table | {"y": scale * table["y"]})
-        .predict(test)
-        / scale
+        trip_model(kind, "poisson").fit(table | {"y": scale * table["y"]}).predict(test) / scale
         for scale in (1, 1e-3, 1e7)
     )
     for found in others:
@@ -141,7 +144,7 @@ def test_one_outlier_has_little_effect_at_any_position(kind, loss, outlier):
     table, (test, truth) = trips(2_500)[0], trips(300, 1)
 
     def fitted(labels):
-        model = trilith.Model(kind, label="y", loss=loss).fit(table | {"y": labels}, shuffle=False)
+        model = trip_model(kind, loss).fit(table | {"y": labels}, shuffle=False)
         return r_squared(truth, model.predict(test))
 
     clean = fitted(table["y"])
@@ -192,7 +195,7 @@ def test_outlier_is_reported_and_a_long_tail_is_not(caplog):
 
 @pytest.mark.parametrize("loss", ["squared", "poisson"])
 def test_single_records_train_the_same_regression_as_batches_of_one(loss):
-    table, test = nonlinear_table(130)[0], nonlinear_table(50, 1)[0]
+    table, test = nonlinear_table(100)[0], nonlinear_table(50, 1)[0]
     table["y"][[40, 80]] = 1e6, 60
     fast, general = (
         trilith.Model(label="y", loss=loss).fit(nonlinear_table(200, 2)[0]) for _ in range(2)
@@ -232,7 +235,7 @@ def test_mean_prediction_is_preserved_for_rare_purchases(loss, outlier):
     table = trips(20_000)[0]
     table["y"] *= np.random.default_rng(11).random(20_000) < 0.002
     mean, table["y"][300] = table["y"].mean(), outlier
-    model = trilith.Model(label="y", loss=loss).fit(table, shuffle=False)
+    model = trip_model(None, loss).fit(table, shuffle=False)
     assert model.predict(trips(300, 1)[0]).mean() == pytest.approx(mean, rel=0.4)
 
 

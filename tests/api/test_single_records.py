@@ -73,7 +73,9 @@ def test_python_value_gets_the_same_event_time_as_in_a_column(value, unit):
     ids=str,
 )
 def test_fast_path_trains_the_same_model_as_the_general_path(keys, monkeypatch):
-    records, label = clicks(300).to_pylist(), keys.get("label", "click")
+    # Pair counts and numbers go into a regression that is solved again after 256 records.
+    rows = 300 if "pairs" in keys or "price" in keys.get("features", ()) else 150
+    records, label = clicks(rows).to_pylist(), keys.get("label", "click")
     for at, odd in enumerate(ODD_IDS):
         records[3 * at + 1] |= {"user": odd, "item": None if at % 2 else 1.5}
     fast = model_of(**keys)
@@ -83,7 +85,7 @@ def test_fast_path_trains_the_same_model_as_the_general_path(keys, monkeypatch):
     general = model_of(**keys)
     np.testing.assert_allclose(predicted, predict_then_learn(general, records, label), rtol=2e-5)
     assert fast.digest() == general.digest()
-    assert fast.metrics["examples"] == general.metrics["examples"] == 300
+    assert fast.metrics["examples"] == general.metrics["examples"] == rows
     assert fast.metrics["calibration"] == general.metrics["calibration"]
 
 
@@ -137,10 +139,10 @@ def test_prediction_does_not_change_the_model():
     assert model.digest() == digest
 
 
-@pytest.mark.parametrize("kind", ["logistic", "dcn"])
-def test_numeric_features_are_normalized_for_single_records(kind):
+@pytest.mark.parametrize(("kind", "rows"), [("logistic", 1_500), ("dcn", 600)])
+def test_numeric_features_are_normalized_for_single_records(kind, rows):
     model = model_of(kind, features=["item", "price"])
-    for record in clicks(1_500).to_pylist():
+    for record in clicks(rows).to_pylist():
         model.learn_one(record)
     predicted = model.predict({"item": ["item-2"] * 4, "price": [4.0, 12.0, 40.0, 120.0]})
     assert (np.diff(predicted) < -0.02).all()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import doctest
+import os
 
 import numpy as np
 import pandas as pd
@@ -43,7 +44,10 @@ def clicks(rows=3_000):
 
 @pytest.mark.filterwarnings("ignore:x0. treated as numeric")  # one check has only whole floats
 @pytest.mark.parametrize("estimator", [Classifier(), Regressor()], ids=repr)
-def test_sklearn_estimator_checks_pass(estimator):
+def test_sklearn_estimator_checks_pass(estimator, monkeypatch):
+    if "TRILITH_FAULTS" not in os.environ:
+        # The checks fit many tiny tables, and every pass after the second runs the same code again.
+        monkeypatch.setattr(trilith.sklearn, "_MAX_PASSES", 2)
     results = check_estimator(
         estimator, expected_failed_checks=EXPECTED_FAILURES, on_skip=None, on_fail=None
     )

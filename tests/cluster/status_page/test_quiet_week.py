@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import subprocess
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -72,8 +73,8 @@ def test_prometheus_alerts_only_on_a_stall(stall: Stall | None, tmp_path: Path) 
     end_s = NOON_S + NEAR_S if stall else WEEK_S
     jobs = (
         (second, job)
-        for second, job in Week(stall).snapshots()
-        if begin_s <= second < end_s and second % every_s == 0
+        for second, job in takewhile(lambda step: step[0] < end_s, Week(stall).snapshots())
+        if begin_s <= second and second % every_s == 0
     )
     # Told after 5 s, scraped within 15 s, and 15 s in a row.
     raised = [
