@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from tests.ports import free_port
+from tests.ray_forks import stand_in
+from tests.ray_forks.server import fork_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -42,7 +44,12 @@ _ATTEMPTS = 8
 
 
 def add_machine(cluster: Cluster, num_cpus: int = NUM_CPUS, **options: object) -> Any:
-    """Add a machine, and return its node once it is part of the cluster."""
+    """Add a machine, and return its node once it is part of the cluster.
+
+    Its workers come from the fork server, if one runs and the machine has no environment of its own.
+    """
+    if stand_in.SOCKET_VARIABLE in os.environ and "env_vars" not in options:
+        options["setup_worker_path"] = stand_in.__file__
     for _ in range(_ATTEMPTS - 1):
         with suppress(Exception):  # Ray has no type for it
             return cluster.add_node(num_cpus=num_cpus, **options)
@@ -90,11 +97,12 @@ def cluster(shared_folder: Path) -> Iterator[Cluster]:
     patch.setenv("AWS_DEFAULT_REGION", "us-east-1")
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         patch.setenv(name, "test")
-    try:
+    with ExitStack() as stack:
+        if "TRILITH_FAULTS" not in os.environ:
+            patch.setenv(stand_in.SOCKET_VARIABLE, stack.enter_context(fork_server()))
+        stack.callback(cluster.shutdown)
+        stack.callback(patch.undo)
         add_head(cluster)
         for name in ("two", "three"):
             add_machine(cluster, node_name=name)
         yield cluster
-    finally:
-        patch.undo()
-        cluster.shutdown()
