@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from importlib import import_module
 from pathlib import Path
 
 from tests.faults import joining
@@ -12,12 +13,17 @@ from tests.faults.trainee import prepare
 from tests.ingest.joiner.reference import records
 from tests.ingest.joiner.streams import streams
 from tests.unsynced import disable_fsync
+from trilith.base.fingerprint import code_fingerprint
 from trilith.ingest.events_service.server import EventsServer
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 
 __all__ = ["EventsServer"]
 
+# A child imports pytest with the module of its test, and a command prints with rich.
+for _module in ("pytest", "rich.console", "rich.table"):
+    import_module(_module)
+code_fingerprint()  # cached, because it reads every source file
 disable_fsync()
 with tempfile.TemporaryDirectory(prefix="trilith-nursery-") as _folder:
     _stream = write_stream(Path(_folder), seed=0, records=64, partitions=1)
