@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 ALL = "TRILITH_FAULTS" in os.environ
 KILLS = 30 if ALL else 3
+VISITORS_PER_S = 200.0 if ALL else 50.0
 # After the kills. What is shown is learned 80 s later at this speed, and judged by its last quarter.
 PEACE_S = 300.0 if ALL else 2.0
 
@@ -41,7 +42,7 @@ def test_every_impression_is_trained_on_once_with_its_label(
     seed = seed_of()
     print(f"seed {seed}")
     rng = random.Random(seed)  # noqa: S311
-    with ClosedLoop(tmp_path, per_s=200.0, counts=counts) as loop:
+    with ClosedLoop(tmp_path, per_s=VISITORS_PER_S, counts=counts) as loop:
         for _ in range(KILLS):
             time.sleep(rng.uniform(0.5, 4.0))
             loop.restart_until_serving()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from itertools import product
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -28,7 +27,8 @@ pytestmark = pytest.mark.system
 ALL = "TRILITH_FAULTS" in os.environ
 RUNS = range(3 if ALL else 1)
 KILLS = 20 if ALL else 5
-RECORDS = 24_000 if ALL else 5_000
+RECORDS = 24_000 if ALL else 3_000
+RECOMMENDER_RECORDS = 8_000 if ALL else 1_200
 LONGEST_LIFE_S = 1.0 if ALL else 0.4
 
 
@@ -36,7 +36,12 @@ LONGEST_LIFE_S = 1.0 if ALL else 0.4
 @pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize(
     ("model", "shards"),
-    [*product(["counting", "fm"], [1, 4]), ("recommender", 2), *extra_cases([("torch", 2)])],
+    [
+        ("counting", 1),
+        ("fm", 4),
+        ("recommender", 2),
+        *extra_cases([("counting", 4), ("fm", 1), ("torch", 2)]),
+    ],
 )
 def test_killed_run_matches_an_uninterrupted_run(
     tmp_path: Path,
@@ -48,7 +53,7 @@ def test_killed_run_matches_an_uninterrupted_run(
     seed = int.from_bytes(os.urandom(4)) if ALL else run + 1
     print(f"seed {seed}")
     rng = np.random.default_rng(seed)
-    records = RECORDS // 3 if model == "recommender" else RECORDS
+    records = RECOMMENDER_RECORDS if model == "recommender" else RECORDS
     stream = write_stream(tmp_path, seed, records, partitions=2)
     whole = train_uninterrupted(write_job(tmp_path, stream, model=model, shards=shards, store=None))
     job = write_job(tmp_path, stream, model=model, shards=shards, store=tmp_path / "store")

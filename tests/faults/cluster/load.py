@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 from dataclasses import dataclass, field
@@ -15,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 THREADS = 3
-# Between two calls of a thread: with three threads, about a hundred a second.
-PAUSE_S = 0.03
+# Between two calls of a thread: with three threads, about a hundred a second in `make faults`, and otherwise thirty.
+PAUSE_S = 0.03 if "TRILITH_FAULTS" in os.environ else 0.1
 TIMEOUT_S = 30.0
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Self, TypeVar
@@ -37,7 +38,7 @@ TIMEOUT_S = 120.0
 # Kernels may have to be compiled, in all processes at once.
 _FIRST_S = 400.0
 # Each look asks processes that have better things to do.
-_POLL_S = 0.1
+_POLL_S = 0.1 if "TRILITH_FAULTS" in os.environ else 0.3
 _CALL_TIMEOUT_S = 1.0
 
 
