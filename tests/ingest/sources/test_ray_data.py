@@ -64,11 +64,11 @@ def _connected() -> Iterator[None]:
         cluster.shutdown()
 
 
-def chunks(source: Source, partition: str, begin: int) -> list[tuple[int, int, dict[str, Any]]]:
+def chunks(source: Source, partition: str, begin: int) -> list[tuple[int, int, pa.RecordBatch]]:
     found = []
     for chunk in source.read(partition, begin):
         assert chunk.offsets.tolist() == list(range(chunk.span.begin, chunk.span.end))
-        found.append((chunk.span.begin, chunk.span.end, chunk.columns.to_pydict()))
+        found.append((chunk.span.begin, chunk.span.end, chunk.columns))
     return found
 
 
