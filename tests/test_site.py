@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import re
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -26,6 +28,8 @@ pytestmark = pytest.mark.system
 
 __all__ = ["browser"]
 
+IS_THOROUGH = "TRILITH_FAULTS" in os.environ
+
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -36,6 +40,10 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def url(site: Path) -> Iterator[str]:
+    """Serve the site with a short search index, because the browser indexes all of it again for every page."""
+    file = site / "search" / "search_index.json"
+    index = json.loads(file.read_text("utf-8"))
+    file.write_text(json.dumps(index | {"docs": index["docs"][:5]}), "utf-8")
     with ThreadingHTTPServer(
         ("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)
     ) as server:
@@ -114,18 +122,19 @@ def test_only_the_first_example_of_a_guide_is_marked_as_run() -> None:
 
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
 def test_pages_fit_the_screen(browser: Browser, url: str, look: Look) -> None:
+    names = ["index"]
+    # The dark pages have the layout of the light ones, and all pages get their colors from one template.
+    if look != "dark" or IS_THOROUGH:
+        names += ["docs/reference/evidence", "docs/reference/job-file", "docs/reference/api"]
     with open_page(browser, url, look) as page:
-        for name in (
-            "index",
-            "docs/reference/evidence",
-            "docs/reference/job-file",
-            "docs/reference/api",
-        ):
-            page.goto(f"{url}{name}.html")
+        for name in names:
+            if name != "index":  # which is open already
+                page.goto(f"{url}{name}.html")
             assert (
                 page.evaluate("document.documentElement.scrollWidth") == page.viewport_size["width"]
             )
             scheme = page.get_attribute("body", "data-md-color-scheme")
             assert scheme == ("slate" if look == "dark" else "default")
-        page.goto(url)
-        take_screenshot(page, f"site-{look}")
+        if IS_THOROUGH:  # a picture of the whole page takes seconds
+            page.goto(url)
+            take_screenshot(page, f"site-{look}")
