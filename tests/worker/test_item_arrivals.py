@@ -102,19 +102,36 @@ class Job:
         return sorted(self.exposure.arrivals_at_ages(np.linspace(0, 1, count), count, pull))
 
 
-@pytest.mark.parametrize(
-    ("log", "changes"), [*((log, FEED) for log in LOGS), ("one by one", RULES)]
+def seal_and_export(shard):
+    shard.seal(0)
+    return shard.export(0)
+
+
+@pytest.fixture(
+    scope="module",
+    params=[*((log, FEED) for log in LOGS), ("one by one", RULES)],
+    ids=[*LOGS, "rules"],
 )
-@pytest.mark.parametrize("restored", [(0,), (1,), (2,), (0, 2)])
-def test_each_item_is_listed_once_after_shards_are_restored(tmp_path, log, changes, restored):
-    job = Job(tmp_path, log, 3, changes)
-    shards = job.new_shards()
-    job.train(shards, job.files)
-    expected = job.reachable_items(shards)
-    assert len(expected) == ITEMS
-    for shard in restored:
+def trained(request, tmp_path_factory):
+    """Return a job, its reachable items, and a final and an early base snapshot of each of its three shards."""
+    log, changes = request.param
+    job = Job(tmp_path_factory.mktemp("arrivals"), log, 3, changes)
+    job.train(shards := job.new_shards(), job.files)
+    early = []
+    for shard in range(3):
         job.train(checkpoint := job.new_shards(), job.files, batches=1 + shard)
-        shards[shard] = checkpoint[shard]
+        early.append(seal_and_export(checkpoint[shard]))
+    return job, job.reachable_items(shards), [*map(seal_and_export, shards)], early
+
+
+@pytest.mark.parametrize("restored", [(0,), (1,), (2,), (0, 2)])
+def test_each_item_is_listed_once_after_shards_are_restored(trained, restored):
+    job, expected, final, early = trained
+    assert len(expected) == ITEMS
+    shards = job.new_shards()
+    for number, shard in enumerate(shards):
+        shard.apply((early if number in restored else final)[number])
+    assert shards[restored[0]].positions() != final[restored[0]].positions
     # The files are repeated in another order, as by two workers, so even a restored counter gives other numbers.
     for file in reversed(job.files):
         job.train(shards, (file,))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import zlib
 from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import msgpack
@@ -96,6 +97,13 @@ def run(worker: LonelyWorker, begin: int, batch: int, batches: int) -> None:
     worker.learn(*ahead[:batches])
 
 
+@cache
+def uninterrupted_state(batch: int, *, by_example: bool) -> WorkerState:
+    worker = worker_on(make_shard(), by_example=by_example)
+    run(worker, 0, batch, 10**6)
+    return worker.state
+
+
 @pytest.mark.system
 @pytest.mark.parametrize("by_example", [False, True])
 @given(batch=st.integers(1, 30), stops=st.lists(st.integers(0, 12), max_size=3))
@@ -103,8 +111,6 @@ def run(worker: LonelyWorker, begin: int, batch: int, batches: int) -> None:
 def test_resumed_worker_ends_in_the_same_state_as_an_uninterrupted_one(
     by_example: bool, batch: int, stops: list[int]
 ) -> None:
-    whole = worker_on(make_shard(), by_example=by_example)
-    run(whole, 0, batch, 10**6)
     shard = make_shard()
     state: WorkerState | None = None
     for batches in [*stops, 10**6]:
@@ -112,7 +118,7 @@ def test_resumed_worker_ends_in_the_same_state_as_an_uninterrupted_one(
         run(worker, shard.positions().get("p", 0), batch, batches)
         state = WorkerState.decode(worker.state.encode())
     assert state is not None
-    assert state == whole.state
+    assert state == uninterrupted_state(batch, by_example=by_example)
     assert state.positions == {"p": END}
     assert state.counters.passed_over == 15
     assert state.counters.batches_dropped > 0

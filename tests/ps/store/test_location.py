@@ -22,6 +22,13 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _forget_s3_clients() -> None:
+    """Replace the fixture of tests/conftest.py. These tests use one server, so they can share its client, which is slow to create."""
+    if "s3fs" in sys.modules:
+        sys.modules["s3fs"].S3FileSystem.clear_instance_cache()
+
+
 @pytest.fixture(params=["folder", "memory", "s3"])
 def url(request: pytest.FixtureRequest, new_url: Callable[[str], str]) -> str:
     return new_url(request.param)

@@ -75,6 +75,7 @@ class Load:
         self.errors: list[PredictError] = []
         self.by_thread = [0] * threads
         self.slowest_s = 0.0
+        self._pause_s = 0.0
         self._client = client
         self._clock = SystemClock()
         self._ended = False
@@ -94,6 +95,15 @@ class Load:
         self._ended = True
         for thread in self._threads:
             thread.join(DEADLINE_S)
+
+    @contextmanager
+    def slowed(self) -> Iterator[None]:
+        """Pause between calls, which leaves the CPU to a server that is starting."""
+        self._pause_s = 0.02
+        try:
+            yield
+        finally:
+            self._pause_s = 0.0
 
     def wait_for(self, more: int) -> None:
         with self._progress:
@@ -120,6 +130,8 @@ class Load:
                 self.by_thread[number] += 1
                 self.slowest_s = max(self.slowest_s, self._clock.monotonic_s() - began_s)
                 self._progress.notify_all()
+            if pause_s := self._pause_s:
+                threading.Event().wait(pause_s)
 
 
 @pytest.mark.parametrize("hedge_after_s", [None, 0.02])
@@ -145,8 +157,9 @@ def test_no_call_fails_while_servers_are_killed_one_after_the_other(
                 dead = children[kill % 2]
                 dead.kill()
                 load.wait_for(50)
-                children[kill % 2] = again = ends.enter_context(_child(dead.port))
-                wait_until_used(client, again.target)
+                with load.slowed():
+                    children[kill % 2] = again = ends.enter_context(_child(dead.port))
+                    wait_until_used(client, again.target)
         print(f"{load.calls} calls, the slowest {load.slowest_s * 1e3:.0f} ms")
         assert load.errors == []
 
