@@ -133,7 +133,7 @@ def test_the_report_shows_the_job_without_its_secrets(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("A_TOKEN", SECRET)
-    write_clicks(tmp_path)
+    write_clicks(tmp_path, a_day=25)
     report = tmp_path / "report.html"
     admin = {"listen": "127.0.0.1:0", "tokens": [{"env": "A_TOKEN"}]}
     result = train(tmp_path, "--report", str(report), admin=admin)
@@ -146,7 +146,7 @@ def test_the_report_shows_the_job_without_its_secrets(
 def test_report_is_written_to_the_jobs_runs_folder_by_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_clicks(tmp_path)
+    write_clicks(tmp_path, a_day=25)
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("TRILITH_NO_REPORT")
     result = train(tmp_path)
@@ -163,7 +163,7 @@ def test_report_is_written_to_the_jobs_runs_folder_by_default(
 def test_unwritable_report_fails_the_run_only_if_explicitly_requested(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_clicks(tmp_path)
+    write_clicks(tmp_path, a_day=25)
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("TRILITH_NO_REPORT")
     (tmp_path / "runs").write_text("a file")

@@ -26,7 +26,8 @@ STALENESS = (0, 1, 3)
 @pytest.mark.parametrize(
     ("seed", "staleness"),
     [
-        *((seed, STALENESS[seed % 3]) for seed in range(6)),
+        *((seed, STALENESS[seed % 3]) for seed in range(4)),
+        *extra_cases((seed, STALENESS[seed % 3]) for seed in (4, 5)),
         *extra_cases((seed, STALENESS[(seed + by) % 3]) for seed in range(6) for by in (1, 2)),
     ],
 )

@@ -33,9 +33,18 @@ STEPS = [
     }.items()
     for point in crash_points_of(*protocols)
 ]
+# These operations have the same steps with and without standbys, so their crash points alternate between the two.
+# `make faults` runs each point with both.
+ALTERNATING = ("snapshot", "stop")
 CRASHES = [
-    pytest.param(operation, point, standbys, id=f"{operation}-{point}-{standbys}")
-    for operation, point in STEPS
+    pytest.param(
+        operation,
+        point,
+        standbys,
+        id=f"{operation}-{point}-{standbys}",
+        marks=pytest.mark.more if operation in ALTERNATING and standbys != number % 2 else (),
+    )
+    for number, (operation, point) in enumerate(STEPS)
     # A failover skips its checkpoint if a standby has caught up.
     for standbys in ((0,) if point == "failover.checkpoint" else (0, 1))
 ]

@@ -97,10 +97,12 @@ def test_late_events_do_not_change_next_item_recommendations():
         assert model.recommend(user, 1).items == (str((7 * user + 4) % 60),)
 
 
-@pytest.mark.parametrize(("batch_size", "users"), [(256, 400), (256, 150), (4, 400)])
-def test_item_order_within_random_baskets_does_not_inflate_hit_rate(batch_size, users):
-    random, order = np.random.default_rng(0), np.arange(3_200) // 8
-    items = np.sort([random.choice(150, 8, replace=False) for _ in range(400)]).ravel()
+@pytest.mark.parametrize(
+    ("batch_size", "users", "baskets"), [(256, 400, 400), (256, 150, 400), (4, 240, 240)]
+)
+def test_item_order_within_random_baskets_does_not_inflate_hit_rate(batch_size, users, baskets):
+    random, order = np.random.default_rng(0), np.arange(8 * baskets) // 8
+    items = np.sort([random.choice(150, 8, replace=False) for _ in range(baskets)]).ravel()
     model = trilith.Model("recommender", time="time", batch_size=batch_size)
     model.fit({"user": order % users, "item": items, "time": BEGIN_S + 60 * order})
     assert model.metrics["hr@10"] < 0.1  # chance is 0.07

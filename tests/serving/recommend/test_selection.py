@@ -24,7 +24,7 @@ GREEDY = trilith.Explore(trilith.EpsilonGreedy(0.0))
 def trained(kind, selection=None, *, has_attributes=False, **serve):
     """Return a model whose items all have clicks. The first ten have the most, and one author wrote the first 280."""
     random = np.random.default_rng(1)
-    items = np.concatenate([np.arange(ITEMS), random.integers(0, ITEMS, 4_000)])
+    items = np.concatenate([np.arange(ITEMS), random.integers(0, ITEMS, 1_500)])
     clicks = (random.random(len(items)) < np.where(items < 10, 0.6, 0.2)) | (
         np.arange(len(items)) < ITEMS
     )

@@ -10,6 +10,7 @@ import pytest
 
 import trilith
 from tests.cli.test_init import run
+from tests.more import extra_cases
 from trilith.model.columns.formatted_numbers import infer_number_format, remove_units
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features import MultiValued
@@ -43,7 +44,7 @@ CELLS = {
 }
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 3, *extra_cases([1, 2])])
 def test_the_job_of_init_trains_on_every_record(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     rng = np.random.default_rng(seed)
