@@ -6,14 +6,12 @@ import numpy as np
 import pytest
 
 import trilith
-from tests.api.small_pages import small_pages
 from trilith.base.errors import SpecError
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.ps.withdrawals import Cause, WithdrawalChange
 
 pytestmark = pytest.mark.system
 
-__all__ = ["small_pages"]
 
 ITEMS = {f"i{n}" for n in range(12)}
 ATTRIBUTES = [

@@ -14,12 +14,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 import trilith
 from tests.api.clicks import clicks, model_of
-from tests.api.small_pages import small_pages
 from tests.api.test_long_running import ctrl_c_in_push, without_labels_from
 
 pytestmark = pytest.mark.system
 
-__all__ = ["small_pages"]
 
 LOG = clicks(4_000)
 ROWS = st.sampled_from([1, 7, 40])

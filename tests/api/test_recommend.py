@@ -12,7 +12,6 @@ import pytest
 from typer.testing import CliRunner
 
 import trilith
-from tests.api.small_pages import small_pages
 from tests.conditions import until
 from tests.e2e.serving import serving
 from tests.e2e.shop import open_job_store
@@ -31,7 +30,6 @@ from trilith.serving.server.traffic_split import TrafficSplit
 
 pytestmark = pytest.mark.system
 
-__all__ = ["small_pages"]
 
 ITEMS, BEGIN_S = 20, 1_700_000_000
 READ = {"name": "read", "kind": "history", "of": "item", "by": "user", "last": 3}

@@ -16,7 +16,6 @@ import pyarrow as pa
 import pytest
 import yaml
 
-from tests.api.small_pages import small_pages
 from tests.job.test_compatibility import merged
 from trilith.base.clock import ManualClock
 from trilith.engine.engine import Engine
@@ -28,8 +27,6 @@ from trilith.job.opening.join import resolve_join_spec
 from trilith.job.planner import resolve_job_config
 from trilith.job.schema.reference import build_reference
 from trilith.job.tasks import task_type
-
-__all__ = ["small_pages"]
 
 KEYS = yaml.safe_load(Path(__file__).with_name("task_conformance.yaml").read_text())
 TASKS = {name: merged(KEYS["plain"], keys) for name, keys in KEYS["tasks"].items()}
