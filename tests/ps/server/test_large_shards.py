@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from tests.more import extra_cases
 from tests.ps.server.servers import push, wait_for_catch_up
 from tests.ps.server.test_shard_rollback import roll_back, train_leader
 from tests.ps.shards import SPEC
@@ -67,8 +68,9 @@ def test_corrupt_block_yields_no_chunks(world, monkeypatch):
             block_file.read_in_pieces(world.location, 0, world.store_cursor, lambda _: None)
 
 
-@pytest.mark.parametrize("shards", [1, 2, 3])
-@pytest.mark.parametrize("to", [1, 3])
+@pytest.mark.parametrize(
+    ("to", "shards"), [(1, 1), (1, 2), (1, 3), (3, 2), *extra_cases([(3, 1), (3, 3)])]
+)
 def test_a_rollback_publishes_exactly_the_rows_that_differ(world, monkeypatch, shards, to):
     _, manifests = trained(world)
     spec, server = specs(shards)[shards // 2], world.server("a")
