@@ -114,6 +114,7 @@ def test_cluster_starts_trains_and_shuts_down(begin: Callable[..., Cluster]) -> 
 
     # The job resumes from its checkpoint, and serves in the background.
     serving = cluster.start_ray_command("exec", f"trilith serve {ON_HEAD} --cluster auto --plain")
+    serving.wait_for("serving small on", deadline_s=400.0)
     status = status_of(cluster, store)
     assert re.search(rf'"examples":\s*{RECORDS}\b', status), status
     # Ray and the operator's shell both have the shipped settings.

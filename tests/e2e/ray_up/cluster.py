@@ -28,8 +28,13 @@ _ENVIRONMENT = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     "RAY_UP_enable_autoscaler_v2": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
+    # Ray would start an idle process for each CPU.
+    "RAY_enable_worker_prestart": "0",
+    "RAY_prestart_worker_first_driver": "0",
     "NO_COLOR": "1",
     "PIP_NO_INDEX": "1",
+    # The wheel is installed twice. Python compiles the modules that it imports.
+    "PIP_COMPILE": "0",
     "PIP_DISABLE_PIP_VERSION_CHECK": "1",
     "PIP_ROOT_USER_ACTION": "ignore",
     "OPENBLAS_NUM_THREADS": "1",
@@ -133,12 +138,14 @@ class Cluster:
 
 
 def install_libraries(venv: Path) -> None:
-    """A virtual environment that finds the libraries of this one, and `ray`; Trilith is not in it."""
-    subprocess.run([sys.executable, "-m", "venv", venv], check=True, timeout=120)
+    """A virtual environment that finds the libraries of this one, and `ray` and `pip`; Trilith is not in it."""
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True, timeout=120)
     here, target = Path(sys.executable).parent, venv / "bin"
     [site] = (venv / "lib").glob("python*/site-packages")
     libraries = [path for path in sys.path if path.endswith("site-packages")]
     (site / "libraries.pth").write_text("\n".join(libraries) + "\n")
-    _, _, rest = (here / "ray").read_text().partition("\n")
-    (target / "ray").write_text(f"#!{target / 'python'}\n{rest}")
-    (target / "ray").chmod(0o755)
+    _, _, ray = (here / "ray").read_text().partition("\n")
+    pip = "import runpy\nrunpy.run_module('pip', run_name='__main__')\n"
+    for name, program in (("ray", ray), ("pip", pip)):
+        (target / name).write_text(f"#!{target / 'python'}\n{program}")
+        (target / name).chmod(0o755)

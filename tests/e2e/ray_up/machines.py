@@ -81,6 +81,21 @@ class Command:
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
+    def wait_for(self, text: str, deadline_s: float) -> None:
+        """Read the output up to the first line that contains the text. Kill the command if none comes in time."""
+        assert self._process.stdout is not None
+        watchdog = threading.Timer(deadline_s, self._process.kill)
+        watchdog.start()
+        lines = []
+        try:
+            for line in self._process.stdout:
+                if text in _COLOURS.sub("", line):
+                    return
+                lines.append(line)
+        finally:
+            watchdog.cancel()
+        raise AssertionError(f"{text!r} never came:\n{''.join(lines)}")
+
     def end(self, deadline_s: float) -> Said:
         """Wait for its end, and kill it where that does not come in time."""
         try:
