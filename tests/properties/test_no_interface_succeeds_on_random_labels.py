@@ -54,6 +54,7 @@ def assert_no_success(metrics, order, shuffles):
         assert "shuffle" in metrics["verdict"]
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("kind", ["fm", *extra_cases([("logistic",), ("deepfm",)])])
 @pytest.mark.parametrize(
     ("way", "weighted"),

@@ -28,6 +28,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("weighted", [False, True], ids=["equal", "weighted"])
 @pytest.mark.parametrize("ragged", [False, True], ids=["one each", "lists"])
 @pytest.mark.parametrize(("dim", "admit_after"), [(0, 3), (4, 1), (4, 3), (7, 1), (8, 3), (21, 1)])

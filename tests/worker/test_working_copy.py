@@ -98,6 +98,7 @@ def labelled(batch, labels):
     return replace(batch, batch=replace(batch.batch, labels=labels.astype(np.float32)))
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize(("shards", "far"), [(2, False), (4, False), (2, True), (4, True)])
 @pytest.mark.parametrize(
     "options",

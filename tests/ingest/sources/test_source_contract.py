@@ -129,6 +129,7 @@ def mock_source(**flags):
     return inner
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("flag", FLAGS)
 @pytest.mark.parametrize("value", [False, True])
 def test_wrapper_has_the_flags_of_its_source(wrapper, flag, value):
