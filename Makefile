@@ -5,6 +5,7 @@ PYTHON ?= python3
 MINUTES ?= 20
 SEED ?= 1
 MUTANTS ?= 60
+SINCE ?= HEAD
 VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
@@ -15,6 +16,7 @@ CLOUDS := $(VENV)/clouds
 NODE := $(VENV)/node
 MUTATION := $(VENV)/mutation
 INSTALLED_TORCH := $(VENV)/.installed-torch
+ALL_TEST_LIBRARIES := $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) $(CLOUDS) $(NODE)
 # Benchmarks and experiments have separate environments because they need pandas (see below).
 BENCH := $(VENV)/bench
 EXPERIMENTS := $(VENV)/experiments
@@ -26,13 +28,15 @@ TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 # Tests start hundreds of processes. Without cached bytecode, each spends 1.5 s compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-cluster test test-system kernels bytecode faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
+.PHONY: help demo demo-cluster test test-changed changed-tests test-map test-system test-oldest-numba kernels bytecode faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
 
 help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
 	@echo "make demo-cluster Run the demo on a private Ray cluster, and kill a shard's process"
 	@echo "make test         Test the main job, from a stream to a served prediction, in about three minutes"
-	@echo "make test-system  Run all other tests, in about an hour: unit tests, Ray, browser, Kafka, S3, kills, other languages"
+	@echo "make test-changed Run make check and the tests that the changes since SINCE=$(SINCE) can affect, in under five minutes"
+	@echo "make test-map     Record which functions each test runs, for make test-changed, in about 45 minutes"
+	@echo "make test-system  Run all tests that make test leaves out, in about 35 minutes: unit tests, Ray, browser, Kafka, S3, kills, other languages"
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
 	@echo "make mutation     Plant MUTANTS=$(MUTANTS) one-line bugs, drawn with SEED=$(SEED), and list those that no test catches"
 	@echo "make check        Check lint, formatting, types, import order and generated files"
@@ -114,8 +118,24 @@ demo-cluster: $(INSTALLED)
 test: $(INSTALLED_TEST)
 	$(BIN)/python -m tests.run quick
 
-test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) $(CLOUDS) $(NODE) kernels
+# The checks use only one core, so they run beside the tests. With "+", make shows the tests' progress at once.
+test-changed: $(ALL_TEST_LIBRARIES)
+	@$(MAKE) --no-print-directory --jobs 2 --keep-going --output-sync=target check changed-tests
+
+changed-tests: $(ALL_TEST_LIBRARIES)
+	+$(BIN)/python -m tests.changed --since $(SINCE)
+
+test-map: $(ALL_TEST_LIBRARIES) kernels
+	$(BIN)/python -m tests.changed.record
+
+test-system: $(ALL_TEST_LIBRARIES) kernels
 	$(BIN)/python -m tests.run system
+
+# Trilith uses numba's private API, so also compile with the oldest supported version.
+test-oldest-numba: $(INSTALLED_DEV)
+	oldest=$$(mktemp -d) && trap 'rm -r $$oldest' EXIT && \
+	$(BIN)/python -m pip install --quiet --no-deps --no-compile --target $$oldest numba==0.60.0 llvmlite==0.43.0 numpy==2.0.2 && \
+	PYTHONPATH=$$oldest NUMBA_CACHE_DIR=$$oldest/cache $(BIN)/python -m pytest tests/base/jit/test_helpers.py -k "not cannot_raise"
 
 # Precompile the kernels that make test-system uses most.
 kernels: $(INSTALLED_DEV)

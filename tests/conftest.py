@@ -17,8 +17,9 @@ from tests.home import use_temporary_home
 from tests.pairwise import redundant_cases
 from tests.ports import refusing_address
 from tests.ray_cluster import cluster, end_jobs, shared_folder
-from tests.run import SEPARATE
+from tests.sessions import SEPARATE
 from tests.skips import fail_if_skipped
+from tests.small_pages import disable_huge_pages
 from tests.unit_tier import guarded, is_unit_test
 from tests.unsynced import disable_fsync
 
@@ -55,6 +56,7 @@ os.environ["AWS_ENDPOINT_URL"] = f"http://{refusing_address()}"
 
 use_temporary_home()
 disable_fsync()
+disable_huge_pages()
 
 # Tests that want a report say where.
 os.environ["TRILITH_NO_REPORT"] = "1"
@@ -118,16 +120,13 @@ def _forget_s3_clients() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before tests are selected by their markers
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Add the markers that follow from others, and start with the long tests, so that no process ends up working alone."""
+    """Add the markers that follow from others, put the tests on Ray first, and leave the extra cases to `make faults`."""
     for item in items:
         if "shared_folder" in item.fixturenames:  # which the Ray cluster needs
             item.add_marker("ray")
         if any(item.get_closest_marker(name) for name in ("ray", "slow")):
             item.add_marker("system")
-    long = {"e2e", "faults", "simulation"}
-    items.sort(
-        key=lambda item: (not item.get_closest_marker("ray"), long.isdisjoint(item.path.parts))
-    )
+    items.sort(key=lambda item: not item.get_closest_marker("ray"))
     if not ALL:
         _deselect(config, items, [item for item in items if item.get_closest_marker("more")])
         _deselect(config, items, redundant_cases(items))

@@ -9,6 +9,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.changed.repository import file_of
+from tests.changed.usage_map import UsageMap
+
 # Files, test functions or single cases, relative to tests/. They start in this order, so one process compiles the kernels of the
 # README's example while the other runs the tests that need few kernels.
 STEPS = {
@@ -93,8 +96,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     listed = [item for item in items if entry_of(item.nodeid)]
     rest = [item for item in items if not entry_of(item.nodeid)]
     listed.sort(key=lambda item: ENTRIES.index(entry_of(item.nodeid)))
+    _sort_longest_files_first(rest)
     items[:], others = (listed, rest) if config.getoption("tier") == "quick" else (rest, listed)
     config.hook.pytest_deselected(items=others)
+
+
+def _sort_longest_files_first(items: list[pytest.Item]) -> None:
+    """Leave the short files for the end, so that no process ends up working alone."""
+    seconds = UsageMap.load().seconds_by_file()
+    items.sort(key=lambda item: -seconds[file_of(item.nodeid)])
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:

@@ -2,84 +2,70 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
-import tempfile
-import time
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-from typing import IO
-
-import pytest
+from collections import Counter
 
 from tests.quick_tier import FILES
+from tests.sessions import (
+    ALONE,
+    BY_FILE,
+    ROOT,
+    SEPARATE,
+    Result,
+    Session,
+    run_in_turn,
+    run_side_by_side,
+)
 
-ROOT = Path(__file__).parents[1]
-# On two idle cores. The quick tier's budget includes compiling its kernels.
-BUDGET_S = {"quick": 180, "system": 3_000}
-PYTEST = (sys.executable, "-m", "pytest", "--durations=10", "-rfEs", "-p", "tests.quick_tier")
-QUICK, REST = (*PYTEST, "--tier=quick"), (*PYTEST, "--tier=rest")
-BY_FILE = ("-n2", "--dist=loadfile", "--no-loadscope-reorder")
-# The tests whose libraries the Makefile installs into a separate folder of .venv, by that folder.
-SEPARATE = {
-    "pandas": ("tests/ingest/sources/test_ray_data.py", "tests/api/with_pandas"),
-    "clouds": ("tests/ps/store/test_google_and_azure.py",),
-}
-# The demo starts a second Ray cluster and runs in real time. Linux shares the CPUs between sessions, so beside other tests
-# all processes of that cluster together get the share of a single test's server.
-ALONE = "tests/cluster/fleet/ray/test_private_cluster.py::test_the_demo_recovers_from_a_killed_shard_process"
+OPTIONS = ("--durations=5", "-rfEs", "-p", "tests.quick_tier")
+QUICK, REST = (*OPTIONS, "--tier=quick"), (*OPTIONS, "--tier=rest")
+_SLOWEST_FILES = 25
+# At this priority, the unit tests get about a third of a real-time test's share of a busy CPU.
+_UNIT_NICENESS = 5
 
 
-def run_quick() -> bool:
-    """Run the tests that tests/quick_tier.py lists, and collect no other file. Return whether all passed."""
+def run_quick(*options: str) -> list[Result]:
+    """Run the tests that tests/quick_tier.py lists, and collect no other file."""
     if missing := [file for file in FILES if not (ROOT / file).exists()]:
         sys.exit(f"{missing[0]} does not exist; update tests/quick_tier.py")
-    return subprocess.call([*QUICK, *BY_FILE, *FILES], cwd=ROOT) == 0
+    return run_in_turn([Session("quick tests", (*QUICK, *options, *BY_FILE, *FILES))])
 
 
-def run_system() -> bool:
-    """Run all other tests. Return whether all passed.
+def run_system(*options: str) -> list[Result]:
+    """Run all other tests.
 
-    The unit tests run first and alone, because their load would make real-time tests fail. Then two processes run the system tests,
-    and a third runs the tests that cannot share a process with them.
+    Two processes run the system tests, and a third runs the tests that cannot share a process with them. The unit tests follow those,
+    and use the CPU time that the system tests leave while they wait.
     """
-    codes = [subprocess.call([*REST, *BY_FILE, "-m", "not system"], cwd=ROOT)]
-    with tempfile.TemporaryFile("w+") as output, ThreadPoolExecutor(1) as pool:
-        others = pool.submit(run_ray_and_separate_tests, output)
-        codes.append(subprocess.call([*REST, *BY_FILE, "-m", "system and not ray"], cwd=ROOT))
-        print("waiting for the tests on Ray and those with separate libraries", flush=True)
-        codes += others.result()
-        output.seek(0)
-        print(output.read(), end="", flush=True)
-    codes.append(subprocess.call([*REST, ALONE], cwd=ROOT))
-    return not any(codes)
-
-
-def run_ray_and_separate_tests(output: IO[str]) -> list[int]:
-    """Run the tests that share a Ray cluster, and then each group of SEPARATE. Return pytest's exit codes."""
-    runs = [(("-m", "ray", "--deselect", ALONE), {})]
-    runs += [
-        (paths, {"PYTHONPATH": str(Path(sys.prefix, name))}) for name, paths in SEPARATE.items()
+    rest = (*REST, *options)
+    system = Session("system tests", (*rest, *BY_FILE, "-m", "system and not ray"))
+    others = [
+        Session("tests on Ray", (*rest, "-m", "ray", "--deselect", ALONE)),
+        *(Session(f"tests with {name}", (*rest, *paths), name) for name, paths in SEPARATE.items()),
+        Session("unit tests", (*rest, *BY_FILE, "-m", "not system"), niceness=_UNIT_NICENESS),
     ]
-    codes = []
-    for arguments, variables in runs:
-        command, environment = [*REST, *arguments], os.environ | variables
-        codes.append(
-            subprocess.call(command, cwd=ROOT, env=environment, stdout=output, stderr=output)
-        )
-        if codes[-1] == pytest.ExitCode.INTERRUPTED:  # Ctrl-C must not start the next run
-            break
-    return codes
+    return [*run_side_by_side([system], others), *run_in_turn([Session("demo", (*rest, ALONE))])]
+
+
+def describe_times(results: list[Result]) -> str:
+    """Return a table of the slowest files and a table of the sessions."""
+    by_file: Counter[str] = Counter()
+    for case in (case for result in results for case in result.cases):
+        by_file[case.file] += case.seconds
+    lines = ["", "The slowest files, with the time that they waited for a CPU:"]
+    lines += [f"{seconds:6.0f} s  {file}" for file, seconds in by_file.most_common(_SLOWEST_FILES)]
+    lines += ["", "The sessions, some of which ran at the same time:"]
+    for result in results:
+        outcome = "FAILED" if result.exit_code else f"{len(result.cases)} cases"
+        lines.append(f"{result.seconds:6.0f} s  {result.name}: {outcome}")
+    return "\n".join(lines)
 
 
 def main(tier: str) -> None:
     """Run a tier. Exits with 1 if a test failed."""
-    began_s = time.monotonic()
-    passed = {"quick": run_quick, "system": run_system}[tier]()
-    took_s = time.monotonic() - began_s
-    print(f"the tests took {took_s:.0f} s; their budget is {BUDGET_S[tier]} s on two idle cores")
-    sys.exit(not passed)
+    results = {"quick": run_quick, "system": run_system}[tier]()
+    print(describe_times(results))
+    sys.exit(any(result.exit_code for result in results))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.run import ROOT
+from tests.sessions import ROOT
 
 TESTS = """
 import pytest
