@@ -31,6 +31,14 @@ The exit code is 1 if a test failed, and 2 if the changes cannot be read."""
 _THROUGHPUT = 2
 # The map is called old once this share of the Python files has changed.
 _OLD_SHARE = 0.15
+# These quick tests read the source files or their docstrings, which the map does not record.
+_SOURCE_READERS = (
+    "tests/cli/test_help.py",
+    "tests/test_docs.py",
+    "tests/test_environment_page.py",
+    "tests/test_interfaces.py",
+    "tests/test_portability.py",
+)
 _SUCCESS = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
@@ -38,12 +46,16 @@ def find_affected(repository: Repository, usage: UsageMap, since: str) -> dict[s
     """Return the tests of each change. A file to which no test can be traced gets the tests of `make test`."""
     impact = Impact(usage, repository.sources)
     affected: dict[str, set[str]] = {}
-    for change in repository.changes(since):
+    changes = repository.changes(since)
+    for change in changes:
         tests = impact.of(change)
         if tests and not any(tests.values()):
             print(f"No test is known to use the changed parts of {change.path}.")
             tests = {change.path: impact.existing({*filter(entry_of, usage.seconds)})}
         affected |= tests
+    readers = impact.existing({test for test in usage.seconds if test.startswith(_SOURCE_READERS)})
+    if readers and any(change.path.endswith(".py") for change in changes):
+        affected[_SOURCE_READERS[0]] = readers
     return affected
 
 

@@ -19,7 +19,7 @@ MODULE = ""
 class Definition:
     """A function, a method, a constant, an imported name, or a class without its methods."""
 
-    # The syntax tree as text, so comments and formatting do not count.
+    # The syntax tree as text, so comments, docstrings and formatting do not count.
     code: str = ""
     mentions: set[str] = field(default_factory=set)
 
@@ -33,6 +33,10 @@ def definitions_in(source: str, path: str) -> dict[str, Definition]:
     """Return a module's definitions by qualified name. Raises SyntaxError."""
     definitions: dict[str, Definition] = defaultdict(Definition)
     for name, node in _named_nodes(ast.parse(source, path)):
+        if _is_plain_docstring(node):
+            continue
+        if isinstance(node, Function) and _is_plain_docstring(node.body[0]):
+            del node.body[0]
         definitions[name].code += ast.dump(node)
         definitions[name].mentions.update(_names_in(node))
     return dict(definitions)
@@ -59,16 +63,21 @@ def _named_nodes(scope: ast.AST, class_name: str = "") -> Iterator[tuple[str, as
             for alias in node.names:
                 name = alias.asname or alias.name.partition(".")[0]
                 yield name, type(node)(**{**dict(ast.iter_fields(node)), "names": [alias]})
-        elif not _has_no_effect(node):
+        elif not _is_for_type_checking(node):
             for name in _assigned_names(node) or [MODULE]:
                 yield name, node
 
 
-def _has_no_effect(node: ast.stmt) -> bool:
-    """Return whether a statement is a docstring, or a block that only mypy reads."""
-    if isinstance(node, ast.If):
-        return ast.unparse(node.test) == "TYPE_CHECKING" and not node.orelse
-    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+def _is_plain_docstring(node: ast.AST) -> bool:
+    """Return whether a node is a docstring without an example that doctest runs."""
+    is_constant = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    return is_constant and ">>>" not in str(node.value.value)
+
+
+def _is_for_type_checking(node: ast.stmt) -> bool:
+    return (
+        isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING" and not node.orelse
+    )
 
 
 def _assigned_names(node: ast.stmt) -> list[str]:

@@ -27,6 +27,7 @@ class Table:
     def grow(self):  # by one row
         return sums.add(self.size)
     def is_full(self):
+        'Return whether no row fits.'
         return self.size > LIMIT
 """,
     "worker/loop.py": "LIMIT = 4\ndef run():\n    return LIMIT, open('defaults.yaml')\n",
@@ -66,6 +67,8 @@ def affected_by(path, old, new, **added):
     [
         pytest.param("ps/table.py", "> LIMIT", ">= LIMIT", {FULL}, id="function"),
         pytest.param("ps/table.py", "by one row", "by a row", set(), id="comment"),
+        pytest.param("ps/table.py", "no row", "nothing", set(), id="docstring"),
+        pytest.param("ps/table.py", "no row", ">>> no row", {FULL}, id="doctest"),
         pytest.param("ps/table.py", "LIMIT = 3", "LIMIT = 2", {FULL}, id="constant"),
         pytest.param("ps/table.py", "int = 5", "int = 6", {GROW, FULL, JOB}, id="class"),
         pytest.param("ps/table.py", "LIMIT = 3", "LIMIT = 3\nf()", {GROW, FULL, JOB}, id="module"),
