@@ -47,6 +47,7 @@ class Case:
     """The result of one test."""
 
     file: str
+    name: str
     seconds: float
     skip_reason: str | None
 
@@ -106,5 +107,7 @@ def _read_cases(report: Path) -> list[Case]:
     for case in ET.parse(report).iter("testcase"):  # noqa: S314
         skip = case.find("skipped")
         reason = None if skip is None else skip.get("message", "")
-        cases.append(Case(case.get("file", ""), float(case.get("time", 0)), reason))
+        cases.append(
+            Case(case.get("file", ""), case.get("name", ""), float(case.get("time", 0)), reason)
+        )
     return cases

@@ -14,7 +14,7 @@ import pytest
 
 from tests.changed.impact import Impact
 from tests.changed.ranking import Ranking
-from tests.changed.repository import Repository, file_of
+from tests.changed.repository import Repository, file_of, function_of
 from tests.changed.selection import OUT_OF_TIME, write_selection
 from tests.changed.usage_map import UsageMap
 from tests.quick_tier import entry_of
@@ -24,7 +24,7 @@ _EXAMPLES = """examples:
   make test-changed                        the changes that are not committed yet
   make test-changed SINCE=origin/main      also the commits since that one
   python -m tests.changed --list           print the selected tests, and run none
-  python -m tests.changed --since A..B     test the working tree where the commits from A to B changed it
+  python -m tests.changed --since A..B     run the tests that the commits A to B affect, on the working tree
 
 The exit code is 1 if a test failed, and 2 if the changes cannot be read."""
 # The recorded seconds of tests that fit into one second, because two processes run them.
@@ -39,20 +39,22 @@ _SOURCE_READERS = (
     "tests/test_interfaces.py",
     "tests/test_portability.py",
 )
+# Every test depends on these files, although few read them.
+_GLOBAL_FILES = ("pyproject.toml", "constraints.txt", ".proto")
 _SUCCESS = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
 def find_affected(repository: Repository, usage: UsageMap, since: str) -> dict[str, set[str]]:
-    """Return the tests of each change. A file to which no test can be traced gets the tests of `make test`."""
+    """Return the tests of each change. A change to which no test can be traced gets the tests of `make test`."""
     impact = Impact(usage, repository.sources)
     affected: dict[str, set[str]] = {}
     changes = repository.changes(since)
+    quick = impact.existing({*filter(entry_of, usage.seconds)})
     for change in changes:
-        tests = impact.of(change)
-        if tests and not any(tests.values()):
-            print(f"No test is known to use the changed parts of {change.path}.")
-            tests = {change.path: impact.existing({*filter(entry_of, usage.seconds)})}
-        affected |= tests
+        for name, tests in impact.of(change).items():
+            if not tests:
+                print(f"No test is known to use {name}, so the tests of `make test` stand in.")
+            affected[name] = tests if tests and not name.endswith(_GLOBAL_FILES) else tests | quick
     readers = impact.existing({test for test in usage.seconds if test.startswith(_SOURCE_READERS)})
     if readers and any(change.path.endswith(".py") for change in changes):
         affected[_SOURCE_READERS[0]] = readers
@@ -82,6 +84,13 @@ def run_tests(tests: list[str], on_ray: set[str], options: tuple[str, ...]) -> l
     main = [Session("tests", (*options, *processes, "-m", "not ray", *files))] if files else []
     demo = [Session("demo", (*options, ALONE))] if ALONE in tests else []
     return [*run_side_by_side(main, others), *run_in_turn(demo)]
+
+
+def unrun_edited_tests(affected: dict[str, set[str]], results: list[Result]) -> list[str]:
+    """Return the test functions that were edited, but of which no case ran."""
+    cases = (case for result in results for case in result.cases if case.skip_reason is None)
+    ran = {function_of(f"{case.file}::{case.name}") for case in cases}
+    return [name for name, tests in affected.items() if name in tests and name not in ran]
 
 
 def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
@@ -130,7 +139,14 @@ def main() -> int:
         results = run_tests(tests, on_ray, (*selection, *pytest_options))
     reasons = [case.skip_reason for result in results for case in result.cases]
     late = reasons.count(OUT_OF_TIME)
+    for test in unrun_edited_tests(affected, results):
+        print(
+            f"{test} was edited, but did not run. Run it with pytest, and with TRILITH_FAULTS=1 if it has extra cases."
+        )
     has_passed = all(result.exit_code in _SUCCESS for result in results)
+    if late and late == len(reasons):
+        print("The time was over before the first test. Run this again, or raise --minutes.")
+        has_passed = False
     print(
         f"{'Passed' if has_passed else 'FAILED'} in {time.time() - began_s:.0f} s: {len(reasons) - late:,} tests ran, "
         f"and {len(all_tests) - len(tests) + late:,} affected tests are left for CI."

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,7 @@ from tests.changed.definitions import MODULE, changed_definitions, definitions_i
 from tests.changed.repository import function_of, is_test_file
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Container, Iterator, Mapping
 
     from tests.changed.definitions import Definition
     from tests.changed.repository import Change
@@ -29,7 +30,9 @@ class Impact:
         self._usage = usage
         self._sources = sources
         self._definitions: dict[str, dict[str, Definition]] = {}
-        self._unmapped_test_files = [*filter(is_test_file, usage.outdated_files(sources))]
+        self._unmapped_test_files = {*filter(is_test_file, usage.outdated_files(sources))}
+        self._possible_users = cache(self._possible_users)
+        self._tests_of_module = cache(self._tests_of_module)
         self._cases: dict[str, list[str]] = defaultdict(list)
         for test in usage.seconds:
             self._cases[function_of(test)].append(test)
@@ -38,8 +41,20 @@ class Impact:
         """Return the tests for each changed definition, or for the whole file if it is not Python. Raises SyntaxError."""
         if not change.path.endswith(".py"):
             return {change.path: self._tests_of_data_file(change.path)}
-        names = changed_definitions(change.old, change.new, change.path)
-        return {f"{change.path}::{name}": self._tests_of(change.path, name) for name in names}
+        path, affected = change.path, {}
+        for name in changed_definitions(change.old, change.new, path):
+            tests = self._tests_of(path, name)
+            if tests or name == MODULE or name in self._definitions_of(path):
+                affected[f"{path}::{name}"] = tests or self._tests_of_module(path)
+        return affected
+
+    def _tests_of_module(self, path: str) -> set[str]:
+        """Return the tests for a definition that nothing mentions, such as a hook, or an import that may fail."""
+        scope = path.removesuffix("conftest.py")
+        recorded = {test for test in self._usage.seconds if test.startswith(scope)}
+        if scope != path:
+            return self.existing(recorded)
+        return self.existing(recorded) | self._tests_of(path, MODULE)
 
     def _tests_of_data_file(self, path: str) -> set[str]:
         """A library or another program may open the file unseen, so also follow the code that spells its name."""
@@ -84,11 +99,11 @@ class Impact:
             if path in self._unmapped_test_files:
                 return [function]
             return self._cases.get(function, [])
+        if is_test_file(path) and name.startswith("Test"):  # such as a state machine's TestCase
+            return [test for test in self._cases if test.startswith(f"{path}::{name}::")]
         return self._usage.tests_using(f"{path}::{name}")
 
-    def _users_of(
-        self, path: str, name: str, files: Mapping[str, str] | list[str]
-    ) -> Iterator[tuple[str, str]]:
+    def _users_of(self, path: str, name: str, files: Container[str]) -> Iterator[tuple[str, str]]:
         """Yield the definitions in `files` that depend directly on a definition."""
         if path in files:
             members = self._definitions_of(path)
@@ -98,22 +113,30 @@ class Impact:
             word = owner
         if not word:
             return
-        for other in files:
-            if word in self._sources[other] and self._can_use(other, path, word):
+        for other in self._possible_users(path):
+            if (
+                other in files
+                and word in self._sources[other]
+                and self._is_visible(word, path, other)
+            ):
                 users = self._definitions_of(other).items()
                 yield from ((other, user) for user, code in users if word in code.mentions)
 
-    def _can_use(self, user: str, path: str, word: str) -> bool:
-        """Return whether the name `word` in the file `user` can refer to a definition in `path`."""
-        file = Path(path)
-        if user == path:
-            return True
-        if file.name == "conftest.py":
-            return Path(user).is_relative_to(file.parent)
+    def _possible_users(self, path: str) -> list[str]:
+        """Return the files that can refer to the definitions in `path`."""
+        if path.endswith("/conftest.py"):
+            return [
+                user for user in self._sources if user.startswith(path.removesuffix("conftest.py"))
+            ]
+        name = Path(path.removesuffix("/__init__.py")).stem
+        sources = self._sources.items()
+        return [path, *(user for user, text in sources if name in text and imports(text, path))]
+
+    def _is_visible(self, word: str, path: str, user: str) -> bool:
+        """Return whether `user` can use the name `word` of `path`. Only a package passes on the names that it imports."""
         definition = self._definitions_of(path).get(word)
-        if definition and definition.code.startswith("Import") and file.name != "__init__.py":
-            return False
-        return imports(self._sources[user], path)
+        is_imported = definition is not None and definition.code.startswith("Import")
+        return not is_imported or user == path or path.endswith(("__init__.py", "conftest.py"))
 
     def existing(self, tests: set[str]) -> set[str]:
         """Drop the deleted tests. A test function replaces its cases if its file changed, because they may be others now."""
@@ -123,7 +146,7 @@ class Impact:
             if path not in self._unmapped_test_files:
                 if path in self._sources:
                     existing.add(test)
-            elif name.replace("::", ".") in self._definitions_of(path):
+            elif name.partition("::")[0] in self._definitions_of(path):
                 existing.add(function_of(test))
         return existing
 

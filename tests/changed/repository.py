@@ -42,6 +42,10 @@ class Repository:
         Raises CalledProcessError for an unknown commit.
         """
         first, _, last = since.partition("..")
+        if last.startswith("."):  # A...B starts at the common ancestor
+            last = last[1:] or "HEAD"
+            command = ["git", "merge-base", first, last]
+            first = subprocess.check_output(command, cwd=self.root, text=True).strip()
         paths = self._paths("diff", "--name-only", "--no-renames", since, "--")
         if not last:
             paths += self._paths("ls-files", "--others", "--exclude-standard")

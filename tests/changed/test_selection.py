@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.changed.__main__ import describe_age, find_affected
+from tests.changed.__main__ import describe_age, find_affected, unrun_edited_tests
 from tests.changed.impact import Impact
 from tests.changed.probes import instrument
 from tests.changed.ranking import Ranking
@@ -38,10 +38,12 @@ def table():
 def test_grow(table): ...
 def test_full(): ...
 """,
+    "tests/test_rules.py": "class Machine: pass\nTestRules = Machine.TestCase\n",
     "tests/e2e/test_job.py": "def test_job(): ...\ndef test_page(): ...\n",
 }
 GROW, FULL = "tests/ps/test_table.py::test_grow", "tests/ps/test_table.py::test_full"
 JOB, PAGE = "tests/e2e/test_job.py::test_job", "tests/e2e/test_job.py::test_page"
+RULES = "tests/test_rules.py::TestRules::runTest"
 QUICK = f"{FILES[1]}::test_any"
 TESTS = {
     GROW: Recorded(2.0, ["ps/table.py::Table.grow"], needs_ray=False),
@@ -49,6 +51,7 @@ TESTS = {
     JOB: Recorded(1.0, ["ps/table.py::Table.grow", "worker/loop.py::run"], needs_ray=True),
     f"{PAGE}[a]": Recorded(1.0, ["docs/a.md"], needs_ray=False),
     f"{PAGE}[b]": Recorded(1.0, ["docs/b.md"], needs_ray=False),
+    RULES: Recorded(1.0, [], needs_ray=False),
     QUICK: Recorded(1.0, [], needs_ray=False),
 }
 USAGE = UsageMap.build(TESTS, {path: checksum(source) for path, source in SOURCES.items()})
@@ -73,10 +76,15 @@ def affected_by(path, old, new, **added):
         pytest.param("ps/table.py", "int = 5", "int = 6", {GROW, FULL, JOB}, id="class"),
         pytest.param("ps/table.py", "LIMIT = 3", "LIMIT = 3\nf()", {GROW, FULL, JOB}, id="module"),
         pytest.param("ps/table.py", "ps.kernels import", "base import", {GROW, JOB}, id="import"),
-        pytest.param("ps/table.py", "def is_full", "def is_big", {FULL}, id="renamed method"),
+        pytest.param("ps/table.py", "is_full", "is_big", {GROW, FULL, JOB}, id="unused method"),
         pytest.param("ps/kernels/sums.py", "return 1", "return 2", {GROW, JOB}, id="kernel"),
         pytest.param("tests/ps/test_table.py", "Table()", "Table(1)", {GROW}, id="fixture"),
         pytest.param("tests/ps/test_table.py", "full", "new", {FULL[:-4] + "new"}, id="new test"),
+        pytest.param(
+            "tests/ps/test_table.py", "Table\n", "Table, x\n", {GROW, FULL}, id="unused import"
+        ),
+        pytest.param("tests/ps/conftest.py", "", "def hook(): ...", {GROW, FULL}, id="hook"),
+        pytest.param("tests/test_rules.py", "pass", "a = 1", {RULES}, id="state machine"),
         pytest.param("docs/a.md", "", "text", {f"{PAGE}[a]"}, id="page"),
         pytest.param("docs/c.md", "", "text", {PAGE}, id="new page"),
         pytest.param("examples/defaults.yaml", "", "a: 1", {JOB}, id="file named in the code"),
@@ -130,13 +138,14 @@ def test_changes_include_commits_edits_and_new_files(tmp_path):
         (tmp_path / "a.py").write_text(text)
         git("add", ".")
         git("commit", "-m", text)
+    # The map knows no test for a.py, so the quick tests stand in.
+    assert find_affected(Repository(tmp_path), USAGE, "HEAD~") == {"a.py::A": {QUICK}}
     (tmp_path / "a.py").unlink()
     (tmp_path / "b.txt").write_text("new")
     repository = Repository(tmp_path)
     assert repository.changes("HEAD") == [Change("a.py", "A = 2", ""), Change("b.txt", "", "new")]
     assert repository.changes("HEAD~..HEAD") == [Change("a.py", "A = 1", "A = 2")]
-    # The map knows no test for a.py, so the quick tests stand in.
-    assert find_affected(repository, USAGE, "HEAD~..HEAD") == {"a.py": {QUICK}}
+    assert repository.changes("HEAD~...HEAD") == repository.changes("HEAD~..HEAD")
 
 
 @pytest.mark.system
@@ -148,6 +157,8 @@ def test_only_selected_tests_run_and_late_ones_are_reported(tmp_path):
     [result] = run_in_turn([Session("tests", (*selection, f"--rootdir={tmp_path}", str(file)))])
     assert result.exit_code == 0
     assert [case.skip_reason for case in result.cases] == [None, OUT_OF_TIME]
+    edited = {name: {name} for name in last_starts}
+    assert unrun_edited_tests(edited, [result]) == ["test_some.py::test_late"]
 
 
 @pytest.mark.system

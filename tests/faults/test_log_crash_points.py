@@ -1,4 +1,4 @@
-"""The writer of an embedded log dies between any two numbered steps: what was acknowledged is there once."""
+"""The writer of an embedded log dies at each crash point, and the log then has each acknowledged record once."""
 
 from __future__ import annotations
 
