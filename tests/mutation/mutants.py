@@ -132,9 +132,8 @@ def mutation_sites(path: str) -> list[list[Mutant]]:
 def imported_functions() -> dict[str, list[FunctionType]]:
     """Import each module, and return its function objects."""
     for path in module_paths():
-        import_module(
-            "trilith." + path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-        )
+        module = path.removeprefix("trilith/").removesuffix(".py").removesuffix("/__init__")
+        import_module(f"trilith.{module.replace('/', '.')}")
     gc.unfreeze()  # frozen objects are not listed
     by_file = defaultdict(list)
     for found in gc.get_objects():

@@ -110,7 +110,8 @@ class Trace:
             found = found or self._matching(f"{statement.path}\t{statement.function}\t")
         else:
             found = self._users_of(statement) or self._matching(f"{statement.path}\t")
-        own = f"tests/{'/'.join(statement.path.split('/')[:2])}/"
+        package = statement.path.removeprefix("trilith/").split("/")[:2]
+        own = f"tests/{'/'.join(package)}/"
         cases: Counter[str] = Counter()
         costs = {}
         for name in sorted(found, key=lambda name: (self.cpu_s[name], name)):
