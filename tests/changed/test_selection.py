@@ -49,8 +49,8 @@ TESTS = {
     GROW: Recorded(2.0, ["ps/table.py::Table.grow"], needs_ray=False),
     FULL: Recorded(0.1, ["ps/table.py::Table.is_full"], needs_ray=False),
     JOB: Recorded(1.0, ["ps/table.py::Table.grow", "worker/loop.py::run"], needs_ray=True),
-    f"{PAGE}[a]": Recorded(1.0, ["docs/a.md"], needs_ray=False),
-    f"{PAGE}[b]": Recorded(1.0, ["docs/b.md"], needs_ray=False),
+    f"{PAGE}[a]": Recorded(1.0, ["pages/a.md"], needs_ray=False),
+    f"{PAGE}[b]": Recorded(1.0, ["pages/b.md"], needs_ray=False),
     RULES: Recorded(1.0, [], needs_ray=False),
     QUICK: Recorded(1.0, [], needs_ray=False),
 }
@@ -85,8 +85,8 @@ def affected_by(path, old, new, **added):
         ),
         pytest.param("tests/ps/conftest.py", "", "def hook(): ...", {GROW, FULL}, id="hook"),
         pytest.param("tests/test_rules.py", "pass", "a = 1", {RULES}, id="state machine"),
-        pytest.param("docs/a.md", "", "text", {f"{PAGE}[a]"}, id="page"),
-        pytest.param("docs/c.md", "", "text", {PAGE}, id="new page"),
+        pytest.param("pages/a.md", "", "text", {f"{PAGE}[a]"}, id="page"),
+        pytest.param("pages/c.md", "", "text", {PAGE}, id="new page"),
         pytest.param("examples/defaults.yaml", "", "a: 1", {JOB}, id="file named in the code"),
     ],
 )
