@@ -100,8 +100,7 @@ def test_item_to_item_beats_random_and_exploration_finds_new_items(site):
 @pytest.mark.system
 def test_every_scenario_writes_its_table(site, monkeypatch):
     def each(run, worlds, agents, seeds):
-        """Repeat the first seed's outcome, because the other seeds run the same code."""
-        return np.array([[[run(w, a, seeds[0])] * len(seeds) for a in agents] for w in worlds])
+        return np.array([[[run(w, a, seed) for seed in seeds] for a in agents] for w in worlds])
 
     monkeypatch.setattr(feed, "each", each)
     monkeypatch.setattr(feed, "load_site", lambda _: site)

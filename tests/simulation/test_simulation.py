@@ -10,15 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.more import extra_cases
 from tests.simulation.planted import BUGS, PLANTED
 from tests.simulation.run import run
 from tests.simulation.search import SEARCHED, recorded_first, search
 
-RUNS = 50
+GROUPS, RUNS = 4, 50
 
 
-@pytest.mark.parametrize("group", [0, 1, *extra_cases([2, 3])])
+@pytest.mark.parametrize("group", range(GROUPS))
 def test_no_seed_violates_an_invariant(group):
     counts = Counter()
     for seed in range(group * RUNS, (group + 1) * RUNS):
