@@ -58,7 +58,7 @@ class Impact:
 
     def _tests_of_data_file(self, path: str) -> set[str]:
         """A library or another program may open the file unseen, so also follow the code that spells its name."""
-        name = Path(path).name
+        name = Path(path).name if Path(path).suffix else path  # "run" is also a word
         tests = set(self._usage.tests_using(path))
         tests.update(test for test in self._usage.seconds if path in test)
         for other, source in self._sources.items():

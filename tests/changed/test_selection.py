@@ -30,7 +30,7 @@ class Table:
         'Return whether no row fits.'
         return self.size > LIMIT
 """,
-    "worker/loop.py": "LIMIT = 4\ndef run():\n    return LIMIT, open('defaults.yaml')\n",
+    "worker/loop.py": "LIMIT = 4\ndef run():\n    return LIMIT, 'rows', open('defaults.yaml')\n",
     "tests/ps/test_table.py": """
 from trilith.ps.table import Table
 def table():
@@ -86,6 +86,7 @@ def affected_by(path, old, new, **added):
         pytest.param("tests/ps/conftest.py", "", "def hook(): ...", {GROW, FULL}, id="hook"),
         pytest.param("tests/test_rules.py", "pass", "a = 1", {RULES}, id="state machine"),
         pytest.param("pages/a.md", "", "text", {f"{PAGE}[a]"}, id="page"),
+        pytest.param("scripts/rows", "", "text", set(), id="file named by a plain word"),
         pytest.param("pages/c.md", "", "text", {PAGE}, id="new page"),
         pytest.param("examples/defaults.yaml", "", "a: 1", {JOB}, id="file named in the code"),
     ],
