@@ -52,7 +52,7 @@ def describe_times(results: list[Result]) -> str:
     by_file: Counter[str] = Counter()
     for case in (case for result in results for case in result.cases):
         by_file[case.file] += case.seconds
-    lines = ["", "The slowest files, with the time that they waited for a CPU:"]
+    lines = ["", "The slowest files, including the time that they waited for a CPU:"]
     lines += [f"{seconds:6.0f} s  {file}" for file, seconds in by_file.most_common(_SLOWEST_FILES)]
     lines += ["", "The sessions, some of which ran at the same time:"]
     for result in results:

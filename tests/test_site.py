@@ -40,10 +40,11 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def url(site: Path) -> Iterator[str]:
-    """Serve the site with a short search index, because the browser indexes all of it again for every page."""
-    file = site / "search" / "search_index.json"
-    index = json.loads(file.read_text("utf-8"))
-    file.write_text(json.dumps(index | {"docs": index["docs"][:5]}), "utf-8")
+    """Serve the site. CI shortens its search index, because the browser indexes all of it again for every page."""
+    if not IS_THOROUGH:
+        file = site / "search" / "search_index.json"
+        index = json.loads(file.read_text("utf-8"))
+        file.write_text(json.dumps(index | {"docs": index["docs"][:5]}), "utf-8")
     with ThreadingHTTPServer(
         ("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)
     ) as server:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -128,6 +129,7 @@ def main() -> int:
     if len(tests) < len(all_tests):
         print(f"The {len(tests):,} most telling ones fit into {budget_s:.0f} s.")
     if options.list:
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # end quietly if piped into `head`
         print(*tests, sep="\n")
         return 0
     sys.stdout.flush()

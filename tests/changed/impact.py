@@ -57,8 +57,10 @@ class Impact:
         return self.existing(recorded) | self._tests_of(path, MODULE)
 
     def _tests_of_data_file(self, path: str) -> set[str]:
-        """A library or another program may open the file unseen, so also follow the code that spells its name."""
-        name = Path(path).name if Path(path).suffix else path  # "run" is also a word
+        """Return the tests that open a file, and those of the code that names it, because the map misses what native code opens."""
+        name = (
+            Path(path).name if Path(path).suffix else path
+        )  # a bare name such as "run" is too common
         tests = set(self._usage.tests_using(path))
         tests.update(test for test in self._usage.seconds if path in test)
         for other, source in self._sources.items():

@@ -1,7 +1,7 @@
 """Instrument the repository, so that each function marks one byte of a shared file when it runs.
 
-Child processes and Ray actors map the same file, so their work counts for the running test. coverage.py and pytest-testmon cannot
-attribute that work to a test, and their tracing slows the real-time tests.
+Child processes and Ray actors map the same file, so their work counts for the running test.
+A probe also costs less than tracing every line, which would slow the real-time tests.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from tests import run
 from tests.changed.__main__ import describe_age, find_affected, unrun_edited_tests
 from tests.changed.impact import Impact
 from tests.changed.probes import instrument
@@ -14,7 +15,7 @@ from tests.changed.repository import ROOT, Change, Repository
 from tests.changed.selection import OUT_OF_TIME, write_selection
 from tests.changed.usage_map import Recorded, UsageMap, checksum
 from tests.quick_tier import FILES
-from tests.sessions import Session, run_in_turn
+from tests.sessions import Session, run_in_turn, run_side_by_side
 
 SOURCES = {
     "ps/kernels/sums.py": "@inlined\ndef one():\n    return 1\n\n@kernel\ndef add(x):\n    return x + one()\n",
@@ -160,6 +161,17 @@ def test_only_selected_tests_run_and_late_ones_are_reported(tmp_path):
     assert [case.skip_reason for case in result.cases] == [None, OUT_OF_TIME]
     edited = {name: {name} for name in last_starts}
     assert unrun_edited_tests(edited, [result]) == ["test_some.py::test_late"]
+
+
+@pytest.mark.system
+def test_failed_session_fails_the_tier(tmp_path, monkeypatch, capsys):
+    (tmp_path / "test_some.py").write_text("def test_bad(): 1 / 0\n")
+    session = Session("some tests", (f"--rootdir={tmp_path}", str(tmp_path)))
+    monkeypatch.setattr(run, "run_quick", lambda: run_side_by_side([], [session]))
+    with pytest.raises(SystemExit) as exited:
+        run.main("quick")
+    assert exited.value.code
+    assert "some tests: FAILED" in capsys.readouterr().out
 
 
 @pytest.mark.system

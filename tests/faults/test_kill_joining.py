@@ -63,4 +63,4 @@ def test_joiner_resumes_after_a_crash_before_any_step(
 
 
 def test_joiner_protocol_has_crash_points() -> None:
-    assert len(crash_points_of("joiner")) >= 3
+    assert crash_points_of("joiner") == ["joiner.join", "joiner.commit", "joiner.append"]

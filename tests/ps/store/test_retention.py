@@ -11,6 +11,7 @@ import xxhash
 from tests.faults.crash_points import crash_points_of, on_reaching
 from tests.more import extra_cases
 from tests.ps.store.manifests import chain, make_manifest
+from trilith.base.crash_points import listeners
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError, StoreError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -262,6 +263,16 @@ def test_crash_between_steps_leaves_every_checkpoint_intact(location: Location, 
     assert epochs(location) == [3, 5, 6]
     # A base and its two blocks, three older blocks, three commits, a snapshot.
     assert len(names(location)) == 3 + 3 + 3 + 1
+
+
+def test_pruning_reaches_its_crash_points_once_and_in_order(store: Location) -> None:
+    reached: list[str] = []
+    listeners.append(reached.append)
+    try:
+        prune(CheckpointCatalog(store), KeepSection.only(checkpoints=2), now_us=START_US)
+    finally:
+        listeners.remove(reached.append)
+    assert reached == crash_points_of("prune")
 
 
 def test_crash_within_any_step_leaves_every_checkpoint_intact(
