@@ -29,6 +29,7 @@ from trilith.model.models.torch_module import (
     seeded_rng,
 )
 from trilith.model.models.torch_onnx import get_runtime, inputs_by_name, onnx_graph, start_runtime
+from trilith.model.models.torch_weights import ModuleWeights
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
@@ -77,16 +78,10 @@ class ModuleModel:
         self._set_thread_count(1)
         self._spec, self._shared_spec = validate_spec(spec)
         self._module = self._spec.create_module()
-        self._parameters = {
-            f"module.{name}": parameter for name, parameter in self._module.named_parameters()
-        }
-        self._initial = {
-            name: _to_numpy(parameter).copy() for name, parameter in self._parameters.items()
-        }
+        self._weights = ModuleWeights(self._module)
         self._buffers = {
             n: _to_numpy(buffer).copy() for n, buffer in persistent_buffers(self._module).items()
         }
-        self._size = sum(array.size for array in self._initial.values())
         self._cpu_count = available_cpus()
         self._device: str | None = None
         # The ONNX runtimes, by whether they share the context.
@@ -104,7 +99,7 @@ class ModuleModel:
         """Return the dense variable shapes for the PyTorch module's parameters and buffers."""
         shapes = {
             name: DenseShape(array.shape or (1,), initial=array)
-            for name, array in self._initial.items()
+            for name, array in self._weights.initial.items()
             if array.size
         }
         for name, buffer in self._buffers.items():
@@ -130,7 +125,11 @@ class ModuleModel:
         shape = trace.logits.shape
         leaf = self._to_tensor(logits.reshape(shape)).requires_grad_()
         targets = Targets(labels.reshape(shape), weights.reshape(shape), slates)
-        with seeded_rng(self._batch_seed(inputs) + 1), self._torch.enable_grad():
+        with (
+            seeded_rng(self._batch_seed(inputs) + 1),
+            self._torch.enable_grad(),
+            self._weights.guard(),
+        ):
             loss = self._loss(leaf, trace.extras, targets)
         with self._spec.translate_errors("has no gradient"):
             [errors] = self._torch.autograd.grad(loss, leaf, retain_graph=True)
@@ -144,18 +143,11 @@ class ModuleModel:
             objective = logits.reshape(-1) @ self._to_tensor(dlogits.reshape(-1))
             if loss is not None:  # auxiliary terms do not pass through the logits
                 objective += loss
-        moved = {
-            n: parameter
-            for n, parameter in self._parameters.items()
-            if parameter.requires_grad and parameter.numel()
-        }
+            # The layers need the mean's gradient. Only the smaller embedding gradients are scaled back.
+            objective = objective / len(dlogits)
         with self._spec.translate_errors("has no gradient"):
-            found = self._torch.autograd.grad(
-                objective, [*leaves, *moved.values()], materialize_grads=True
-            )
-        dids, dlinear, *dhistories = (
-            as_kernel_input(_to_numpy(grad)) for grad in found[: len(leaves)]
-        )
+            (dids, dlinear, *dhistories), dense = self._weights.gradients(objective, leaves)
+        self._weights.release()
         rows = self._embedding.backward(inputs, dlinear, dids)
         for field, padded in zip(self._spec.history_fields, dhistories, strict=True):
             places = _padded_places(inputs, field, slice(0, len(dlogits))).reshape(-1)
@@ -164,11 +156,8 @@ class ModuleModel:
             out = grads.shape[1], 1, grads.reshape(-1)
             scatter(none, padded.reshape(-1), np.float32(1), first, places, *out)
             rows[field.table] = grads[:-1]
-        mean = np.float32(1 / len(dlogits))
-        dense = {
-            name: np.ascontiguousarray(_to_numpy(grad.to_dense()) * mean)
-            for name, grad in zip(moved, found[len(leaves) :], strict=True)
-        }
+        for grads in rows.values():
+            grads *= np.float32(len(dlogits))
         for name in self._buffers:
             now = _to_numpy(self._module.get_buffer(name))
             if not np.array_equal(now, self._buffer_value(name, inputs.dense)):
@@ -198,8 +187,8 @@ class ModuleModel:
             has_gpu = self._torch.cuda.is_available()
             self._device = self._options.device or ("cuda" if has_gpu else "cpu")
             with self._spec.translate_errors(f"cannot be moved to device {self._device}"):
-                self._module.to(self._device)
-        worth = min(max(batch.size * self._size // _WORK_OF_A_THREAD, 1), self._cpu_count)
+                self._weights.move_to(self._torch.device(self._device))
+        worth = min(max(batch.size * self._weights.size // _WORK_OF_A_THREAD, 1), self._cpu_count)
         self._set_thread_count(self._options.threads or worth)
         # A single example has no variance.
         self._load_state(state, training=batch.size > 1 or not self._spec.has_own_statistics)
@@ -208,7 +197,12 @@ class ModuleModel:
         leaves = self._spec.enable_gradients(tensors)
         # The context slows every operation down, and a module without buffers does not need it.
         norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
-        with seeded_rng(self._batch_seed(inputs)), self._torch.enable_grad(), norms:
+        with (
+            seeded_rng(self._batch_seed(inputs)),
+            self._torch.enable_grad(),
+            self._weights.guard(),
+            norms,
+        ):
             logits, extras = self._spec.outputs(self._module, tensors)
         if extras is not None and "extras" not in self.loss_arguments:
             advice = "To train on it, define loss(self, logits, labels, extras)"
@@ -242,8 +236,9 @@ class ModuleModel:
             return np.concatenate([runtime(arrays + state) for arrays in chunks])
         self._set_thread_count(1)
         self._load_state(state, training=False)
-        with self._torch.no_grad():
+        with self._torch.no_grad(), self._weights.guard():
             parts = [spec.logits(self._module, [*map(self._to_tensor, own)]) for own in chunks]
+        self._weights.release()
         return np.ascontiguousarray(np.concatenate([*map(_to_numpy, parts)]))
 
     def _input_chunks(self, inputs: Inputs, spec: ModuleSpec, size: int) -> Iterator[list[Any]]:
@@ -268,7 +263,7 @@ class ModuleModel:
 
     def _state_arrays(self, dense: Mapping[str, F32]) -> list[Any]:
         """Return the values of all parameters, followed by all buffers."""
-        initial = self._initial.items()
+        initial = self._weights.initial.items()
         parameters = [
             dense[name].reshape(array.shape) if array.size else array for name, array in initial
         ]
@@ -280,11 +275,12 @@ class ModuleModel:
 
     def _load_state(self, state: Sequence[Any], *, training: bool) -> None:
         if self._module.training != training:
-            self._module.train(training)
-        own = [*self._parameters.values(), *map(self._module.get_buffer, self._buffers)]
-        with self._torch.no_grad():
-            for tensor, values in zip(own, state, strict=True):
-                tensor.copy_(self._torch.from_numpy(as_kernel_input(values)))
+            with self._weights.guard():
+                self._module.train(training)
+        count = len(self._weights.initial)
+        self._weights.load(state[:count])
+        for name, values in zip(self._buffers, state[count:], strict=True):
+            self._module.get_buffer(name).detach().copy_(self._to_tensor(values))
 
     def _to_tensor(self, array: Any) -> Any:
         return self._torch.from_numpy(as_kernel_input(array)).to(self._device or "cpu")

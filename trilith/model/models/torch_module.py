@@ -9,7 +9,7 @@ import threading
 import traceback
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 # PyTorch has one global random generator per process.
 _chance = threading.RLock()
+# Copying a tensor with fewer values takes less time than an autograd function in Python.
+_LEAST_ALIASED = 1 << 16
 
 
 def import_torch() -> Any:
@@ -213,7 +215,7 @@ class ModuleSpec:
         if size == 1:  # squeeze() would remove the batch dimension
             tensors = [torch.cat([tensor, tensor]) for tensor in tensors]
         # The module may write into its inputs, which autograd forbids for a leaf.
-        tensors = [tensor.clone() if tensor.requires_grad else tensor for tensor in tensors]
+        tensors = [_as_non_leaf(tensor) if tensor.requires_grad else tensor for tensor in tensors]
         with self.translate_errors("failed"):
             found, extras = self.call(module, tensors)
         n = len(tensors[0])
@@ -276,6 +278,22 @@ class ModuleSpec:
 
     def make_error(self, problem: str) -> ModelOptionsError:
         return ModelOptionsError("torch", [f"{self.path} {problem}"])
+
+
+def _as_non_leaf(leaf: Any) -> Any:
+    """Return a tensor that passes its gradient to `leaf`, and may share its memory."""
+    return leaf.clone() if leaf.numel() < _LEAST_ALIASED else _alias_function().apply(leaf)
+
+
+@cache
+def _alias_function() -> Any:
+    base: Any = import_torch().autograd.Function
+
+    class Alias(base):  # type: ignore[misc]
+        forward = staticmethod(lambda _, tensor: tensor.detach())
+        backward = staticmethod(lambda _, gradient: gradient)
+
+    return Alias
 
 
 def encodes_context(module: Any) -> bool:

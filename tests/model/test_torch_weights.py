@@ -1,0 +1,169 @@
+"""A large PyTorch module reads the pulled weights in place, and never modifies them."""
+
+from __future__ import annotations
+
+import weakref
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.e2e.shop import BEFORE, ITEM, USER, records, shop_job
+from tests.model.references import example_batch, random_inputs
+from tests.more import extra_cases
+from trilith.job import load_job
+from trilith.job.planner import resolve_plan
+from trilith.model.models import torch_module, torch_weights
+
+torch = pytest.importorskip("torch", reason="the extra torch is not installed")
+nn = torch.nn
+
+WRITES = {
+    "method": lambda w: w.clamp_(-0.01, 0.01),
+    "data": lambda w: w.data.mul_(0.5),
+    "operator": lambda w: w.data.__ipow__(2),
+    "view": lambda w: w.detach().T[1:, 2].zero_(),
+    "item": lambda w: w.__setitem__(0, 1),
+    "assignment": lambda w: setattr(w, "data", w.data / 2),
+    "out": lambda w: torch.mul(w, 2, out=w.data),
+    "inplace": lambda w: nn.functional.relu(w, True),
+    "max_norm": lambda w: nn.functional.embedding(torch.arange(3), w, None, 0.01),
+    "init": lambda w: nn.init.constant_(w, 0.1),
+    "list": lambda w: torch._foreach_mul_([w], 2),
+    "aten": lambda w: torch.ops.aten.mul_.Scalar(w, 2),
+    "numpy": lambda w: w.detach().numpy().fill(0.1),
+}
+
+
+class Large(nn.Module):
+    """Calls `write` at the place `when`. Tests set both later, so no startup check can see the write."""
+
+    write = when = None
+
+    def __init__(self, shapes):
+        super().__init__()
+        self.first, self.second = nn.Linear(shapes.dim, 1_024), nn.Linear(1_024, 512)
+        self.left, self.right, self.unused = (nn.Parameter(torch.ones(512, 1)) for _ in range(3))
+        self.scale = nn.Parameter(torch.ones(1, 1))
+        self.kept_view = self.scale.detach()
+
+    def reach(self, place):
+        if place == self.when:
+            with torch.no_grad():
+                self.write(self.first.weight)
+
+    def train(self, mode=True):
+        self.reach("train")  # as LoRA layers do, which merge their weights
+        return super().train(mode)
+
+    def forward(self, x):
+        self.reach("forward")
+        self.read = [self.second.weight.detach()]
+        pooled = x.histories["before"].mul_(2).sum(1) + x.ids.sum(1)
+        if pooled.requires_grad:
+            pooled.register_hook(lambda _: self.reach("backward"))
+        return self.second(self.first(pooled)) @ (self.left + self.right) * self.kept_view
+
+    def loss(self, logits, labels):
+        self.reach("loss")
+        return (logits - labels).square().sum()
+
+
+@pytest.fixture(scope="module")
+def plan(tmp_path_factory):
+    model = {"kind": "torch", "module": f"{__name__}:Large", "dim": 4, "served_by": "torch"}
+    keys = {"features": [USER, ITEM, BEFORE], "model": model | {"device": "cpu"}}
+    return resolve_plan(load_job(shop_job(tmp_path_factory.mktemp("job"), records(9), **keys)))
+
+
+def inputs_for(plan, model, *, trains=True):
+    layout, rng = plan.examples.features.layout, np.random.default_rng(1)
+    labels = np.zeros(9, np.float32) if trains else None
+    inputs = random_inputs(
+        rng, model, layout, replace(example_batch(rng, layout, 9), labels=labels)
+    )
+    for array in inputs.dense.values():
+        array.flags.writeable = False
+    return inputs
+
+
+def step(model, inputs):
+    """Return the logits, and in training all gradients, by name."""
+    logits = model.forward(inputs)
+    if not inputs.has_labels:
+        return {"logits": logits}
+    errors = model.loss_gradients(logits, inputs.batch.labels, np.ones_like(logits), None)
+    gradients = model.backward(errors)
+    return {"logits": logits, **gradients.rows, **gradients.dense}
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_weights_are_read_in_place_and_released(plan, trains) -> None:
+    model = plan.make_model().core
+    inputs = inputs_for(plan, model, trains=trains)
+    step(model, inputs)
+    pulled = weakref.ref(inputs.dense["module.second.weight"])
+    assert np.shares_memory(model._module.read[0].numpy(), pulled())
+    del inputs, model._module.read
+    assert pulled() is None
+
+
+def test_models_of_one_job_share_their_initial_weights(plan) -> None:
+    first, second = (plan.make_model().core for _ in range(2))
+    initial = first.dense_shapes()["module.second.weight"].initial
+    assert np.shares_memory(initial, second._module.second.weight.detach().numpy())
+
+
+def test_each_gradient_has_its_own_memory(plan) -> None:
+    model = plan.make_model().core
+    results = step(model, inputs_for(plan, model))
+    assert not np.shares_memory(results["module.left"], results["module.right"])
+    assert not results["module.unused"].any()
+
+
+@pytest.mark.parametrize("trains", [False, True])
+@pytest.mark.parametrize("how", WRITES)
+def test_a_module_that_writes_computes_as_it_does_on_copies(plan, monkeypatch, how, trains) -> None:
+    results = []
+    for least in (0, np.inf):
+        monkeypatch.setattr(torch_weights, "_LEAST_BORROWED", least)
+        monkeypatch.setattr(torch_module, "_LEAST_ALIASED", least)
+        model = plan.make_model().core
+        model._module.write, model._module.when = WRITES[how], "forward"
+        inputs = inputs_for(plan, model, trains=trains)
+        before = inputs.dense["module.first.weight"].copy()
+        results += [step(model, inputs), step(model, inputs)]
+        np.testing.assert_array_equal(inputs.dense["module.first.weight"], before)
+    for name, expected in results.pop().items():
+        for result in results:
+            assert np.abs(result[name] - expected).max() <= 1e-5 * np.abs(expected).max(), name
+
+
+@pytest.mark.parametrize("when", ["loss", "backward"])
+def test_a_write_after_the_forward_pass_leaves_the_pulled_weights_unchanged(plan, when) -> None:
+    model = plan.make_model().core
+    model._module.write, model._module.when = WRITES["data"], when
+    inputs = inputs_for(plan, model)
+    before = inputs.dense["module.first.weight"].copy()
+    step(model, inputs)
+    np.testing.assert_array_equal(inputs.dense["module.first.weight"], before)
+    np.testing.assert_array_equal(model._module.first.weight.detach(), before / 2)
+
+
+def test_a_write_in_train_leaves_the_initial_weights_unchanged(plan) -> None:
+    model = plan.make_model().core
+    model._module.write, model._module.when = WRITES["data"], "train"
+    initial = model.dense_shapes()["module.first.weight"].initial
+    before = initial.copy()
+    step(model, inputs_for(plan, model))
+    np.testing.assert_array_equal(initial, before)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.parametrize("how", ["script", *extra_cases(["compile"])])
+def test_compiled_layers_get_copies(how) -> None:
+    layer = nn.Embedding(1_024, 512, max_norm=1.0)
+    layer = torch.jit.script(layer) if how == "script" else torch.compile(layer, backend="eager")
+    weights, pulled = torch_weights.ModuleWeights(layer), np.ones((1_024, 512), np.float32)
+    weights.load([pulled])
+    assert not np.shares_memory(layer.weight.detach().numpy(), pulled)
