@@ -11,6 +11,10 @@ class ServingError(TrilithError):
     code = "INTERNAL"
 
 
+class NonFiniteOutputError(ServingError, OperationalError):
+    """The model's output for a request is NaN or infinite."""
+
+
 class ConfigError(ServingError, ArgumentError):
     """A serving setting is invalid."""
 

@@ -21,6 +21,7 @@ from trilith.serving.kernels import wire
 from trilith.serving.predict.cell_features import CellFeatures, RequestFeatures
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.inputs import InputField, input_fields
+from trilith.serving.predict.warm_up import typical_numbers
 from trilith.serving.requests import packed_request
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ class FastPathReader:
         return self._parse_body(body) or parse_message(pb.PredictRequest, body)
 
     def warm_up_requests(self) -> list[bytes]:
-        """Return warm-up requests that together exercise every kernel of the fast path."""
+        """Return warm-up requests that together exercise every kernel of the fast path. Only the last is large."""
         vectors = {name for f in self._spec.dense if f.is_vector for name in f.columns}
         columns = [name for name in self._spec.columns if name not in vectors]
         # Each kind of input must exceed BRIEF values. More candidates would only enlarge a wide model's buffers.
@@ -78,10 +79,11 @@ class FastPathReader:
         ids = sum(f.reads == "id" and f.name not in self._spec.held for f in self._spec.features)
         widths = ids or 1, len(layout.normalised), layout.counted, layout.paired
         many = max(1, min(BRIEF // min(filter(None, widths)) + 1, self._max_candidates))
+        numbers = typical_numbers(self._spec)
         return [
             packed_request(
-                dict.fromkeys(columns[own:], 0),
-                {name: list(range(size)) for name in columns[:own]},
+                {name: numbers.get(name, 1) for name in columns[own:]},
+                {name: [numbers.get(name, 1 + at) for at in range(size)] for name in columns[:own]},
             ).SerializeToString()
             for own, size in ((len(columns), 2), (1, 1), (len(columns), many))
         ]

@@ -27,11 +27,12 @@ from trilith.model.kernels.pooling import POOLING_CODES
 from trilith.model.labeling.heads import SingleHeadView
 from trilith.model.loss import Loss, finite_predictions
 from trilith.model.model import prepare_for_inference
+from trilith.model.models.mlp import warm_up_layers
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.platt import log_odds
 from trilith.ps.optimizers.kernels.floor import SLOPE
 from trilith.ps.withdrawals import ServedWithdrawals
-from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
+from trilith.serving.errors import BadRequestError, FeatureValueError, NonFiniteOutputError
 from trilith.serving.exploration.policies import (
     BEST_FIRST,
     Explore,
@@ -49,6 +50,7 @@ from trilith.serving.exploration.uncertainty import (
 from trilith.serving.predict.given_histories import add_query_histories, collapse_identical
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import Query
+from trilith.serving.predict.warm_up import allow_undefined_outputs, typical_numbers
 from trilith.serving.prediction import ExplainedPrediction, Prediction, ServedFeatures
 from trilith.serving.replica.evidence import is_evidence_table
 
@@ -57,7 +59,6 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I64, U64
     from trilith.base.clock import Clock
-    from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
     from trilith.model.features.spec import Extracted
     from trilith.model.model import Model
@@ -453,30 +454,42 @@ class Predictor:
         weights = self.weights.read({table: lookup.fids for table, lookup in found.items()})
         return Inputs(batch, found, weights.rows, weights.dense), weights
 
-    def warm_up_model(self) -> Prediction:
+    @contextmanager
+    def without_layers(self) -> Iterator[Predictor]:
+        """Lend a predictor that runs the kernels of large warm-up requests, but not the model's layers."""
+        with self._borrow_pipeline() as (model, _), allow_undefined_outputs(self.weights):
+            yield self.with_model(model.without_layers)
+
+    def warm_up_model(self) -> None:
         """Warm up prediction, explanation and exploration, so that no request waits for compilation.
 
-        The replica must be ready. Raises the same errors as predict().
+        The replica must be ready. Raises NotReadyError, or ServingError if the weights are damaged.
         """
         single_row = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
         _touch_blas_memory()
         with self._borrow_pipeline() as (model, _):
             prepare_for_inference(model.core)
+            if model.is_layered:
+                warm_up_layers(backward=False)
             heads = (len(model.loss.heads),) if model.loss.heads else ()
             finite_predictions(model.loss, np.zeros((BRIEF + 1, *heads), np.float32))
-        for kind in (pa.string(), pa.int64()):  # strings and integers use different kernels
-            zero: Column = pa.array([0]).cast(kind)
-            columns = [zero] * len(self.fields)
-            context = pa.RecordBatch.from_arrays(columns, names=list(self.fields))
+        numbers = typical_numbers(self.spec)
+        for value in ("1", 1):  # strings and integers use different kernels
+            context = pa.RecordBatch.from_pydict(
+                {name: [numbers.get(name, value)] for name in self.fields}
+            )
             query = Query(single_row, context, self._clock.now_us(), synthetic=True)
-            prediction = self.predict(query)
-        self.explain(query)
-        self.explore(query, Explore(self.default_policy), "")
+            batch = self.build_batch(query)
+        with allow_undefined_outputs(self.weights):
+            self.explore(query, Explore(self.default_policy), "")
+        with self.without_layers() as cheap:  # an explanation scores thousands of such copies
+            layout = self.spec.layout
+            many = BRIEF // (len(layout.normalised) or layout.dense_width or BRIEF) + 1
+            cheap.predict_batch(select_rows(batch, np.zeros(many, np.int64)))
         # With selection rules, Recommend gets deviations from counts, even if the model has none.
         has_deviations = self.default_policy.needs_deviations or self.spec.selection is not None
         policy = Thompson() if has_deviations else BEST_FIRST
         sample_slate(Explore(policy), np.zeros(BRIEF + 1), np.ones(BRIEF + 1), "")
-        return prediction
 
     @contextmanager
     def _borrow_pipeline(self) -> Iterator[tuple[Pipeline, LookupBuilder]]:
@@ -540,8 +553,8 @@ def _touch_blas_memory() -> None:
     np.matmul(square, square)
 
 
-def non_finite_error(version: ModelVersion) -> ServingError:
-    return ServingError(
+def non_finite_error(version: ModelVersion) -> NonFiniteOutputError:
+    return NonFiniteOutputError(
         f"the model's output is NaN or infinite at {version}; roll back to an earlier model version"
     )
 

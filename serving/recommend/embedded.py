@@ -106,10 +106,16 @@ class EmbeddingRetriever(Retriever):
         nothing = np.empty(0, np.uint64)
         self._distinct_items(nothing, nothing)
         # Small and large shortlists use different kernels.
-        for size in (1, BRIEF + 1) if self._fields else ():
-            fids = np.full(size, self._prefix)
-            batch = build_item_batch(self._predictor, fids, self._spec.neutral_inputs)
-            self._predictor.predict_with_uncertainty(batch, self._fields)
+        if self._fields:
+            small, large = (
+                build_item_batch(
+                    self._predictor, np.full(size, self._prefix), self._spec.neutral_inputs
+                )
+                for size in (1, BRIEF + 1)
+            )
+            self._predictor.predict_with_uncertainty(small, self._fields)
+            with self._predictor.without_layers() as cheap:
+                cheap.predict_batch(large, fields=self._fields)
 
     def shortlists(self, search: Search) -> Iterator[Shortlist]:
         request, context = search.request, search.context

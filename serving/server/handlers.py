@@ -26,6 +26,7 @@ from trilith.serving.predict.context import Context
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import TYPES
 from trilith.serving.predict.query import build_query_rules, ensure_fields, read_query
+from trilith.serving.predict.warm_up import allow_undefined_outputs
 from trilith.serving.prediction import (
     ResponseWriter,
     ServedFeatures,
@@ -43,10 +44,10 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.model.batch import Batch
     from trilith.serving.config import RecommendSettings
+    from trilith.serving.predict.cell_features import RequestFeatures
     from trilith.serving.predict.inputs import InputField
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
-    from trilith.serving.prediction import Prediction
     from trilith.serving.replica.replica import Replica
     from trilith.serving.server.caller import Caller
     from trilith.serving.server.impressions import ImpressionLog, LoggedQuery
@@ -216,27 +217,31 @@ class ModelHandlers:
         """Warm up every prediction path so that no request waits for compilation. Needs a ready replica.
 
         once: Only check one path, because this process already has the compiled code.
-        Raises the same errors as Predictor.predict().
+        Raises the same errors as Predictor.warm_up_model().
         """
-        if once and self._warm_up_fast_path(1):
+        predictor = self._predictor
+        bodies = self._fast_path.warm_up_requests() if self._fast_path else []
+        wanted = SlateRequest(Explore(predictor.default_policy), "")
+        if once and self._warm_up_fast_path(predictor, bodies[:1], wanted):
             return
-        self._predictor.warm_up_model()
-        self._warm_up_fast_path()
+        predictor.warm_up_model()
+        self._warm_up_fast_path(predictor, bodies[:-1], wanted)
+        with predictor.without_layers() as cheap:
+            self._warm_up_fast_path(cheap, bodies[-1:], None)
         if self.recommender is not None:
-            self.recommender.warm_up_model()
+            with allow_undefined_outputs(predictor.weights):
+                self.recommender.warm_up_model()
 
-    def _warm_up_fast_path(self, most: int | None = None) -> bool:
-        """Warm up the fast request parser and scorer, and return whether they produced a prediction."""
-        if self._fast_path is None:
-            return False
-        found, wanted = None, SlateRequest(Explore(self._predictor.default_policy), "")
-        for body in self._fast_path.warm_up_requests()[:most]:
-            found = self._predict_fast_path(
-                self._fast_path.decode(body), self._clock.now_us(), wanted
-            )
-            if found is not None:
-                self._response_writer(found, "")
-        return found is not None
+    def _warm_up_fast_path(
+        self, predictor: Predictor, bodies: list[bytes], wanted: SlateRequest | None
+    ) -> bool:
+        """Warm up the fast request parser and scorer, and return whether the parser accepted the last request."""
+        features = None
+        with allow_undefined_outputs(predictor.weights):
+            for body in bodies:
+                if features := self._extract_features(self.decode(body), self._clock.now_us()):
+                    self._response_writer(predictor.predict_from_features(features, wanted), "")
+        return features is not None
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
         """Decode the body of a Predict request. Raises protobuf's DecodeError."""
@@ -306,10 +311,11 @@ class ModelHandlers:
                 explore = decode_exploration(named, request.places, self._predictor.default_policy)
                 wanted = SlateRequest(explore, request_id, self._random_share)
             now_us = self._clock.now_us()
-            found = self._predict_fast_path(request, now_us, wanted)
+            features = self._extract_features(request, now_us)
             query: Query | WireRequest
-            if found is not None and isinstance(request, WireRequest):
+            if features is not None and isinstance(request, WireRequest):
                 query = request
+                found = self._predictor.predict_from_features(features, wanted)
             else:
                 query = self._parse_query(request, now_us)
                 found = self._predictor.predict(query, wanted)
@@ -333,15 +339,14 @@ class ModelHandlers:
                 self._response_counter.inc()
         return self._response_writer(found, request_id)
 
-    def _predict_fast_path(
-        self, request: WireRequest | pb.PredictRequest, now_us: int, wanted: SlateRequest | None
-    ) -> Prediction | None:
-        """Predict on the fast path, or return None if the request needs the general path."""
+    def _extract_features(
+        self, request: WireRequest | pb.PredictRequest, now_us: int
+    ) -> RequestFeatures | None:
+        """Return a request's features from the fast path, or None if it needs the general path."""
         if self._fast_path is None or not isinstance(request, WireRequest):
             return None
         event_ts_us = now_us if request.event_ts_us is None else request.event_ts_us
-        features = self._fast_path.extract_features(request, event_ts_us)
-        return None if features is None else self._predictor.predict_from_features(features, wanted)
+        return self._fast_path.extract_features(request, event_ts_us)
 
     def _parse_query(self, request: WireRequest | pb.PredictRequest, now_us: int) -> Query:
         message = request.to_protobuf() if isinstance(request, WireRequest) else request

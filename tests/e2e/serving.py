@@ -62,9 +62,9 @@ def capture_scored_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
         ):
             responded.append(batch)
 
-    def watch(self: Predictor, batch: Batch, wanted=None) -> Prediction:
+    def watch(self: Predictor, batch: Batch, wanted=None, **options) -> Prediction:
         record(batch)
-        return predict_batch(self, batch, wanted)
+        return predict_batch(self, batch, wanted, **options)
 
     def watch_candidates(model, candidates):
         record(candidates.to_inputs().batch)

@@ -127,7 +127,9 @@ def test_onnx_runtime_matches_pytorch_in_a_server_and_after_export(tmp_path, mon
 def test_unexportable_module_is_served_by_pytorch_and_this_is_logged(tmp_path, caplog) -> None:
     job = shop_job(tmp_path, model={**DOES, "arguments": {"what": "branch"}})
     train(job)
-    assert 0 < open_job_store(job).predictor(SystemClock()).warm_up_model().probabilities[0] < 1
+    predictor = open_job_store(job).predictor(SystemClock())
+    predictor.warm_up_model()
+    assert 0 < predictor.predict(query(predictor, {}, records(1))).probabilities[0] < 1
     assert "Does cannot be exported to ONNX: " in caplog.text
     assert " at tests/model/modules.py:" in caplog.text
 

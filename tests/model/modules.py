@@ -115,3 +115,17 @@ class Normalized(nn.Module):
 
     def forward(self, x):
         return x.linear + self.norm(x.numbers)[:, 0]
+
+
+class Partial(nn.Module):
+    """Is defined for only some values of the number `domain`."""
+
+    def __init__(self, _, how):
+        super().__init__()
+        self.how, self.domains = how, nn.Embedding(3, 1)
+
+    def forward(self, x):
+        domain = x.scalars["domain"][:, 0]
+        if self.how == "index":
+            return x.linear + self.domains(domain.long())[:, 0]
+        return x.linear + 1 / domain - 0.5 / domain

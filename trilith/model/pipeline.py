@@ -5,6 +5,7 @@ numeric inputs -> input stages -> core -> base rate -> offset stages -> output s
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, cast
@@ -53,6 +54,14 @@ STAGES: list[type[Stage]] = [
     CalibrationStage,
     FloorStage,
 ]
+
+
+class _ZeroCore:
+    def __init__(self, heads: int) -> None:
+        self._shape = (heads,) if heads else ()
+
+    def forward(self, given: Inputs | Candidates) -> F32:
+        return np.zeros((len(given.numbers), *self._shape), np.float32)
 
 
 class Pipeline:
@@ -112,6 +121,15 @@ class Pipeline:
         if isinstance(model, Pipeline):
             return model
         return cls(lambda _: model, PipelineSpec(FeatureLayout(()), initial_bias=0.0), ())
+
+    def without_layers(self) -> Pipeline:
+        """Return a copy for large warm-up requests, whose core returns zeros unless it is linear."""
+        pipeline = copy(self)
+        if self.row_width > 1:
+            core = _ZeroCore(len(self.loss.heads))
+            pipeline.core = cast("Model", core)
+            pipeline._forward_candidates = core.forward  # noqa: SLF001  # of this class
+        return pipeline
 
     @cached_property
     def is_layered(self) -> bool:

@@ -197,11 +197,16 @@ def make_counting_predictor(world: World, name: str, key: str | None) -> Predict
         own: DenseDelta(np.zeros(spec.shape, np.float32), none) for own, spec in shapes.items()
     }
     replica.apply(replace(block(1, base=True), model=name, dense=dense))
-    predictor = Predictor(spec, make, replica, world.clock, name=name)
-    predictor.pull = lambda fids: {
-        table: np.zeros((len(own), statistics.width), np.float32) for table, own in fids.items()
-    }
-    return predictor
+    read = replica.read
+
+    def read_with_statistics(fids):
+        if TABLE in fids:
+            return read(fids)
+        rows = {t: np.zeros((len(own), statistics.width), np.float32) for t, own in fids.items()}
+        return read({})._replace(rows=rows)
+
+    replica.read = read_with_statistics
+    return Predictor(spec, make, replica, world.clock, name=name)
 
 
 @pytest.mark.parametrize("key", [None, "user"])

@@ -67,11 +67,13 @@ def _sparse_backward(x: F32, weight: F32, dout: F32, dx: F32) -> F32:
     return transposed
 
 
-def warm_up_layers() -> None:
+def warm_up_layers(*, backward: bool = True) -> None:
     """Compile the kernels for sparse gradients and repeated IDs, which a warm-up batch is too small to reach."""
-    for kernel in (sum_field_vectors, sum_field_vectors_gradient):
-        kernel(np.zeros(1, np.float32), np.zeros(1, np.int64), 1, np.zeros(1, np.float32))
-    _sparse_backward(*np.zeros((4, WIDE, WIDE), np.float32))
+    arguments = np.zeros(1, np.float32), np.zeros(1, np.int64), 1, np.zeros(1, np.float32)
+    sum_field_vectors(*arguments)
+    if backward:
+        sum_field_vectors_gradient(*arguments)
+        _sparse_backward(*np.zeros((4, WIDE, WIDE), np.float32))
 
 
 class Mlp:
