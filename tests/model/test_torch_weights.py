@@ -167,3 +167,36 @@ def test_compiled_layers_get_copies(how) -> None:
     weights, pulled = torch_weights.ModuleWeights(layer), np.ones((1_024, 512), np.float32)
     weights.load([pulled])
     assert not np.shares_memory(layer.weight.detach().numpy(), pulled)
+
+
+class Attends(nn.Module):
+    def __init__(self, shapes, how, queries):
+        super().__init__()
+        self.attention = nn.MultiheadAttention(shapes.dim, 1, batch_first=True)
+        self.how, self.queries, self.sizes = how, queries, []
+
+    def forward(self, x):
+        keys = x.histories["seen"]
+        query = keys[:, : self.queries]
+        self.sizes.append(len(keys))
+        if self.how == "layer":
+            mixed = self.attention(query, keys, keys, need_weights=False)[0]
+        elif self.how == "function":
+            mixed = nn.functional.scaled_dot_product_attention(query, key=keys, value=keys)
+        else:
+            mixed = (query @ keys.mT).softmax(2) @ keys
+        return mixed.mean((1, 2))
+
+
+@pytest.mark.parametrize("how", ["layer", "function", "product"])
+@pytest.mark.parametrize(("queries", "chunks"), [(1, [9]), (100, [4, 4, 2])])
+def test_only_self_attention_makes_several_passes(tmp_path, monkeypatch, how, queries, chunks):
+    monkeypatch.setattr("trilith.model.models.torch_model._MOST_PAIRS", 4 * 100**2)
+    keys = {"kind": "torch", "module": f"{__name__}:Attends", "dim": 4, "served_by": "torch"}
+    keys["arguments"] = {"how": how, "queries": queries}
+    features = [ITEM, {"name": "seen", "kind": "sequence", "of": "item", "last": 100}]
+    shown = [record | {"seen": ["i1"]} for record in records(9)]
+    plan = resolve_plan(load_job(shop_job(tmp_path, shown, features=features, model=keys)))
+    model = plan.make_model().core
+    model.forward(inputs_for(plan, model, trains=False))
+    assert model._module.sizes[-len(chunks) :] == chunks

@@ -21,6 +21,7 @@ from trilith.model.models.embedding import Embedding, field_id_offsets
 from trilith.model.models.scratch import SavedForward, Scratch
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_checks import validate_spec
+from trilith.model.models.torch_chunks import values_per_example
 from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
 from trilith.model.models.torch_module import (
     ModuleSpec,
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
 _WORK_OF_A_THREAD = 1 << 25
 # Self-attention takes memory for each pair of a sequence's entries, so inference runs in chunks with this many pairs.
 _MOST_PAIRS = 1 << 22
+# Each chunk is a pass over the layers. Longer sequences give small chunks, so the module's actual need is measured.
+_LONGEST_UNMEASURED = 64
 # With a count this large, a running mean becomes exactly the pushed value.
 _REPLACES = np.float32(2.0**30)
 # The threads of OpenMP do not survive a fork.
@@ -92,6 +95,7 @@ class ModuleModel:
         self._embedding = Embedding(
             replace(spec.layout, fields=spec.id_fields), spec.dim, lead=True
         )
+        self._example_values: float | None = None
         self._scratch = Scratch()
         self._pending: SavedForward[_Trace] = SavedForward()
 
@@ -230,8 +234,7 @@ class ModuleModel:
         shares = spec.sharing is not None
         if self._runtimes.get(shares) is None and self._options.served_by == "onnx":
             self._runtimes[shares] = get_runtime(spec)
-        sizes = (size for name, size in spec.shapes.histories.items() if name not in spec.context)
-        chunks = self._input_chunks(inputs, spec, max(_MOST_PAIRS // max(sizes, default=1) ** 2, 2))
+        chunks = self._input_chunks(inputs, spec, self._chunk_size(inputs.batch.size, state, spec))
         if runtime := self._runtimes.get(shares):
             return np.concatenate([runtime(arrays + state) for arrays in chunks])
         self._set_thread_count(1)
@@ -240,6 +243,21 @@ class ModuleModel:
             parts = [spec.logits(self._module, [*map(self._to_tensor, own)]) for own in chunks]
         self._weights.release()
         return np.ascontiguousarray(np.concatenate([*map(_to_numpy, parts)]))
+
+    def _chunk_size(self, examples: int, state: list[Any], spec: ModuleSpec) -> int:
+        """Return the number of examples to predict in one pass."""
+        sizes = (size for name, size in spec.shapes.histories.items() if name not in spec.context)
+        longest = max(sizes, default=1)
+        size = max(_MOST_PAIRS // longest**2, 2)
+        if examples <= size or longest <= _LONGEST_UNMEASURED:
+            return size
+        if self._example_values is None:
+            self._set_thread_count(1)
+            self._load_state(state, training=False)
+            with self._weights.guard():
+                self._example_values = values_per_example(self._spec, self._module, self._to_tensor)
+            self._weights.release()
+        return max(size, int(_MOST_PAIRS / self._example_values))
 
     def _input_chunks(self, inputs: Inputs, spec: ModuleSpec, size: int) -> Iterator[list[Any]]:
         """Yield the inputs of `size` examples at a time as a flat list (see ModuleSpec), which the module may modify."""

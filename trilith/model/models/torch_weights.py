@@ -108,7 +108,7 @@ class ModuleWeights:
     def _find_borrowable(self) -> set[str]:
         """Return the names of the matrices, except those of which the module keeps a view."""
         torch, layers = self._torch, [*self._module.modules()]
-        if any(map(_has_compiled_code, layers)):
+        if any(map(has_compiled_code, layers)):
             return set()  # the guard does not see its operations
         kept = [*self._module.buffers(), *(v for layer in layers for v in vars(layer).values())]
         viewed = {0, *map(_address, filter(torch.is_tensor, kept))}
@@ -128,7 +128,7 @@ class ModuleWeights:
                 value.data = parameter.data.view(value.dtype).as_strided(*layout)
 
 
-def _has_compiled_code(layer: Any) -> bool:
+def has_compiled_code(layer: Any) -> bool:
     """Return whether a layer, its class or its file has a result of torch.jit or torch.compile()."""
     jit, scopes = import_torch().jit, (layer, type(layer), inspect.getmodule(type(layer)) or layer)
     return any(
