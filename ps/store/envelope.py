@@ -38,6 +38,7 @@ class FileKind(IntEnum):
     PARTITIONS = 8
     DELETIONS = 9
     WITHDRAWALS = 10
+    GRAPH = 11
 
 
 def encode_record(kind: FileKind, fields: list[object]) -> bytes:

@@ -16,6 +16,7 @@ deletions/v00000000008589934592.list           the deleted IDs; the highest vers
 replicas.addresses                             the addresses of a cluster job's ready replicas
 guard.state                                    the guard's baseline of normal behavior
 waiting/…                                      what a replay served, until the labels arrive
+graphs/KEY.graph, graphs/KEY.PERIOD.claim      a cached ONNX export, and a server's claim to make it
 store.lock                                     held by the live writer (local stores only)
 *.tmp-…                                        a file being written; never read
 """
@@ -42,6 +43,7 @@ DELETIONS = "deletions"
 ADDRESSES = "replicas.addresses"
 LOCK = "store.lock"
 GUARD = "guard.state"
+GRAPHS = "graphs"
 WAITING = "waiting"
 # The snapshot that replicas serve while the guard has paused publishing. It exists only then.
 LAST_GOOD = "last-good"
@@ -162,7 +164,7 @@ def is_store_file(name: str) -> bool:
         expected.add(lease_name(fencing_token))
     if snapshot is not None:
         expected.add(snapshot_file_name(snapshot))
-    return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/"))
+    return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/", f"{GRAPHS}/"))
 
 
 def is_snapshot_name(name: str) -> bool:
