@@ -44,26 +44,30 @@ def validate_spec(spec: ModuleSpec) -> tuple[ModuleSpec, ModuleSpec | None]:
 
     If the module has encode_context(), the second result is the spec for examples that share their context.
     """
-    try:
+    if set(spec.shapes.numbers) <= set(spec.layout.normalised):
         return _run_checks(spec)
-    except ModelOptionsError:
-        if set(spec.shapes.numbers) <= set(spec.layout.normalised):
-            raise
-    # A number with a fixed scale may be an index, such as a domain or a position.
-    return _run_checks(replace(spec, has_indexes=True))
+    # A number with a fixed scale may be an index, a flag or a count, all of which can be 0 or 1.
+    binary = replace(spec, has_indexes=True)
+    with suppress(ModelOptionsError):
+        return _run_checks(binary, needs_finite=True)
+    with suppress(ModelOptionsError):  # the module may divide by a number, or take its logarithm
+        return _run_checks(spec)
+    return _run_checks(binary)
 
 
-def _run_checks(spec: ModuleSpec) -> tuple[ModuleSpec, ModuleSpec | None]:
+def _run_checks(
+    spec: ModuleSpec, *, needs_finite: bool = False
+) -> tuple[ModuleSpec, ModuleSpec | None]:
     torch = import_torch()
     with seeded_rng(0), torch.enable_grad():
         module = spec.create_module()
-        with torch.no_grad():
-            for parameter in module.parameters():
-                if (
-                    not parameter.any()
-                ):  # a layer that starts at zero would hide the layers below it
-                    parameter.uniform_(0, 0.1)
+        for parameter in map(torch.detach, module.parameters()):
+            # A layer that starts at zero would hide the layers below it.
+            if not parameter.norm():
+                parameter.uniform_(0, 0.1)
         trial = _ModuleChecker(spec, module)
+        if needs_finite and not trial.is_finite:
+            raise spec.make_error("returns NaN or infinity")
         trial.check_zero_inputs()
         trial.check_empty_histories()
         trial.check_row_independence()
@@ -81,11 +85,13 @@ class _ModuleChecker:
         self._initial = {
             name: buffer.clone() for name, buffer in persistent_buffers(module).items()
         }
+        # Synthetic numbers can lie outside a module's domain. That says nothing about its histories.
+        self.is_finite = self._has_finite_outputs(spec.synthetic_inputs(_EXAMPLES, empty=()))
 
     def check_zero_inputs(self) -> None:
         """Check that the module's output is finite for all-zero inputs, such as padding or unknown IDs."""
         padded = self.spec.synthetic_inputs(_EXAMPLES, empty=())
-        if not self._has_finite_outputs(padded):
+        if not self.is_finite:
             filled = [np.where(array == 0, np.ones_like(array), array) for array in padded]
             if self._has_finite_outputs(filled):
                 raise self.spec.make_error(
@@ -101,13 +107,13 @@ class _ModuleChecker:
     def check_empty_histories(self) -> None:
         """Check that the module handles empty histories. If not, try giving it one all-zero entry instead."""
         names = tuple(self.spec.shapes.histories)
-        # Synthetic numbers can lie outside a module's domain. That says nothing about its histories.
-        is_finite = self._has_finite_outputs(self.spec.synthetic_inputs(_EXAMPLES, empty=()))
+        if len(names) > 1 and self._describe_failure(names) is None:
+            return
         for empty in (*((name,) for name in names), *([names] if len(names) > 1 else [])):
-            if self._describe_failure(empty, expects_finite=is_finite) is None:
+            if self._describe_failure(empty) is None:
                 continue
             self.spec = replace(self.spec, never_empty=(*self.spec.never_empty, *empty))
-            if problem := self._describe_failure(empty, expects_finite=is_finite):
+            if problem := self._describe_failure(empty):
                 raise self.spec.make_error(
                     f"{problem} if the history {' and '.join(empty)} is empty, as it is for every new user. "
                     f"Build masks from x.lengths[{empty[0]!r}], not from the values"
@@ -134,6 +140,8 @@ class _ModuleChecker:
 
     def check_buffers(self) -> None:
         """Warn if the module updates its own buffers from each batch, outside of standard batch norm layers."""
+        if not persistent_buffers(self._module):
+            return
         states = []
         for n in (2, _EXAMPLES):
             self._reset_module(training=True)
@@ -236,12 +244,12 @@ class _ModuleChecker:
             "tensors, with the batch in dimension 0, and give each squeeze() its dimension"
         )
 
-    def _describe_failure(self, empty: Collection[str], *, expects_finite: bool) -> str | None:
+    def _describe_failure(self, empty: Collection[str]) -> str | None:
         """Describe how the module fails when the given histories are empty, or return None if it works."""
         some = self.spec.synthetic_inputs(_EXAMPLES, empty=empty)
         for arrays in (some, [array[[0, 0]] for array in some]):
             try:
-                if not self._has_finite_outputs(arrays) and expects_finite:
+                if not self._has_finite_outputs(arrays) and self.is_finite:
                     return "returns NaN or infinity as a logit or gradient"
             except ModelOptionsError as error:
                 return f"raises an error ({error.__cause__ or error})"
@@ -258,7 +266,8 @@ class _ModuleChecker:
             logits = self.spec.logits(self._module, tensors)
         with self.spec.translate_errors("has no gradient"):
             found = self._torch.autograd.grad(logits.sum(), leaves, materialize_grads=True)
-        return all(tensor.to_dense().isfinite().all() for tensor in (predicted, logits, *found))
+        # A sum is much faster than testing each value.
+        return all(tensor.to_dense().sum().isfinite() for tensor in (predicted, logits, *found))
 
     def _predict_logits(self, arrays: list[Any]) -> Any:
         self._reset_module(training=False)

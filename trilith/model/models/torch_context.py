@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import UserDict
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -51,10 +51,12 @@ class ContextInputs:
 
     def __init__(self, x: ModuleInputs) -> None:
         self.read: set[str] = set()
-        for member in _BY_NAME:
-            setattr(self, member, _RecordingDict(getattr(x, member), self.read))
+        self._x = x
 
-    def __getattr__(self, name: str) -> NoReturn:
+    def __getattr__(self, name: str) -> Mapping[str, Any]:
+        if name in _BY_NAME:  # on demand, because splitting hundreds of features is slow
+            setattr(self, name, tensors := _RecordingDict(getattr(self._x, name), self.read))
+            return tensors
         raise AttributeError(
             f"encode_context() has no x.{name}, because it must not see the candidate; "
             f"read features by name from x.{', x.'.join(_BY_NAME)}"
