@@ -1,7 +1,7 @@
 """The `serve` section of a job file, which configures inference servers and does not affect training."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal, Self
 
 from trilith.base.rpc.addresses import is_loopback
@@ -326,6 +326,8 @@ class ServingConfig(ServeSection):
     hang_timeout_s: float = 5.0
     # The tracing settings for child processes (base.rpc.tracing).
     tracing: TracingSection | None = None
+    # The URL of the job's store, through which servers share the ONNX graphs of PyTorch modules.
+    graph_store: str | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         ServeSection.__post_init__(self)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.listening import PortUnavailableError
+from trilith.model.models.torch_onnx import serving_from
 from trilith.serving.config import RecommendSettings, ServingConfig
 from trilith.serving.errors import PartAwayError, PartBusyError, ServerStartError
 from trilith.serving.server.handlers import ModelHandlers
@@ -65,6 +67,7 @@ class PredictServer(ModelServer):
             else ImpressionLog(impressions, self.metrics, clock, self.config.gather_s)
         )
         self._clock = clock
+        self._while_serving = ExitStack()
         self._own_handlers = self._build_handlers(predictor)
         router = self.router = ModelRouter(
             self._own_handlers, self.config.split_columns, predictor.spec.missing
@@ -117,6 +120,7 @@ class PredictServer(ModelServer):
                 self._http.start(config.http_host, config.http_port or 0, shares_port=shares_port)
             except PortUnavailableError as error:
                 raise ServerStartError(f"the HTTP address {error}") from error
+        self._while_serving.enter_context(serving_from(config.graph_store))
         self._predictor.weights.when_ready(self._on_replica_ready)
 
     def mark_ready(self) -> None:
@@ -162,6 +166,7 @@ class PredictServer(ModelServer):
 
     def stop(self, grace_s: float | None = None) -> bool:
         grace_s = self.config.grace_s if grace_s is None else grace_s
+        self._while_serving.close()
         if self._http is not None:
             self._http.begin_stop(grace_s)
         finished = super().stop(grace_s)

@@ -2,14 +2,11 @@
 
 import importlib.util
 import multiprocessing
-import pickle
 import runpy
 import shutil
-import subprocess
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -34,8 +31,9 @@ from trilith.base.clock import SystemClock
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
+from trilith.model.errors import ModelOptionsError
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.models import torch_onnx
+from trilith.model.models import torch_export, torch_onnx
 from trilith.model.models.torch_onnx import Runtime
 from trilith.tools.backtest.run import backtest_plan
 
@@ -82,13 +80,11 @@ def shared_exporter(export_process, monkeypatch):
     test_pytorch.py tests the process that Trilith itself starts for an export.
     """
 
-    def run(command, **options):
-        graph = export_process.submit(torch_onnx._export_module, pickle.loads(options["input"]))  # noqa: S301
-        Path(command[-1]).write_bytes(graph.result(options["timeout"]))
-        return subprocess.CompletedProcess(command, 0)
+    def export(spec, key):
+        return export_process.submit(torch_export._export_module, spec, key).result(300)
 
-    replacement = SimpleNamespace(run=run, TimeoutExpired=subprocess.TimeoutExpired)
-    monkeypatch.setattr(torch_onnx, "subprocess", replacement)
+    monkeypatch.setattr(torch_onnx, "export_in_subprocess", export)
+    monkeypatch.setattr(torch_onnx, "_modules", {})
 
 
 def two_label_predictions(folder, model):
@@ -267,6 +263,7 @@ def test_onnx_runtime_gets_a_shared_history_once(tmp_path, monkeypatch):
     queries = [query(predictor, {}, shown) for shown in (candidates(), candidates(user=2))]
     by_torch = [predictor.predict(own).probabilities for own in queries]
     predictor.warm_up_model()
+    torch_onnx.load_runtimes()
     sizes, call = [], Runtime.__call__
     monkeypatch.setattr(
         Runtime, "__call__", lambda self, arrays: sizes.append(len(arrays[3])) or call(self, arrays)
@@ -274,6 +271,34 @@ def test_onnx_runtime_gets_a_shared_history_once(tmp_path, monkeypatch):
     by_onnx = [predictor.predict(own).probabilities for own in queries]
     np.testing.assert_allclose(by_onnx, by_torch, atol=1e-5)
     assert sizes == [1, 9]
+
+
+@pytest.mark.usefixtures("shared_exporter")
+def test_onnx_runtime_rejects_the_same_indexes_as_pytorch(tmp_path):
+    numbers = [{**DOMAIN, "name": f"index{at}"} for at in range(5)]
+    job = shop_job(tmp_path, records(1), model=module("Lookups"), features=[ITEM, *numbers])
+    spec = resolve_plan(load_job(job)).make_model().core._spec
+    runtime = Runtime(spec, torch_onnx.onnx_graph(spec))
+
+    def predict(indexes):
+        inputs = spec.synthetic_inputs(1)
+        inputs[1][:] = 0
+        inputs[2][0, :5] = indexes
+        return runtime(inputs).item()
+
+    assert predict([0, 1, 2, 1, -1]) == 1 + 10 + 100 + 10 + 100
+    for at in range(4):
+        for index in (-1, 3):
+            with pytest.raises(ModelOptionsError, match="Lookups failed"):
+                predict(index * np.eye(5)[at])
+
+
+def test_startup_checks_give_a_count_no_negative_value(tmp_path):
+    job = shop_job(
+        tmp_path, records(1), model=module("RootOfCount"), features=[USER, ITEM, BEFORE, DOMAIN]
+    )
+    # With NaN for every input, the checks would miss the division by an empty history's length.
+    assert resolve_plan(load_job(job)).make_model().core._spec.never_empty == (BEFORE["name"],)
 
 
 SIZED_MODELS = pytest.mark.parametrize(

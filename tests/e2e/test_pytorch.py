@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import importlib.util
 import shutil
+import threading
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -27,6 +29,7 @@ from trilith.base.errors import SpecError
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
+from trilith.model.models import torch_onnx
 from trilith.model.models.torch_onnx import Runtime
 from trilith.ps.dense.store import DenseStore
 from trilith.serving.client import PredictClient
@@ -116,20 +119,53 @@ def test_onnx_runtime_matches_pytorch_in_a_server_and_after_export(tmp_path, mon
     predictor = open_job_store(job).predictor(SystemClock())
     requested = query(predictor, {}, records(30))
     by_torch = predictor.predict(requested).probabilities
+    # Reuse the graph of check_export().
+    graph = torch_onnx.onnx_graph(predictor.make_model().core._spec)
+    monkeypatch.setattr(torch_onnx, "export_in_subprocess", lambda *_: graph)
+    monkeypatch.setattr(torch_onnx, "_modules", {})
     predictor.warm_up_model()
+    torch_onnx.load_runtimes()
     calls, call = [], Runtime.__call__
     monkeypatch.setattr(Runtime, "__call__", lambda *given: calls.append(1) or call(*given))
     np.testing.assert_allclose(predictor.predict(requested).probabilities, by_torch, atol=1e-5)
     assert calls == [1]
 
 
+@pytest.mark.system
+def test_server_answers_during_the_export_and_a_restart_reuses_it(tmp_path, monkeypatch) -> None:
+    source = source_of(tmp_path, "own", model={**TORCH, "served_by": "onnx"})
+    may_finish = threading.Event()
+    export = Mock(side_effect=lambda *_: may_finish.wait(60) and b"graph")
+    runtime = Mock(side_effect=lambda arrays: np.zeros((len(arrays[0]), 1), np.float32))
+    monkeypatch.setattr(torch_onnx, "export_in_subprocess", export)
+    monkeypatch.setattr(torch_onnx, "Runtime", lambda _, graph: {b"graph": runtime}[graph])
+    for batches in (30, 10**9):
+        monkeypatch.setattr(torch_onnx, "_EXPORT_AT_BATCHES", (batches,))
+        monkeypatch.setattr(torch_onnx, "_modules", {})
+        runtime.reset_mock()
+        with (
+            serving(plan_of(source, tmp_path)) as run,
+            background_requests(run.addresses) as answers,
+        ):
+            until(lambda: export.called, "the export starts")
+            wanted = answers["own"] + 5
+            until(lambda wanted=wanted: answers["own"] > wanted, "requests are answered")
+            may_finish.set()
+            until(lambda: runtime.called, "ONNX Runtime serves")
+    assert export.call_count == 1
+
+
 @pytest.mark.more
-def test_unexportable_module_is_served_by_pytorch_and_this_is_logged(tmp_path, caplog) -> None:
+def test_unexportable_module_is_served_by_pytorch_and_this_is_logged(
+    tmp_path, caplog, monkeypatch
+) -> None:
+    monkeypatch.setattr(torch_onnx, "_modules", {})
     job = shop_job(tmp_path, model={**DOES, "arguments": {"what": "branch"}})
     train(job)
     predictor = open_job_store(job).predictor(SystemClock())
     predictor.warm_up_model()
     assert 0 < predictor.predict(query(predictor, {}, records(1))).probabilities[0] < 1
+    torch_onnx.load_runtimes()
     assert "Does cannot be exported to ONNX: " in caplog.text
     assert " at tests/model/modules.py:" in caplog.text
 

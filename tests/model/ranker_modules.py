@@ -117,3 +117,27 @@ class RareBranch(Plain):
         if rows.any():
             logits[rows] += context[rows, :1]
         return logits
+
+
+class Lookups(nn.Module):
+    """Looks up five numbers in a table. Only the last way accepts a negative index."""
+
+    def __init__(self, _shapes, **_arguments):
+        super().__init__()
+
+    def forward(self, x):
+        table, indexes = torch.tensor([1.0, 10.0, 100.0]), x.numbers.long()
+        return (
+            x.linear
+            + nn.functional.embedding(indexes[:, 0], table[:, None])[:, 0]
+            + table.gather(0, indexes[:, 1])
+            + torch.index_select(table, dim=0, index=indexes[:, 2])
+            + (nn.functional.one_hot(indexes[:, 3], 3) * table).sum(1)
+            + table[indexes[:, 4]]
+        )
+
+
+class RootOfCount(Lookups):
+    def forward(self, x):
+        [lengths] = x.lengths.values()
+        return x.linear / lengths + x.scalars["domain"][:, 0].sqrt()

@@ -88,8 +88,9 @@ def serve(
     forward events to it. To deploy with zero downtime, start the new process, wait until it is ready, and
     send SIGTERM to the old one. On a Ray cluster (--cluster), use --replace instead.
 
-    With --frozen, the command serves one checkpoint and never writes to the store, so any number of such
-    servers can run next to a job. For a model larger than one machine, start embedding servers with --part
+    With --frozen, the command serves one checkpoint and needs only read access to the store, so any number of such
+    servers can run next to a job. It writes nothing but the cached ONNX export of a PyTorch module.
+    For a model larger than one machine, start embedding servers with --part
     and client-facing servers with --parts.
 
     \b

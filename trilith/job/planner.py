@@ -179,7 +179,7 @@ def _build_job_config(
     workers = spec.train.workers if spread is None else cluster.workers
     return JobConfig(
         **vars(spec),
-        serve=serve,
+        serve=replace(serve, graph_store=store.url if store else None),
         store=store,
         init_from=init_from,
         admin=resolve_admin_section(job),

@@ -53,8 +53,8 @@ class PyTorchModel(ModelOptions):
         default=None,
     )
     served_by: Literal["onnx", "torch"] = key(
-        "Runtime used for inference. `onnx` uses ONNX Runtime, which adds a few seconds at startup, "
-        "and falls back to PyTorch if the module cannot be exported.",
+        "Runtime used for inference. With `onnx`, a server uses PyTorch until the module has been "
+        "exported in the background, and then ONNX Runtime. `torch` never exports.",
         "torch",
         default="onnx",
     )

@@ -1,209 +1,151 @@
-"""Export a PyTorch module to ONNX. Its parameters are graph inputs, so one export serves all model versions.
-
-The exporter patches PyTorch while it traces, which would break other threads, so it runs in a subprocess.
-"""
+"""Move a served module from PyTorch to ONNX Runtime in the background (docs/design/pytorch.md#export)."""
 
 from __future__ import annotations
 
+import fcntl
+import itertools
 import logging
 import os
 import pickle
-import subprocess
-import sys
 import threading
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import TYPE_CHECKING
 
-import numpy as np
-
-from trilith.base.system import exit_with_parent
+from trilith.base.clock import SystemClock
+from trilith.base.system import has_memory_files, memory_file
 from trilith.model.errors import ModelError
-from trilith.model.extras import import_extra, onnx_session
-from trilith.model.graph import OPSET
-from trilith.model.models.torch_module import import_torch, persistent_buffers
+from trilith.model.models.torch_export import (
+    Runtime,
+    export_in_subprocess,
+    inputs_by_name,
+    verify_graph,
+)
+from trilith.model.models.torch_fingerprint import graph_key
+from trilith.ps.store.graphs import StoredGraphs
+from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator
 
     from trilith.model.models.torch_module import ModuleSpec
 
+__all__ = [
+    "Runtime",
+    "get_runtime",
+    "inputs_by_name",
+    "load_runtimes",
+    "onnx_graph",
+    "serving_from",
+    "start_runtime",
+]
+
 logger = logging.getLogger(__name__)
 
-_DEADLINE_S = 300.0
-_SLOW_S = 30.0
-_exporting = threading.Lock()
-# Each module's graph and runtime (None means PyTorch), cached for this process and its forks.
-_graphs: dict[ModuleSpec, bytes] = {}
-_runtimes: dict[ModuleSpec, Runtime | None] = {}
+# An export takes over ten CPU seconds and saves about a millisecond per batch, so a brief run never repays it.
+# It starts after this many batches in PyTorch. The later counts retry an export that was killed.
+_EXPORT_AT_BATCHES = (1_000, 10_000, 100_000)
+_FALLBACK = "%s. Serving with PyTorch, which is slower for small modules"
+# The store URL of each server that runs in this process. A fork server has none, and so starts no threads.
+_stores: list[str | None] = []
+_modules: dict[ModuleSpec, _ServedModule] = {}
 
 
-def inputs_by_name(values: Sequence[Any]) -> dict[str, Any]:
-    """Map ONNX input names to `values`, which lists the module's inputs, parameters and buffers."""
-    return {f"given_{at}": value for at, value in enumerate(values)}
+class _ServedModule:
+    """The state of one graph in a process. `runtime` is None while PyTorch serves."""
+
+    def __init__(self, spec: ModuleSpec) -> None:
+        self.runtime: Runtime | None = None
+        self.batches = itertools.count(1)
+        self._spec, self._key = spec, graph_key(spec)
+        self._is_settled = False
+        self._loading = threading.Lock()
+        # Forked processes inherit this file, so they share an export even without a writable store.
+        self._file = memory_file("onnx-graph") if has_memory_files() else None
+
+    def load(self, store: str | None, *, may_export: bool) -> None:
+        """Start the runtime from a stored or newly exported graph. Logs a warning on failure."""
+        with self._loading:
+            if self._is_settled:
+                return
+            try:
+                result = self._find_graph(store, may_export=may_export)
+                self._is_settled = result is not None
+                if isinstance(result, bytes):
+                    self.runtime = Runtime(self._spec, result)
+                    logger.info("%s is now served by ONNX Runtime", self._spec.path)
+                elif result is not None:
+                    logger.warning(_FALLBACK, result)
+            except (ModelError, OSError) as error:
+                logger.warning(_FALLBACK, error)
+
+    def _find_graph(self, store: str | None, *, may_export: bool) -> bytes | str | None:
+        if store is None:
+            return self._export() if may_export else None
+        graphs = StoredGraphs(
+            cache(partial(open_location, store)), SystemClock(), threading.Event().wait
+        )
+        return (
+            graphs.read_or_export(self._key, self._export) if may_export else graphs.read(self._key)
+        )
+
+    def _export(self) -> bytes | str:
+        if self._file is None:  # such a system serves from one process
+            return export_in_subprocess(self._spec, self._key)
+        result: bytes | str
+        fcntl.lockf(self._file, fcntl.LOCK_EX)
+        try:
+            result = pickle.loads(os.pread(self._file, os.fstat(self._file).st_size, 0))  # noqa: S301
+        except (EOFError, pickle.UnpicklingError):  # no process has finished the export
+            result = export_in_subprocess(self._spec, self._key)
+            os.pwrite(self._file, pickle.dumps(result), 0)
+        finally:
+            fcntl.lockf(self._file, fcntl.LOCK_UN)
+        return result
 
 
-class Runtime:
-    """A thread-safe ONNX Runtime session for an exported module. Benchmark: benchmarks.pytorch."""
-
-    def __init__(self, graph: bytes) -> None:
-        self._session = onnx_session(graph, "torch")
-        self._input_indexes = {
-            node.name: int(node.name.split("_")[1]) for node in self._session.get_inputs()
-        }
-
-    def __call__(self, values: Sequence[Any]) -> Any:
-        """Run the ONNX model on the module's inputs, parameters and buffers, and return logits [n, labels]."""
-        return self._session.run(
-            None, {name: values[at] for name, at in self._input_indexes.items()}
-        )[0]
+@contextmanager
+def serving_from(store: str | None) -> Iterator[None]:
+    """Let this process load and export graphs while a server runs. `store` is the URL of its job's store."""
+    _stores.append(store)
+    try:
+        yield
+    finally:
+        _stores.remove(store)
 
 
 def start_runtime(spec: ModuleSpec) -> None:
-    """Export a module and start its ONNX runtime, at most once. Logs a warning on failure."""
-    with _exporting:
-        if spec not in _runtimes:
-            notice = threading.Timer(_SLOW_S, _report_slow_export, [spec])
-            notice.start()
-            try:
-                _runtimes[spec] = Runtime(onnx_graph(spec))
-            except ModelError as error:
-                logger.warning("%s. Falling back to PyTorch for inference, which is slower", error)
-                _runtimes[spec] = None
-            finally:
-                notice.cancel()
-
-
-def _report_slow_export(spec: ModuleSpec) -> None:
-    logger.warning(
-        "%s is still being exported to ONNX, which can take minutes with recurrent layers or loops. "
-        "To start without the export, set model.served_by: torch",
-        spec.path,
-    )
+    """Register a module that ONNX Runtime should serve. This starts no thread, so the process may still fork."""
+    if spec not in _modules:
+        try:
+            _modules.setdefault(spec, _ServedModule(spec))
+        except (ModelError, OSError) as error:
+            logger.warning(_FALLBACK, error)
 
 
 def get_runtime(spec: ModuleSpec) -> Runtime | None:
-    """Return the runtime that start_runtime() created for a module, or None."""
-    return _runtimes.get(spec)
+    """Return the runtime for a module's next batch, or None if PyTorch must run it. Never waits."""
+    if (module := _modules.get(spec)) is None:
+        return None
+    if module.runtime is None and (stores := _stores[-1:]):
+        batches = next(module.batches)
+        if (may_export := batches in _EXPORT_AT_BATCHES) or batches == 1:
+            load = partial(module.load, stores[0], may_export=may_export)
+            threading.Thread(target=load, name="onnx-graph", daemon=True).start()
+    return module.runtime
 
 
+def load_runtimes() -> None:
+    """Export all registered modules now, and wait for their runtimes, as a benchmark must."""
+    for module in list(_modules.values()):
+        module.load(None, may_export=True)
+
+
+@cache
 def onnx_graph(spec: ModuleSpec) -> bytes:
-    """Return the module's verified ONNX graph. The first call takes seconds. Raises ModelError."""
-    if spec in _graphs:
-        return _graphs[spec]
-    with TemporaryDirectory(prefix="trilith-") as folder:
-        file = Path(folder, "module.onnx")
-        try:
-            done = subprocess.run(  # noqa: S603  # this module
-                [sys.executable, "-P", "-m", __name__, file],
-                input=pickle.dumps(spec),
-                capture_output=True,
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-                timeout=_DEADLINE_S,
-                check=False,
-            )
-        except subprocess.TimeoutExpired as error:
-            raise ModelError(
-                f"{spec.path} was not exported to ONNX within {_DEADLINE_S:.0f} s"
-            ) from error
-        if done.returncode or not file.exists():
-            why = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            raise ModelError(f"{spec.path} cannot be exported to ONNX: {why}")
-        graph = file.read_bytes()
-    with spec.translate_errors("cannot be run by ONNX Runtime"):
-        is_same = _export_matches_module(spec, Runtime(graph))
-    if not is_same:
-        raise ModelError(f"{spec.path} returns different logits after export to ONNX")
-    return _graphs.setdefault(spec, graph)
-
-
-def _export_matches_module(spec: ModuleSpec, runtime: Runtime) -> bool:
-    """Check that the export matches the module loaded in this process, at batch sizes that were not traced."""
-    torch, module, rng = import_torch(), spec.create_module(), np.random.default_rng(0)
-    weights = [parameter.detach().numpy() for parameter in module.parameters()]
-    for array in weights:  # a layer that starts at zero would hide the layers below it
-        array += rng.normal(0, 0.05, array.shape)
-    weights += [buffer.numpy() for buffer in persistent_buffers(module).values()]
-    for arrays in map(spec.synthetic_inputs, (1, 12)):
-        found = runtime(arrays + weights)
-        expected = spec.logits(module, [*map(torch.from_numpy, arrays)]).detach().numpy()
-        tolerance = 1e-4 * (1 + np.abs(expected).max())
-        if found.shape != expected.shape or not (np.abs(found - expected) <= tolerance).all():
-            return False
-    return True
-
-
-def _patch_for_export(torch: Any) -> None:
-    """Patch the PyTorch operations that behave differently in ONNX. Call this only in the export subprocess."""
-    squeeze, attend = torch.squeeze, torch.nn.functional.scaled_dot_product_attention
-
-    def squeeze_keeping_batch(x: Any, dim: Any = None) -> Any:
-        """Squeeze a tensor without ever removing the batch dimension, even for a batch of one example."""
-        fixed = [at for at, size in enumerate(x.shape) if isinstance(size, int) and size == 1]
-        if dim is None:
-            return squeeze(x, fixed) if fixed else x
-        return squeeze(x, dim)
-
-    def attend_or_zero(
-        query: Any, key: Any, value: Any, attn_mask: Any = None, *args: Any, **kwargs: Any
-    ) -> Any:
-        """Compute scaled dot-product attention, with zeros where all keys are masked, as in eager PyTorch."""
-        found = attend(query, key, value, attn_mask, *args, **kwargs)
-        if attn_mask is None:
-            return found
-        allowed = attn_mask > -torch.inf if attn_mask.is_floating_point() else attn_mask
-        return torch.where(allowed.any(-1, keepdim=True), found, 0.0)
-
-    torch.squeeze = torch.Tensor.squeeze = squeeze_keeping_batch
-    torch.nn.functional.scaled_dot_product_attention = attend_or_zero
-
-
-def _export_module(spec: ModuleSpec) -> bytes:
-    torch, module = import_torch(), spec.create_module()
-    import_extra("onnxscript", "torch", "exporting")
-    _patch_for_export(torch)
-    state = {**dict(module.named_parameters()), **persistent_buffers(module)}
-    given = [*map(torch.from_numpy, spec.synthetic_inputs(7))]
-    base: Any = torch.nn.Module
-
-    class WithContext(base):  # type: ignore[misc]
-        def forward(self, tensors: list[Any]) -> Any:
-            return spec.call(self.inner, tensors)[0].reshape(-1, spec.labels).float()
-
-    class Stateless(base):  # type: ignore[misc]
-        def forward(self, values: list[Any]) -> Any:
-            own = dict(zip((f"inner.{name}" for name in state), values[len(given) :], strict=True))
-            return torch.func.functional_call(whole, own, (values[: len(given)],))
-
-    whole = WithContext()
-    whole.inner = module
-    sizes = [None if shared else {0: torch.export.Dim.DYNAMIC} for shared in spec.shared_inputs]
-    weights = [tensor.detach().clone() for tensor in state.values()]
-    program = torch.onnx.export(
-        Stateless().eval(),
-        (given + weights,),
-        input_names=[*inputs_by_name(given + weights)],
-        dynamic_shapes=(sizes + [None] * len(weights),),
-        opset_version=OPSET,
-        dynamo=True,
-        verbose=False,
-    )
-    return bytes(program.model_proto.SerializeToString())
-
-
-def main() -> None:
-    """Export the pickled ModuleSpec on stdin to a file. On failure, stderr's last line gives the reason."""
-    exit_with_parent()
-    spec = pickle.load(sys.stdin.buffer)  # noqa: S301  # from onnx_graph()
-    try:
-        Path(sys.argv[1]).write_bytes(_export_module(spec))
-    except Exception as error:  # noqa: BLE001  # the parent process reports it
-        cause = error.__cause__ if not isinstance(error, ModelError) and error.__cause__ else error
-        reason = str(cause).strip().partition("\n")[0][:300] or type(cause).__name__
-        if place := spec.locate(cause):
-            reason += f"{place}. Use masks instead of packed sequences, and of branches, loops or shapes that depend on the data"
-        sys.exit("\n" + reason)
-
-
-if __name__ == "__main__":
-    main()
+    """Return the module's verified ONNX graph. The first call takes many seconds. Raises ModelError."""
+    result = export_in_subprocess(spec, None)
+    if isinstance(result, str):
+        raise ModelError(result)
+    verify_graph(spec, result)  # its files may have changed since this process imported them
+    return result
