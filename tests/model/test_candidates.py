@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.model.pipelines import pipeline_of
-from trilith.model.features import Categorical, FeatureSpec, MultiValued, Numeric
+from trilith.model.features import Categorical, FeatureLayout, FeatureSpec, MultiValued, Numeric
 from trilith.model.features.candidates import Candidates
 from trilith.model.kernels.pooling import POOLING_CODES
 from trilith.model.models import build_model
@@ -68,6 +68,15 @@ def test_candidate_logits_match_batch_logits(kind: str, options: dict[str, objec
             found = Pipeline.from_model(model).forward_candidates(candidates).copy()
             expected = model.forward(candidates.to_inputs())
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4)
+
+
+def test_deepfm_scores_candidates_that_share_all_their_inputs() -> None:
+    layout = FeatureLayout(LAYOUT.fields)
+    model = build_model("deepfm", layout, {"dim": 4, "hidden": [8]})
+    candidates = random_candidates(model, 3, FIELDS, 1)
+    candidates = candidates._replace(layout=layout, numbers=np.empty((3, 0), np.float32))
+    expected = model.forward(candidates.to_inputs()).copy()
+    np.testing.assert_allclose(model.forward_candidates(candidates), expected, rtol=1e-4)
 
 
 def test_nan_input_propagates_through_all_layers() -> None:

@@ -57,9 +57,11 @@ class PairEmbedding(Embedding):
         """Add the candidates' linear and pairwise terms to `logits` (float32[n]).
 
         Embeddings are written in candidates.order: shared fields to `shared` (float32[D]), and the others to
-        the start of each row of `x` (float32[>= n, E]). If x has no columns, none are written.
+        the start of each row of `x` (float32[>= n, E]). An empty array gets none.
         """
         rows = as_kernel_input(candidates.rows)
+        if not x.shape[1] and len(shared):  # all inputs are shared, so the kernel copies nothing
+            shared[:] = rows[candidates.places, 1:].reshape(-1)
         add_pairs(
             rows.reshape(-1),
             self._dim,
