@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from trilith.serving.replica.row_store import StoreFactory
     from trilith.serving.replica.weights import WeightSource
 
+_NO_FACTORS = np.empty(0, np.float32)
+
 
 class Uncertainty(NamedTuple):
     """The standard deviations of n log odds: in total, and from only the features that vary by example."""
@@ -48,15 +50,23 @@ def candidates_uncertainty(
     name = evidence_table_name(fields[0].table)
     if name not in stores:
         return None
-    evidence = source.read({name: candidates.fids}).rows[name].ravel()
-    prior = _prior_variance(stores[name], len(fields))
+    if candidates.widths is None:
+        evidence = source.read({name: candidates.fids}).rows[name].ravel()
+        prior = _prior_variance(stores[name], len(fields))
+    else:  # each table has its own prior, which counts as evidence
+        evidence, prior = np.empty(len(candidates.fids), np.float32), np.inf
+        for table, at in candidates.layout.split_by_table(candidates.fids).items():
+            if (name := evidence_table_name(table)) not in stores:
+                return None
+            rows = source.read({name: candidates.fids[at]}).rows[name]
+            evidence[at] = rows[:, 0] + 1 / _prior_variance(stores[name], len(fields))
     gains = _step_size_gains(candidates.dense, len(fields))
     found = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
     if candidates.lists is None:
         places, poolings = candidates.places, np.full(len(fields), SUM)
-        offsets = np.arange(len(places) + 1)
+        offsets, factors = np.arange(len(places) + 1), None
     else:
-        places, offsets, _, poolings = candidates.lists
+        places, offsets, _, poolings, _, factors = candidates.lists
         gains[poolings == ATTENTION] = -1  # those weights are not part of the logit
     candidate_deviations(
         evidence,
@@ -67,6 +77,7 @@ def candidates_uncertainty(
         places,
         offsets,
         poolings,
+        _NO_FACTORS if factors is None else factors,
         *found,
     )
     return found

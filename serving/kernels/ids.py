@@ -6,6 +6,7 @@ They flag each feature that has an unusual or invalid value. The caller then run
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,13 +17,36 @@ from trilith.ps.kernels.intrinsics import load, release_gil_if, restore_gil, sto
 from trilith.serving.kernels.wire import BOOLEAN, INTEGER, LIST, LOW_HALF, NOTHING, NUMBER, TEXT
 
 TRANSFORMS = ("none", "log1p", "signed_log1p", "sqrt")
-NO_SEPARATOR = -1
+NO_SEPARATOR = NO_COLUMN = NO_PADDING = -1
+# The columns of an IdRule.
+_COLUMN, _FIELD, _SLOT, _SEPARATOR, _LONGEST, _WEIGHTS, _LAST, _REVERSES, _PADDING, _GAPS = range(
+    10
+)
 # The index of the missing value in `identities`. False and true precede it, and its integer markers follow it.
 _MISSING = 2
 _SPACE = 0x20
 # As in model.features.numeric: fixed scaling rejects inputs beyond _LARGEST, learned scaling clips values at
-# _CLIP, and log1p is extended below its edge.
+# _CLIP, and log1p is extended below its edge. _LARGEST also limits the weights of lists.
 _LARGEST, _CLIP, _LOG1P_EDGE = 1e12, 1e14, -0.999
+
+
+class IdRule(NamedTuple):
+    """A feature's settings for cells_to_fids().
+
+    longest: The longest valid list, or 0 for a single ID. weights: The column of the weights.
+    The remaining fields are those of IdSequence, with the identity of `padding`. `last` is 0 for other kinds.
+    """
+
+    column: int
+    field: int
+    slot: int
+    separator: int = NO_SEPARATOR
+    longest: int = 0
+    weights: int = NO_COLUMN
+    last: int = 0
+    oldest_first: bool = False
+    padding: int = NO_PADDING
+    keeps_gaps: bool = False
 
 
 @inlined
@@ -63,16 +87,71 @@ def _scalar_identity(kind: Int, word: Int, identities: U64) -> tuple[np.uint64, 
 
 @inlined
 def _append_fid(
-    fids: U64, at: Int, prefix: np.uint64, identity: np.uint64, identities: U64, is_list: bool
+    fids: U64, at: Int, prefix: np.uint64, identity: np.uint64, identities: U64, drops: bool
 ) -> Int:
-    """Write an ID to fids[at], unless it is a list's missing value, and return the next index."""
+    """Write an ID to fids[at], unless it is missing and `drops` is set, and return the next index."""
     missing = load(identities, _MISSING)
     for marker in range(_MISSING + 1, len(identities)):
         if identity == load(identities, marker):
             identity = missing
             break
     store(fids, at, prefix | identity)
-    return at if is_list and identity == missing else at + 1
+    return at if drops and identity == missing else at + 1
+
+
+@inlined
+def _value_cells(kinds: U8, words: I64, cell: Int) -> tuple[Int, Int]:
+    """Return the range of cells that hold a list's values. A scalar is a list of one value."""
+    if load(kinds, cell) & LIST:
+        return load(words, cell) >> 32, load(words, cell) & LOW_HALF
+    return cell, cell + (load(kinds, cell) != NOTHING)
+
+
+@inlined
+def _read_weights(kinds: U8, words: I64, cell: Int, weights: F32, begin: Int, end: Int) -> bool:
+    """Fill weights[begin:end] from a cell, and return whether it has exactly that many valid numbers."""
+    first, last = _value_cells(kinds, words, cell)
+    if last - first != end - begin:
+        return False
+    for value in range(first, last):
+        kind, word = kinds[value], words[value]
+        weight = np.float64(np.int64(word).view(np.float64) if kind == NUMBER else word)
+        if not (kind & (INTEGER | NUMBER) and abs(weight) <= _LARGEST):
+            return False
+        weights[begin + value - first] = weight
+    return True
+
+
+@inlined
+def _remove_fid(fids: U64, weights: F32, begin: Int, end: Int, removed: np.uint64) -> Int:
+    """Remove an ID from fids[begin:end], with its weights, and return the new end."""
+    kept = begin
+    for at in range(begin, end):
+        fids[kept] = fids[at]
+        if len(weights):
+            weights[kept] = weights[at]
+        kept += fids[at] != removed
+    return kept
+
+
+@inlined
+def _select_entries(
+    rule: I64, gap: np.uint64, fids: U64, weights: F32, begin: Int, end: Int
+) -> Int:
+    """Reduce a list that still has its missing values as IdSequence.extract() does, and return its new end."""
+    if end - begin == 1 and fids[begin] == gap:
+        return begin
+    if rule[_PADDING] != NO_PADDING:
+        end = _remove_fid(fids, weights, begin, end, np.uint64(rule[_SLOT] << 48 | rule[_PADDING]))
+    if rule[_REVERSES]:
+        for low in range(begin, (begin + end) // 2):
+            high = begin + end - 1 - low
+            fids[low], fids[high] = fids[high], fids[low]
+            if len(weights):
+                weights[low], weights[high] = weights[high], weights[low]
+    if rule[_LAST]:
+        end = min(end, begin + rule[_LAST])
+    return end if rule[_GAPS] else _remove_fid(fids, weights, begin, end, gap)
 
 
 @with_signature(read_only="body", matrices="rules")
@@ -90,12 +169,13 @@ def cells_to_fids(
     order: I64,
     offsets: I64,
     fids: U64,
+    weights: F32,
     unusual: I64,
 ) -> tuple[Int, Int, Int]:
     """Fill the arrays of a FieldIds, and return its numbers of shared fields, IDs and unusual features.
 
-    rules: int64[features, 5], each feature's column, field, slot, separator and longest list (0: it is no list).
-    aliases: See texts_to_fids(). offsets: Empty if it is not needed. unusual: Receives indices of `rules`.
+    rules: An IdRule for each feature. aliases: See texts_to_fids(). unusual: Receives indices of `rules`.
+    offsets, weights: Empty if no feature needs them.
     """
     thread = release_gil_if(len(words) > BRIEF)
     at: Int = np.int64(0)
@@ -104,26 +184,30 @@ def cells_to_fids(
     for side in range(2):
         shared = fields
         for feature in range(len(rules)):
-            column, separator, longest = rules[feature, 0], rules[feature, 3], rules[feature, 4]
+            rule = rules[feature]
+            column, separator, longest = rule[_COLUMN], rule[_SEPARATOR], rule[_LONGEST]
             if varies[column] != side:
                 continue
-            order[fields] = rules[feature, 1]
+            order[fields] = rule[_FIELD]
             fields += 1
-            prefix, is_list, is_unusual = np.uint64(rules[feature, 2] << 48), longest > 0, False
+            prefix, is_list, paired = np.uint64(rule[_SLOT] << 48), longest > 0, rule[_WEIGHTS]
+            is_unusual = paired != NO_COLUMN and varies[paired] != side
+            # Missing values keep their places until weights are matched and a sequence is cut.
+            is_positional = paired != NO_COLUMN or rule[_LAST] > 0
+            drops = is_list and not is_positional
             start, stop = firsts[column], firsts[column] + (size if side else 1)
             # Plain integers are the most common values, and take a fraction of the time in a loop of their own.
             while is_plain and start < stop and load(kinds, start) == INTEGER:
                 store(fids, at, prefix | integer_identity(np.uint64(load(words, start))))
                 start, at = start + 1, at + 1
             for cell in range(start, stop):
-                before, first, last = at, cell, cell + 1
-                if load(kinds, cell) & LIST:
-                    first, last = words[cell] >> 32, words[cell] & LOW_HALF
+                before = at
+                first, last = _value_cells(kinds, words, cell) if is_list else (cell, cell + 1)
                 for value in range(first, last):
                     kind, word = load(kinds, value), load(words, value)
                     if kind != TEXT:
                         identity, is_other = _scalar_identity(kind, word, identities)
-                        at = _append_fid(fids, at, prefix, identity, identities, is_list)
+                        at = _append_fid(fids, at, prefix, identity, identities, drops)
                         is_unusual |= is_other
                         continue
                     rest, text_end = word >> 32, word & LOW_HALF
@@ -135,9 +219,15 @@ def cells_to_fids(
                         identity, is_other = fid_of_text(
                             body, begin, end, np.uint64(0), identities[_MISSING], aliases
                         )
-                        at = _append_fid(fids, at, prefix, identity, identities, is_list)
+                        at = _append_fid(fids, at, prefix, identity, identities, drops)
                         is_unusual |= is_other
                 if len(offsets):
+                    if is_positional:
+                        if paired != NO_COLUMN and not is_unusual:
+                            own = firsts[paired] + cell - start
+                            is_unusual = not _read_weights(kinds, words, own, weights, before, at)
+                        gap = prefix | identities[_MISSING]
+                        at = _select_entries(rule, gap, fids, weights, before, at)
                     is_unusual |= is_list and at - before > longest
                     entries += 1
                     store(offsets, entries, at)

@@ -18,10 +18,11 @@ from trilith.model.columns.numbers import NumericColumn, missing_numbers, parse_
 from trilith.model.errors import ModelError
 from trilith.model.features import FidFeature, MultiValued, Numeric
 from trilith.model.features.candidates import FieldIds, has_one_example
+from trilith.model.features.categorical import IdSequence
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import aliases, missing_integer_identities, text_identities
 from trilith.serving.kernels import wire
-from trilith.serving.kernels.ids import NO_SEPARATOR, TRANSFORMS, cells_to_fids, cells_to_inputs
+from trilith.serving.kernels.ids import TRANSFORMS, IdRule, cells_to_fids, cells_to_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 # The kernel splits only strings, so its separators must not occur in an integer or a boolean, or open a list.
 _SEPARATORS = frozenset(" \t\n\x01\x02\x03!#$%&*+,./:;<=>?@\\^_|~")
 _NO_OFFSETS = np.empty(0, np.int64)
+_NO_WEIGHTS = np.empty(0, np.float32)
 
 
 class RequestFeatures(NamedTuple):
@@ -53,15 +55,9 @@ class RequestFeatures(NamedTuple):
 def general_path_reasons(spec: FeatureSpec) -> dict[str, str]:
     """Return the features that slow down every Predict request, each with the reason."""
     computed, reasons = {column.name for column in spec.computed}, {}
-    tables = Counter(field.table for field in spec.layout.fields).most_common()
-    elsewhere = {name for table, _ in tables[1:] for name in spec.tables[table]}
     for feature in spec.input_features:
         if not computed.isdisjoint(feature.columns):
             reasons[feature.name] = "a computed column puts all features on the general path"
-        elif isinstance(feature, MultiValued) and feature.weights:
-            reasons[feature.name] = "a weighted list puts all features on the general path"
-        elif feature.name in elsewhere:
-            reasons[feature.name] = "a second table repeats the context for each candidate"
         elif feature.is_vector or (
             isinstance(feature, FidFeature) and feature.pooling == "attention"
         ):
@@ -77,7 +73,11 @@ def _is_constant(spec: FeatureSpec, feature: Feature) -> bool:
 
 
 def _reason_without_kernel(feature: Feature) -> str | None:
-    if type(feature) is MultiValued:
+    if isinstance(feature, IdSequence) and feature.leader:
+        return "aligned_with"
+    if type(feature) is MultiValued or type(feature) is IdSequence:
+        if feature.weights == feature.column:
+            return "weights in the column of the IDs"
         is_known = feature.separator is None or feature.separator in _SEPARATORS
         return None if is_known else f"the separator {feature.separator!r}"
     if type(feature) is Numeric:
@@ -103,12 +103,13 @@ class CellFeatures:
         members = {name for feature in self._other_ids for name in feature.member_names}
         self._members = [self._fields[name] for name in members & compiled]
         self._has_lists = any(field.pooling for field in spec.layout.fields)
+        self._has_weights = any(field.weighted for field in spec.layout.fields)
         # A byte of a request gives at most one ID to each list feature that reads its column.
-        readers = Counter(feature.columns for feature in self._ids if feature.has_many)
+        readers = Counter(feature.columns[0] for feature in self._ids if feature.has_many)
         self._ids_per_byte = max(readers.values(), default=0)
         identities = text_identities(["false", "true", ""], spec.missing).view(np.uint64)
         self._id_rules = (
-            np.array([*map(self._id_rule, self._ids)], np.int64).reshape(-1, 5),
+            np.array([*map(self._id_rule, self._ids)], np.int64).reshape(-1, len(IdRule._fields)),
             np.append(identities, missing_integer_identities(spec.missing)),
             aliases(spec.missing),
         )
@@ -130,13 +131,22 @@ class CellFeatures:
             inputs = number.extract(fixed.get(number.name, empty))
             self._defaults[:, spec.layout.dense_slices[number.name]] = inputs
 
-    def _id_rule(self, feature: FidFeature) -> tuple[int, ...]:
-        separator, longest = NO_SEPARATOR, 0
+    def _id_rule(self, feature: FidFeature) -> IdRule:
+        rule = IdRule(self._columns[feature.columns[0]], self._fields[feature.name], feature.slot)
         if isinstance(feature, MultiValued):
-            separator = ord(feature.separator) if feature.separator else NO_SEPARATOR
-            longest = feature.max_values if feature.attribute_of else wire.LOW_HALF
-        column = self._columns[feature.columns[0]]
-        return column, self._fields[feature.name], feature.slot, separator, longest
+            rule = rule._replace(
+                separator=ord(feature.separator) if feature.separator else rule.separator,
+                longest=feature.max_values if feature.attribute_of else wire.LOW_HALF,
+                weights=self._columns[feature.weights] if feature.weights else rule.weights,
+            )
+        if isinstance(feature, IdSequence):
+            rule = rule._replace(
+                last=feature.last, oldest_first=feature.oldest_first, keeps_gaps=feature.keeps_gaps
+            )
+            if feature.padding is not None:
+                [padding] = text_identities([str(feature.padding)], self._missing)
+                rule = rule._replace(padding=padding)
+        return rule
 
     def _number_rule(self, feature: Numeric) -> tuple[float, ...]:
         place = self._columns[feature.column], self._layout.dense_slices[feature.name].start
@@ -151,11 +161,13 @@ class CellFeatures:
         order, unusual = np.empty(count, np.int64), np.empty(count + len(self._numbers), np.int64)
         offsets = np.zeros(count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
         fids = np.empty(count * size + self._ids_per_byte * len(body), np.uint64)
+        weights = np.empty(len(fids), np.float32) if self._has_weights else _NO_WEIGHTS
         shared, total, flagged = cells_to_fids(
-            body, *cells, size, *self._id_rules, order, offsets, fids, unusual
+            body, *cells, size, *self._id_rules, order, offsets, fids, weights, unusual
         )
         ends = offsets[: shared + (count - shared) * size + 1] if self._has_lists else None
-        ids = FieldIds(self._layout, size, order, int(shared), FidColumn(fids[:total], ends))
+        entries = FidColumn(fids[:total], ends, weights[:total] if self._has_weights else None)
+        ids = FieldIds(self._layout, size, order, int(shared), entries)
         redone = [self._ids[at] for at in unusual[:flagged]] if flagged else []
         numbers, others = self._defaults.repeat(size, axis=0), self._other_numbers
         if self._numbers and (

@@ -44,8 +44,8 @@ class FastPathReader:
 
     @staticmethod
     def can_read(spec: FeatureSpec) -> bool:
-        """Return whether the fast path applies, which it does unless the job has computed columns or weighted lists."""
-        return not (spec.computed or any(field.weighted for field in spec.layout.fields))
+        """Return whether the fast path applies, which it does unless the job has computed columns."""
+        return not spec.computed
 
     def accept_columns(self, others: Iterable[InputField]) -> None:
         """Parse the inputs of the server's other models too, because impressions must include them."""

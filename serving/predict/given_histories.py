@@ -78,8 +78,12 @@ def add_query_histories(
 
 
 def collapse_identical(column: FidColumn, size: int) -> FidColumn:
-    """Return only the first of a column's `size` examples if all have the same IDs, and otherwise the column."""
+    """Return only the first of a column's `size` examples if all have the same IDs and weights, or else the column."""
     is_shared = has_identical_rows(column.fids.view(np.int64), column.offsets, size)
+    if is_shared and column.weights is not None:
+        is_shared = bool(
+            (column.weights.reshape(size, -1) == column.weights[: len(column.fids) // size]).all()
+        )
     return column.slice(slice(0, 1)) if is_shared else column
 
 

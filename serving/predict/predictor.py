@@ -108,11 +108,9 @@ class Predictor:
         self.withdrawals = ServedWithdrawals()
         self._clock = clock
         self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
-        self._table = next(iter(spec.tables), "")
-        # Whether features that all candidates share can stay unexpanded (model.features.candidates).
+        self._tables = [*spec.tables]
         fields = spec.layout.fields
-        self._is_flat = len(spec.tables) == 1 and not any(field.weighted for field in fields)
-        self._shares_histories = self._is_flat and any(field.longest for field in fields)
+        self._shares_histories = any(field.longest for field in fields)
         self._poolings = np.array([POOLING_CODES[f.pooling] for f in fields], np.int64)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
         keys = {name for enricher in spec.enrichers for name in enricher.key_features}
@@ -321,11 +319,21 @@ class Predictor:
         self, ids: FieldIds, numbers: F32, lookups: LookupBuilder
     ) -> tuple[Candidates, ModelWeights]:
         fids, places = lookups.unique(ids.entries.fids)
-        weights = self.weights.read({self._table: fids})
-        given = places, fids, weights.rows[self._table], numbers, weights.dense
+        widths = None
+        if len(self._tables) == 1:
+            weights = self.weights.read({self._tables[0]: fids})
+            rows = weights.rows[self._tables[0]]
+        else:
+            positions = ids.layout.split_by_table(fids)
+            weights = self.weights.read({table: fids[at] for table, at in positions.items()})
+            widths = {table: weights.rows[table].shape[1] for table in positions}
+            rows = np.zeros((len(fids), max(widths.values())), np.float32)
+            for table, at in positions.items():
+                rows[at, : widths[table]] = weights.rows[table]
+        given = places, fids, rows, numbers, weights.dense, None, widths
         candidates = Candidates(ids.layout, ids.size, ids.order, ids.shared, *given)
         if ids.entries.offsets is not None:
-            candidates = candidates.pooled(ids.entries.offsets, self._poolings)
+            candidates = candidates.pooled(ids.entries.offsets, self._poolings, ids.entries.weights)
         return candidates, weights
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
@@ -341,17 +349,17 @@ class Predictor:
         self, features: RequestFeatures, wanted: SlateRequest | None = None
     ) -> Prediction:
         """Score the candidates of a request parsed by the fast path. See predict()."""
-        is_flat = self._is_flat
+        needs_batch = not self._tables
         if deleted := self.deleted:
             replaced = deleted.replace_in_fields(features.ids, self.spec)
             if replaced is None:
-                is_flat = False
+                needs_batch = True
             else:
                 features = features._replace(ids=replaced)
         ids, known = features.ids, None
         if wanted and self._item is not None and len(items := ids.of_field(self._item)) > 1:
             wanted = wanted._replace(items=items)
-        if not is_flat:
+        if needs_batch:
             batch = self.enrich_batch(features.to_batch())
             return self.with_served_features(self.predict_batch(batch, wanted), batch)
         tools = self._acquire_pipeline()

@@ -1,9 +1,24 @@
 """A model with stored and fixed features predicts and logs the same on the fast path as on the general one."""
 
+import random
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
-from tests.e2e.shop import FEATURES, FIRST_S, ITEM, USER, open_job_store, query, shop_job, train
+from tests.e2e import test_sequences as sequences
+from tests.e2e.jobs import TORCH
+from tests.e2e.shop import (
+    BEFORE,
+    FEATURES,
+    FIRST_S,
+    ITEM,
+    USER,
+    open_job_store,
+    query,
+    shop_job,
+    train,
+)
 from trilith.base.clock import SystemClock
 from trilith.serving.exploration.policies import Explore, SlateRequest, Thompson
 from trilith.serving.predict.fast_path import FastPathReader
@@ -55,3 +70,62 @@ def test_fast_and_general_paths_agree(tmp_path, features):
     np.testing.assert_allclose(found.probabilities, expected.probabilities, rtol=1e-4)
     assert found.known.dense.tobytes() == expected.known.dense.tobytes()
     assert found.known.columns() == expected.known.columns()
+
+
+LABELS = {"label": None, "labels": [{"column": "click"}, {"column": "spent", "loss": "poisson"}]}
+NARROW = {"items": {"dim": 2}, "tags": {}}
+JOBS = {
+    "logistic": {"serve": {"uncertainty": True}},
+    "deepfm": {"model": sequences.DEEP, "serve": {"uncertainty": True}},
+    "attention": {"model": sequences.DEEP, "history": {"pooling": "attention"}},
+    "two labels": {"model": sequences.DEEP, **LABELS},
+    "dcn": {"model": {"kind": "dcn", "dim": 4, "hidden": [4]}, "tables": NARROW},
+    "module": {"model": TORCH},
+}
+
+
+def random_weighted_request(rng):
+    """Return a context and candidates. Each list is absent, shared, repeated with other weights, or different."""
+    context = {"user": rng.randrange(9)}
+    candidates = [{"item": item} for item in rng.sample(range(8), rng.randint(1, 4))]
+    for name, weights, pool in ("seen", "secs", [None, *range(7)]), ("tags", "scores", "abc"):
+        repeated = rng.choice([None, rng.choices(pool, k=3)])
+        for record in rng.choice([[], [context], candidates]):
+            record[name] = repeated or rng.choices(pool, k=rng.randrange(6))
+            record[weights] = rng.choices([0.0, 1.0, 0.3, -2.0], k=len(record[name]))
+            if name == "seen":
+                record["acts"] = rng.choices([0, 1], k=len(record[name]))
+    return context, candidates
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_paths_agree_on_weighted_lists_in_several_tables(tmp_path, name):
+    if name == "module":
+        pytest.importorskip("torch")
+    keys = {"tables": {"items": {}, "tags": {}}} | JOBS[name]
+    history = BEFORE | keys.pop("history", {"pooling": "mean"})
+    tags = sequences.TAGS | {"table": "tags", "pooling": "sqrtn"}
+    features = [USER, ITEM | {"table": "items"}, *sequences.WEIGHTED[2:4], tags, history]
+    shown = [record | {"spent": record["user"]} for record in sequences.records(300)]
+    settings = {"batch_size": 20, "floor": False}
+    train(job := shop_job(tmp_path, shown, features=features, train=settings, **keys))
+    predictor = open_job_store(job).predictor(SystemClock())
+    reader, rng = FastPathReader(predictor.spec, 100, None), random.Random(5)  # noqa: S311
+    wanted = SlateRequest(Explore(predictor.default_policy), "r")
+    for _ in range(40):
+        given = random_weighted_request(rng)
+        request = reader.decode(row_wise_request(*given).SerializeToString())
+        extracted = reader.extract_features(request, FIRST_S * 1_000_000)
+        general = query(predictor, *given)
+        expected = predictor.predict(general, wanted)
+        for served in (
+            predictor.predict_from_features(extracted, wanted),
+            # A request that gives a history is parsed by the general path, but scored as candidates.
+            predictor.predict(replace(general, histories={"before": []}), wanted),
+        ):
+            np.testing.assert_allclose(served.probabilities, expected.probabilities, rtol=1e-4)
+            assert served.unknown_fids == expected.unknown_fids
+            assert served.known.columns() == expected.known.columns()
+            if "serve" in keys:
+                np.testing.assert_allclose(served.deviations, expected.deviations, rtol=1e-5)
+                np.testing.assert_allclose(served.slate.scores, expected.slate.scores, rtol=1e-3)

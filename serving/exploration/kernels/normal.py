@@ -87,12 +87,14 @@ def candidate_deviations(
     places: I64,
     offsets: I64,
     poolings: I64,
+    factors: F32,
     whole: F64,
     own: F64,
 ) -> None:
     """Fill the zeroed `whole` and `own` as in exploration.uncertainty. See model.features.candidates for the layout.
 
     gains: The gain of each field, minus 1. poolings: The pooling code of each field.
+    factors: Empty unless a list is weighted.
     """
     n, common, at = len(own), 0.0, 0
     for field in range(len(order)):
@@ -103,10 +105,12 @@ def candidate_deviations(
             varies |= offsets[i + 1] - offsets[i] != length
         for k in range(offsets[at + 1], offsets[at + count]):
             varies |= places[k] != places[k - length]
+            varies |= len(factors) > 0 and factors[k] != factors[k - length]
         for i in range(n if varies else 1):
             begin, end, variance = offsets[at + i], offsets[at + i + 1], 0.0
             for k in range(begin, end):
-                variance += gain / (1 / prior + evidence[places[k]])
+                factor = np.float64(factors[k] if len(factors) else 1)
+                variance += gain * factor * factor / (1 / prior + evidence[places[k]])
             variance *= float(pooling_weight(poolings[order[field]], end - begin)) ** 2
             if varies:
                 own[i] += variance

@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from trilith.model.columns.missing import MissingStrings
 from trilith.model.errors import FeatureError
 from trilith.model.features import Bucketised, Categorical, Cross, FeatureSpec, MultiValued, Numeric
+from trilith.model.features.categorical import IdSequence
 from trilith.model.features.vector import Vector
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.array_columns import field_header
@@ -38,6 +39,21 @@ SPEC = FeatureSpec(
         Numeric("scaled", "y", transform="signed_log1p", mean=1.0, scale=3.0, missing=5.0),
         Numeric("required", "z", transform="sqrt"),
         Vector("vector", "vector", size=2),
+    )
+)
+WEIGHTED = FeatureSpec(
+    (
+        Categorical("id", "id", 40_000, table="items"),
+        MultiValued("bag", "list", 2, weights="weights", pooling="mean"),
+        MultiValued("total", "list", 3, weights="weights", pooling="sum", table="other"),
+        IdSequence("latest", "list", 40_000, table="items", weights="weights", last=3, padding=7),
+        IdSequence(
+            "gaps", "list", 4, weights="weights", last=4, oldest_first=True, keeps_gaps=True
+        ),
+        IdSequence("split", "text", 5, "|", last=2, oldest_first=True, padding="a"),
+        IdSequence("words", "text", 6, " ", last=5, padding=0, keeps_gaps=True),
+        IdSequence("aligned", "weights", 7, leader=MultiValued("bag", "list", 7)),
+        Bucketised("bucket", "x", 8, buckets="log2"),
     )
 )
 IDS = [
@@ -74,6 +90,28 @@ def random_request(rng):
     return row_wise_request(context, [{name: own[name][i] for name in own} for i in range(size)])
 
 
+def random_weights(rng, ids):
+    """Return weights for a value of a list column. A few are invalid, or of the wrong length."""
+    pools = [[0.5, -2.0, 0.0, 1.0], [0, 3, -1], ["1.5", "2"], [True], [1.0, float("nan"), 1e13]]
+    [pool] = rng.choices(pools, [20, 10, 1, 1, 2])
+    if not isinstance(ids, list):
+        return None if ids is None else rng.choice(pool)
+    return rng.choices(pool, k=len(ids) + (rng.random() < 0.03))
+
+
+def random_weighted_request(rng):
+    size = rng.randint(1, 4)
+    own = {name: random_column(rng, name, size) for name in ("id", "list", "text")}
+    if rng.random() < 0.2:  # the candidates differ only in their weights
+        own["list"] = own["list"][:1] * size
+    own["weights"] = [random_weights(rng, ids) for ids in own["list"]]
+    shared = rng.choice([(), ("text",), ("list", "weights"), ("id", "list", "weights")])
+    context = {name: own.pop(name)[0] for name in shared}
+    if rng.random() < 0.5:
+        return packed_request(context, own)
+    return row_wise_request(context, [{name: own[name][i] for name in own} for i in range(size)])
+
+
 def read(reader, request):
     parsed = reader.decode(request.SerializeToString())
     return parsed, reader.extract_features(parsed, 0) if isinstance(parsed, WireRequest) else None
@@ -90,17 +128,26 @@ def reference(spec, request, max_ids):
 
 
 def id_lists(batch):
-    return {name: (ids.fids.tolist(), ids.lengths.tolist()) for name, ids in batch.columns.items()}
+    return {
+        name: (ids.fids.tolist(), ids.lengths.tolist(), np.array(ids.weights).tolist())
+        for name, ids in batch.columns.items()
+    }
 
 
 @pytest.mark.parametrize(
-    ("seed", "spec"), [(1, SPEC), (2, replace(SPEC, missing=MissingStrings(("-1", "0", "a"))))]
+    ("seed", "spec", "draw"),
+    [
+        (1, SPEC, random_request),
+        (2, replace(SPEC, missing=MissingStrings(("-1", "0", "a"))), random_request),
+        (3, WEIGHTED, random_weighted_request),
+        (4, replace(WEIGHTED, missing=MissingStrings(("-1", "0", "a"))), random_weighted_request),
+    ],
 )
-def test_features_equal_the_reference_in_requests_and_impressions(seed, spec):
+def test_features_equal_the_reference_in_requests_and_impressions(seed, spec, draw):
     rng = random.Random(seed)  # noqa: S311
     reader, served = FastPathReader(spec, 9, 1_500), []
     for _ in range(250):
-        request = random_request(rng)
+        request = draw(rng)
         (parsed, features), expected = read(reader, request), reference(spec, request, 1_500)
         assert (features is None) == (expected is None), request
         if features is not None:
@@ -136,6 +183,25 @@ def test_usual_values_need_no_code_of_their_features(monkeypatch):
         monkeypatch.setattr(kind, "extract", None)
     own = {"id": [True, None], "list": [["a | b", "ひら"], []], "x": [None, 1 << 60]}
     assert read(reader, packed_request({"few": [1.0, 2.0], "z": 4}, own))[1] is not None
+
+
+def test_weights_and_sequences_need_no_code_of_their_features(monkeypatch):
+    assert [*general_path_reasons(WEIGHTED)] == ["aligned", "bucket"]
+    reader = FastPathReader(WEIGHTED.restricted_to(WEIGHTED.features[:-2]), 9, None)
+    for kind in (MultiValued, IdSequence):
+        monkeypatch.setattr(kind, "extract", None)
+    context = {"list": [1, 7, None, 2, 3], "weights": [1, 2, 3, 4, 5]}
+    ids = read(reader, packed_request(context, {"text": ["a|b c", None]}))[1].ids
+    weights = [column.weights.tolist() for column in ids.columns([1, 3, 4]).values()]
+    assert weights == [[1, 2, 4, 5], [1, 4], [5, 4, 3, 2]]
+
+
+@pytest.mark.parametrize(("shared", "own"), [("list", "weights"), ("weights", "list")])
+def test_a_list_apart_from_its_weights_takes_the_general_path(shared, own):
+    spec = WEIGHTED.restricted_to(WEIGHTED.features[:2])
+    request = packed_request({shared: [1, 2]}, {own: [[3, 4], [5, 6]]})
+    assert read(FastPathReader(spec, 9, None), request)[1] is None
+    assert reference(spec, request, None) is not None
 
 
 def test_columns_of_other_models_are_parsed_for_the_impressions():

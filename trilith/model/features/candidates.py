@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -22,7 +23,8 @@ class FieldIds(NamedTuple):
     """The feature IDs of n candidates, as one entry for each shared field and then n for each other field.
 
     order: Field indices. The first `shared` fields are the same for all candidates.
-    entries: The IDs of the entries. It has offsets if the layout has a multi-valued field.
+    entries: The IDs of the entries. It has offsets if the layout has a multi-valued field, and weights if it has
+        a weighted one. The weights of other fields mean nothing.
     """
 
     layout: FeatureLayout
@@ -41,6 +43,8 @@ class FieldIds(NamedTuple):
             begin, count = (at, 1) if at < shared else (shared + (at - shared) * size, size)
             if field.pooling:
                 column = entries.slice(slice(begin, begin + count))
+                if column.weights is not None and not field.weighted:
+                    column = FidColumn(column.fids, column.offsets)
             else:
                 begin = begin if offsets is None else offsets.item(begin)
                 column = FidColumn(fids[begin : begin + count])
@@ -62,7 +66,7 @@ class FieldIds(NamedTuple):
         else:
             lengths = entries.lengths
             offsets = np.append(0, lengths[mask].cumsum())
-            entries = FidColumn(entries.fids[mask.repeat(lengths)], offsets)
+            entries = entries.select_ids(mask.repeat(lengths), offsets)
         return FieldIds(layout, size, order[is_kept], int(is_kept[:shared].sum()), entries)
 
     def with_fields(self, columns: Mapping[int, FidColumn]) -> FieldIds:
@@ -70,8 +74,15 @@ class FieldIds(NamedTuple):
         shared = {at: column for at, column in columns.items() if has_one_example(column)}
         own = {at: column for at, column in columns.items() if at not in shared}
         order = np.array([*shared, *self.order.tolist(), *own], np.int64)
-        entries = FidColumn.concatenate([*shared.values(), self.entries, *own.values()])
+        parts = [*shared.values(), self.entries, *own.values()]
+        if any(part.weights is not None for part in parts):
+            parts = [_with_unit_weights(part) if part.weights is None else part for part in parts]
+        entries = FidColumn.concatenate(parts)
         return FieldIds(self.layout, self.size, order, self.shared + len(shared), entries)
+
+
+def _with_unit_weights(column: FidColumn) -> FidColumn:
+    return replace(column, weights=np.ones(len(column.fids), np.float32))
 
 
 def has_one_example(column: FidColumn) -> bool:
@@ -82,24 +93,26 @@ class Lists(NamedTuple):
     """The embeddings of candidates before pooling. Entry e of FieldIds has rows[places[offsets[e]:offsets[e + 1]]].
 
     poolings: Each field's pooling, as in model.kernels.pooling.
+    weights, factors: If a list is weighted, the weight and the FidField.id_factors() of each place.
     """
 
     places: I64
     offsets: I64
     rows: F32
     poolings: I64
+    weights: F32 | None = None
+    factors: F32 | None = None
 
 
 class Candidates(NamedTuple):
     """The model inputs for the n candidate items of a request, with shared features stored only once.
-
-    Requires a layout with a single embedding table.
 
     order: Field indices (int64[fields]). The first `shared` fields are the same for all candidates.
     places: Indices into `fids` and `rows`: one per shared field, then n for each other field.
     rows: The embeddings (float32[u, width]) of the unique feature IDs in `fids` (uint64[u]).
     numbers: The numeric inputs, float32[n, dense_width].
     lists: Set if a field is multi-valued. `rows` is then pooled, and only lists.places indexes `fids`.
+    widths: Each table's row width, if there are several tables. `rows` has the rows of all, padded to the widest.
     """
 
     layout: FeatureLayout
@@ -112,6 +125,7 @@ class Candidates(NamedTuple):
     numbers: F32
     dense: Mapping[str, F32]
     lists: Lists | None = None
+    widths: Mapping[str, int] | None = None
 
     @property
     def has_labels(self) -> bool:
@@ -126,13 +140,45 @@ class Candidates(NamedTuple):
             places, begin = self.lists.places, self.lists.offsets[begin]
         return self.fids[places[begin : begin + (1 if at < self.shared else self.size)]]
 
-    def pooled(self, offsets: I64, poolings: I64) -> Candidates:
+    def row_indices(self, fields: Iterable[int], *, repeat: bool = False) -> dict[str, FidColumn]:
+        """Return FieldIds.columns(), with an index into `fids` and the unpooled rows in place of each ID."""
+        entries = FidColumn(self.places.view(np.uint64))
+        if (lists := self.lists) is not None:
+            entries = FidColumn(lists.places.view(np.uint64), lists.offsets, lists.weights)
+        ids = FieldIds(self.layout, self.size, self.order, self.shared, entries)
+        return ids.columns(fields, repeat=repeat)
+
+    def place_matrix(self) -> I64:
+        """Return the index into `rows` of each field and candidate, int64[fields, n]."""
+        places, shared = np.empty((len(self.order), self.size), np.int64), self.shared
+        places[self.order[:shared]] = self.places[:shared, None]
+        places[self.order[shared:]] = self.places[shared:].reshape(-1, self.size)
+        return places
+
+    def pooled(self, offsets: I64, poolings: I64, weights: F32 | None = None) -> Candidates:
         """Return the candidates with one temporary row for each list of `places`; see Lists."""
-        lists = Lists(self.places, offsets, as_kernel_input(self.rows), poolings)
-        rows = np.empty((len(offsets) - 1, self.rows.shape[1]), np.float32)
-        flat = lists._replace(rows=lists.rows.reshape(-1))
-        pool_entries(*flat, self.order, self.shared, self.size, rows.reshape(-1))
+        places, given = self.places, as_kernel_input(self.rows)
+        factors = None if weights is None else self._id_factors(offsets, weights)
+        lists = Lists(places, offsets, given, poolings, weights, factors)
+        if factors is not None:  # weighted IDs refer to scaled copies of their rows
+            scaled, places = np.flatnonzero(factors != 1), places.copy()
+            copies = given.take(places[scaled], axis=0) * factors[scaled, None]
+            places[scaled] = np.arange(len(given), len(given) + len(scaled))
+            given = np.concatenate([given, copies])
+        rows = np.empty((len(offsets) - 1, given.shape[1]), np.float32)
+        fields = poolings, self.order, self.shared, self.size
+        pool_entries(places, offsets, given.reshape(-1), *fields, rows.reshape(-1))
         return self._replace(places=np.arange(len(rows)), rows=rows, lists=lists)
+
+    def _id_factors(self, offsets: I64, weights: F32) -> F32:
+        entries = FidColumn(self.places.view(np.uint64), offsets, weights)
+        factors, end = np.ones(len(weights), np.float32), 0
+        for at, number in enumerate(self.order.tolist()):
+            begin, end = end, end + (1 if at < self.shared else self.size)
+            if (field := self.layout.fields[number]).weighted:
+                column = entries.slice(slice(begin, end))
+                factors[offsets[begin] : offsets[end]] = field.id_factors(column)
+        return factors
 
     def with_numbers(self, numbers: F32) -> Candidates:
         return self if numbers is self.numbers else self._replace(numbers=numbers)
@@ -142,10 +188,7 @@ class Candidates(NamedTuple):
 
         pooled: Give each list as its one pooled row. The inputs may then have no valid feature IDs.
         """
-        layout, n, shared, lists = self.layout, self.size, self.shared, self.lists
-        whole = np.empty((len(layout.fields), n), np.int64)
-        whole[self.order[:shared]] = self.places[:shared, None]
-        whole[self.order[shared:]] = self.places[shared:].reshape(-1, n)
+        layout, n, lists, whole = self.layout, self.size, self.lists, self.place_matrix()
         entries, fids, rows = FidColumn(whole.reshape(-1).view(np.uint64)), self.fids, self.rows
         if lists is not None and pooled:
             fids = np.zeros(len(rows), np.uint64)
@@ -160,5 +203,17 @@ class Candidates(NamedTuple):
         places, table = entries.fids.view(np.int64), layout.fields[0].table
         counts = np.bincount(places, minlength=len(fids)).astype(np.uint32)
         lookup = Lookup(fids, counts, PackedIndices(indices), places)
-        batch = Batch(n, indices.with_fids(fids[places]), self.numbers, np.zeros(n, np.int64))
-        return Inputs(batch, {table: lookup}, {table: rows}, self.dense)
+        columns = indices.with_fids(fids[places])
+        if lists is not None and lists.weights is not None:
+            fields = {at: field.name for at, field in enumerate(layout.fields) if field.weighted}
+            if pooled:
+                weighted = {name: _with_unit_weights(columns[name]) for name in fields.values()}
+            else:
+                given = self.row_indices(fields, repeat=True).items()
+                weighted = {name: replace(own, fids=columns[name].fids) for name, own in given}
+            columns = PackedColumns(columns.names, *columns.arrays, weighted, is_compact=True)
+        tables = {table: rows}
+        if self.widths:
+            tables = {name: as_kernel_input(rows[:, :width]) for name, width in self.widths.items()}
+        batch = Batch(n, columns, self.numbers, np.zeros(n, np.int64))
+        return Inputs(batch, dict.fromkeys(tables, lookup), tables, self.dense)

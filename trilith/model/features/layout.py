@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.fids import IDENTITY_BITS
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, F64, I64
+    from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import FidColumn
     from trilith.model.features.feature import AnyPooling, Feature
     from trilith.model.selection import SelectionRules
@@ -135,6 +137,19 @@ class FeatureLayout:
         """Return (feature name, width) for each embedding and dense input of the first layer, in order."""
         vectors = ((member.name, self.dim_of(member.table, dim)) for member in self.fields)
         return (*vectors, *((name, 1) for name in self.numbers))
+
+    def split_by_table(self, fids: U64) -> dict[str, I64]:
+        """Return the positions of each table's feature IDs."""
+        tables, by_slot = self._tables_by_slot
+        owners = by_slot[(fids >> np.uint64(IDENTITY_BITS)).view(np.int64)]
+        return {table: np.flatnonzero(owners == at) for at, table in enumerate(tables)}
+
+    @cached_property
+    def _tables_by_slot(self) -> tuple[list[str], I64]:
+        tables, slots = [*self.tables], [member.slot for member in self.fields]
+        by_slot = np.zeros(max(slots) + 1, np.int64)
+        by_slot[slots] = [tables.index(member.table) for member in self.fields]
+        return tables, by_slot
 
     @property
     def tables(self) -> dict[str, tuple[str, ...]]:
