@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, I64, U16, U64
-    from trilith.ps.messages import ExamplePush
+    from trilith.ps.messages import DensePull, ExamplePush
     from trilith.ps.shard.handle import PendingCall
     from trilith.ps.stream import Positions
 
@@ -137,7 +137,9 @@ class RoutingClient(ShardHandle):
         """
         return self.begin_push(push).result()
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[PulledWeights]:
+    def begin_pull(
+        self, fids: Mapping[str, U64], *, dense: DensePull
+    ) -> PendingCall[PulledWeights]:
         """Start a pull, with one request to each shard that holds any of the requested data."""
         if len(self.shards) == 1:
             return self.shards[0].begin_pull(fids, dense=dense)
@@ -152,7 +154,8 @@ class RoutingClient(ShardHandle):
             }
             if part or dense:
                 parts.append((number, shard.begin_pull(part, dense=dense)))
-        return _MultiShardPull(routes, parts, self._join_dense_slices)
+        join = join_weights if dense == "small" else self._join_dense_slices
+        return _MultiShardPull(routes, parts, join)
 
     def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
         """Start a push. If it is rejected, the caller must also discard any pushes that it sent later."""

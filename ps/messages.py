@@ -6,7 +6,7 @@ Do not modify a message. Pushes, pulls and receipts are not frozen, because free
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 
@@ -27,6 +27,10 @@ WITH_STATE = "\twith state"
 BATCH_SHARE = "\tbatch share"
 # This key holds the factors of the gradients (clipping) and of the step (warm-up), float32[2].
 STEP_SCALES = "\tstep scales"
+
+# Whether a pull copies the dense variables. "small" omits the large layers. With "views", a shard in this process returns
+# them as read-only views, which the next push changes, so only a model's sole writer may request that.
+DensePull = bool | Literal["small", "views"]
 
 
 @dataclass(slots=True)
@@ -148,7 +152,7 @@ class Push:
 
 @dataclass(slots=True)
 class PulledWeights:
-    """The weights that a worker read (pulled) from the shards. The caller owns the arrays.
+    """The weights that a worker read (pulled) from the shards. The caller owns the arrays, except for views.
 
     rows: float32[n, width] by table, in request order.
     versions: The number of gradient pushes that each responding shard had applied.

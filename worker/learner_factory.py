@@ -216,7 +216,7 @@ class LearnerFactory:
             )
         # Workers that take turns already overlap each other's round trips, so pipelining would only add staleness.
         if settings.staleness == 0 or pacing.shares_partitions:
-            return BatchLearner(model, client, generation, stages, compensation)
+            return BatchLearner(model, client, generation, stages, compensation, is_alone=is_alone)
         from trilith.worker.learning.pipeline import PipelinedLearner
 
         return PipelinedLearner(

@@ -23,11 +23,13 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32
     from trilith.ps.dense.spec import DenseSpec
-    from trilith.ps.messages import Origin
+    from trilith.ps.messages import DensePull, Origin
 
 # A much smaller share would vanish from the float32 step count.
 _LEAST_SHARE = 0.001
 _LEAST_DECAYED = 1e-12  # further decay would end in subnormal numbers, which are slow on CPUs
+# Arrays of this many floats fit into a CPU's cache, so they are cheap to copy.
+_CACHED_SIZE = 1 << 16
 
 
 @dataclass(slots=True)
@@ -48,10 +50,21 @@ class _OpenStep:
 class _Variable:
     """A variable's weights, followed by its optimizer state, in one flat array."""
 
-    __slots__ = ("example_hyper", "hyper", "moved", "sealed", "spec", "step", "words")
+    __slots__ = (
+        "example_hyper",
+        "hyper",
+        "is_large_layer",
+        "moved",
+        "sealed",
+        "spec",
+        "step",
+        "words",
+    )
 
     def __init__(self, spec: DenseSpec, seed: int) -> None:
         self.spec = spec
+        # Statistics and the other variables with their own optimizers have no weight decay, not even 0.
+        self.is_large_layer = spec.weight_decay is not None and spec.size > _CACHED_SIZE
         self.hyper = spec.optimizer.hyperparameters()
         self.example_hyper = spec.optimizer.for_per_example_updates().hyperparameters()
         self.words: F32 = np.zeros(
@@ -77,7 +90,8 @@ class _Variable:
         )
         if spec.initial is not None:
             weights = spec.initial.reshape(1, -1)
-            self.words[:] = np.append(weights, initial_state(spec.optimizer, weights))
+            state = initial_state(spec.optimizer, weights)
+            np.concatenate([weights, state], axis=None, out=self.words)
 
     @property
     def weights(self) -> F32:
@@ -92,12 +106,17 @@ class _Variable:
 
         If the worker read its weights before the latest optimizer step, that step is undone first.
         """
-        step, weighted = self.step, grad * np.float32(origin.weight)
-        if step is None or origin.versions[0] > step.version:
-            self.step = _OpenStep(version, self.words.copy(), weighted, origin.weight)
-            return weighted
+        step, weight = self.step, np.float32(origin.weight)
+        if step is None:
+            self.step = _OpenStep(version, self.words.copy(), grad * weight, origin.weight)
+            return self.step.total
+        if origin.versions[0] > step.version:
+            # The arrays are reused, because the page faults of new ones cost more than the copies.
+            step.before[:] = self.words
+            self.step = _OpenStep(version, step.before, step.total, origin.weight)
+            return np.multiply(grad, weight, out=step.total)
         self.words[:] = step.before
-        step.total += weighted
+        step.total += grad if weight == 1 else grad * weight
         step.weight += origin.weight
         mean: F32 = step.total / np.float32(max(step.weight, 1.0))
         return mean
@@ -116,16 +135,23 @@ class _Variable:
         weights = self.words[: self.spec.size]
         if self.spec.weight_decay:
             decay = min(1.0, warm_up * float(hyper[0]) * self.spec.weight_decay)
-            self._add_to_weights(-decay * weights * (np.abs(weights) > _LEAST_DECAYED))
+            for at in self._chunks():
+                is_decayed = np.abs(weights[at]) > _LEAST_DECAYED
+                self._add_to_weights(at, -decay * weights[at] * is_decayed)
         before = weights.copy() if warm_up < 1 else None
         step_dense_variable(optimizer.kind, self.words, self.spec.size, grad, hyper)
         if before is not None:
-            self._add_to_weights((1 - warm_up) * (before - weights))
+            for at in self._chunks():
+                self._add_to_weights(at, (1 - warm_up) * (before[at] - weights[at]))
 
-    def _add_to_weights(self, change: F32) -> None:
-        self.words[: self.spec.size] += change
+    def _chunks(self) -> list[slice]:
+        """Return ranges of the weights that are small enough for NumPy's temporary arrays to stay in the cache."""
+        return [slice(at, at + _CACHED_SIZE) for at in range(0, self.spec.size, _CACHED_SIZE)]
+
+    def _add_to_weights(self, at: slice, change: F32) -> None:
+        self.words[: self.spec.size][at] += change
         if isinstance(ftrl := self.spec.optimizer, FtrlProximal):  # it derives the weights from z
-            z, n = self.state.reshape(2, -1)
+            z, n = self.state.reshape(2, -1)[:, at]
             z -= change * ((ftrl.beta + np.sqrt(n)) / ftrl.alpha + ftrl.l2)
 
     def to_delta(self) -> DenseDelta:
@@ -157,7 +183,7 @@ def _new_variable(spec: DenseSpec, seed: int) -> _Variable:
 
 
 class DenseStore:
-    """The dense variables of one shard. The store owns the arrays and returns copies."""
+    """The dense variables of one shard. The store owns the arrays."""
 
     def __init__(self, specs: Iterable[DenseSpec], seed: int) -> None:
         self._variables: dict[str, _Variable] = {}
@@ -177,6 +203,17 @@ class DenseStore:
         """Return a copy of the weights of the named variables, by default all."""
         wanted = self._variables if names is None else names
         return {name: self._get_variable(name).weights.copy() for name in wanted}
+
+    def pull(self, mode: DensePull) -> dict[str, F32]:
+        """Return the weights of all variables. `mode` decides whether large layers are copied, shared or omitted."""
+        pulled = {}
+        for name, variable in self._variables.items():
+            if mode is True or not variable.is_large_layer:
+                pulled[name] = variable.weights.copy()
+            elif mode == "views":
+                pulled[name] = variable.weights
+                pulled[name].flags.writeable = False
+        return pulled
 
     def failure_count(self) -> int:
         """Return the number of failed solves of all variables since training began."""

@@ -64,7 +64,8 @@ class Channel:
 
     def send(self, messages: Iterable[wire.Packed]) -> None:
         """Send messages as one frame. Raises ShapeError, and sends nothing, if the frame is too large."""
-        self.write(wire.join_messages(messages, self._sent))
+        for piece in wire.frame_messages(messages, self._sent):
+            self.write(piece)
 
     def receive(self) -> list[wire.ArrayMessage]:
         """Return the messages of the next frame. Their arrays are writable. Raises CorruptMessageError."""

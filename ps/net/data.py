@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Arrival, PulledWeights, Push, PushReceipt, Rotation
+    from trilith.ps.messages import Arrival, DensePull, PulledWeights, Push, PushReceipt, Rotation
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
 
@@ -34,7 +34,7 @@ class ShardData(Protocol):
         """
         ...
 
-    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
+    def pull(self, fids: Mapping[str, U64], *, dense: DensePull) -> PulledWeights:
         """Return rows by table, and the dense variables if `dense` is set. `fids` may be read-only."""
         ...
 

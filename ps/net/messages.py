@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.base.errors import PsError
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.fields import FieldReader
+    from trilith.ps.messages import DensePull
     from trilith.ps.net.wire import ArrayMessage, Packed
     from trilith.ps.stream import Positions
 
@@ -84,14 +85,15 @@ def decode_open_response(data: bytes) -> tuple[int, bytes]:
         return head.read_int(1, 65_535), head.read_bytes()
 
 
-def encode_pull_request(fids: Mapping[str, arrays.U64], *, dense: bool) -> Packed:
+def encode_pull_request(fids: Mapping[str, arrays.U64], *, dense: DensePull) -> Packed:
     """Encode a pull request for uint64[n] feature IDs by table. Raises ShapeError."""
-    return pack_message(MessageKind.PULL, (dense,), (fids,))
+    return pack_message(MessageKind.PULL, (bool(dense), dense == "small"), (fids,))
 
 
-def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], bool]:
+def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], DensePull]:
     _expect_kind(message, MessageKind.PULL)
-    return message.groups[0], bool(message.numbers[0])
+    has_dense, is_small = message.numbers
+    return message.groups[0], "small" if is_small else bool(has_dense)
 
 
 def encode_pull_response(pulled: PulledWeights) -> Packed:

@@ -27,6 +27,7 @@ from trilith.ps.net import connection, messages
 from trilith.ps.net.channel import Channel
 from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.pushes import RequestStream
+from trilith.ps.net.wire import detach_message
 from trilith.ps.shard.handle import ShardHandle
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Arrival, PulledWeights, Push, PushReceipt, Rotation
+    from trilith.ps.messages import Arrival, DensePull, PulledWeights, Push, PushReceipt, Rotation
     from trilith.ps.net.pushes import PendingRequest
     from trilith.ps.net.selection import Selection
     from trilith.ps.net.wire import ArrayMessage, Packed
@@ -99,7 +100,9 @@ class RemoteShard(ShardHandle):
         self._streams: dict[str, RequestStream] = {}
         self._closed = self._is_holding = False
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingRequest[PulledWeights]:
+    def begin_pull(
+        self, fids: Mapping[str, U64], *, dense: DensePull
+    ) -> PendingRequest[PulledWeights]:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
         request = messages.encode_pull_request(fids, dense=dense)
         return self._send_request(
@@ -109,7 +112,7 @@ class RemoteShard(ShardHandle):
     def begin_push(self, push: Push) -> PendingRequest[PushReceipt]:
         """Send gradients to the shard without waiting. The caller must limit the requests in flight.
 
-        The arrays may be reused once this returns.
+        Writable arrays may be reused once this returns. Read-only arrays must never change.
         """
         request = messages.encode_push_request(push)
         return self._send_request("training", request, messages.decode_push_response)
@@ -141,8 +144,7 @@ class RemoteShard(ShardHandle):
                     self._clock,
                     self._deadline_s,
                 )
-        description, buffers = request
-        pending = stream.add((description, [b"".join(buffers)]), decode)
+        pending = stream.add(detach_message(request), decode)
         if not self._is_holding:
             stream.flush()
         return pending

@@ -45,6 +45,8 @@ _LAYOUT = struct.Struct("<II")
 # The layouts that each end of a connection remembers. A sender that needs more reuses their numbers.
 _MOST_LAYOUTS = 64
 _MAX_RANK = 32
+# An array of this size is sent from its own memory, because a copy would cost more than another system call.
+_LARGE_BYTES = 1 << 20
 _GAPS = [padding_bytes(size) for size in range(8)]
 
 
@@ -91,7 +93,7 @@ _FIDS, _DENSE = ("fids of table", _U64, 1), ("dense variable", _F32, None)
 _GRADIENTS = ("gradients of table", _F32, 2), ("counts of table", _U32, 1)
 _PROJECTIONS, _ROWS = ("projections of table", _F32, 1), ("rows of table", _F32, 2)
 _FORMS: dict[int, _MessageFormat] = {
-    MessageKind.PULL: _MessageFormat("q", "", (_FIDS,)),
+    MessageKind.PULL: _MessageFormat("2q", "", (_FIDS,)),
     MessageKind.PUSH: _MessageFormat(
         "6qd4q", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
     ),
@@ -147,8 +149,26 @@ def _header_struct(kind: int, labels: int, dimensions: int) -> struct.Struct:
     return struct.Struct(f"<{_FORMS[kind].numbers}{_FORMS[kind].per_label * labels}{dimensions}Q")
 
 
-def join_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> bytearray:
-    """Return a frame, and add its layouts to those that the connection has `sent`. Raises ShapeError."""
+def _join_small(buffers: list[Any]) -> list[Any]:
+    """Join each run of small buffers into a new bytearray, and keep the large arrays between them."""
+    pieces: list[Any] = []
+    begin = 0
+    for at, buffer in enumerate(buffers):
+        if type(buffer) is np.ndarray and buffer.nbytes >= _LARGE_BYTES:
+            pieces += bytearray().join(buffers[begin:at]), buffer.reshape(-1).view(np.uint8)
+            begin = at + 1
+    return [*pieces, bytearray().join(buffers[begin:])]
+
+
+def detach_message(message: Packed) -> Packed:
+    """Return a message that no later write to its arrays changes. Large read-only arrays are not copied."""
+    description, pieces = message[0], _join_small(message[1])
+    pieces[1::2] = [array.copy() if array.flags.writeable else array for array in pieces[1::2]]
+    return description, pieces
+
+
+def frame_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> list[Any]:
+    """Return a frame's buffers, and add its layouts to those that the connection has `sent`. Raises ShapeError."""
     parts = [bytes(FRAME.size)]
     for description, buffers in messages:
         if (number := sent.get(description)) is not None:
@@ -160,14 +180,17 @@ def join_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> b
             number = sent[description] = len(sent)
             parts += _LAYOUT.pack(number, len(packed)), packed, padding_bytes(len(packed))
         parts += buffers
-    frame = bytearray().join(parts)
-    if (size := len(frame) - FRAME.size) > MOST_BYTES:
+    pieces = _join_small(parts)
+    if (size := sum(map(len, pieces)) - FRAME.size) > MOST_BYTES:
         sent.clear()
         raise ShapeError(
             f"a message of {size:,} bytes exceeds the limit of {MOST_BYTES:,}; use smaller batches"
         )
-    FRAME.pack_into(frame, 0, size, xxhash.xxh3_64_intdigest(memoryview(frame)[FRAME.size :]))
-    return frame
+    checksum = xxhash.xxh3_64(memoryview(pieces[0])[FRAME.size :])
+    for piece in pieces[1:]:
+        checksum.update(piece)
+    FRAME.pack_into(pieces[0], 0, size, checksum.intdigest())
+    return [piece for piece in pieces if len(piece)]
 
 
 def read_size_and_checksum(prelude: memoryview) -> tuple[int, int]:

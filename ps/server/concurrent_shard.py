@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import ExamplePush, PulledWeights, Push
+    from trilith.ps.messages import DensePull, ExamplePush, PulledWeights, Push
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.shard.shard import Shard
     from trilith.ps.shard.weights import ShardWeights
@@ -161,7 +161,7 @@ class ConcurrentShard:
         sealed_bytes = max(self.uncommitted.waiting_bytes() - self.log.size_bytes, 0)
         return sealed_bytes + sum(map(changed_bytes, tables))
 
-    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
+    def pull(self, fids: Mapping[str, U64], *, dense: DensePull) -> PulledWeights:
         """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock.first:
             self._require_leader("a pull")

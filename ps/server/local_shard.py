@@ -13,7 +13,15 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Arrival, ExamplePush, PulledWeights, Push, PushReceipt, Rotation
+    from trilith.ps.messages import (
+        Arrival,
+        DensePull,
+        ExamplePush,
+        PulledWeights,
+        Push,
+        PushReceipt,
+        Rotation,
+    )
     from trilith.ps.net.data import Call
     from trilith.ps.net.selection import Selection
     from trilith.ps.server.shard_server import ShardServer
@@ -39,7 +47,9 @@ class LocalShard(ShardHandle):
         self._generation = generation
         self._is_closed = False
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[PulledWeights]:
+    def begin_pull(
+        self, fids: Mapping[str, U64], *, dense: DensePull
+    ) -> PendingCall[PulledWeights]:
         return CompletedCall(self._require_leader("pull").pull(fids, dense=dense))
 
     def begin_push(self, push: Push) -> PendingCall[PushReceipt]:

@@ -14,7 +14,15 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Arrival, ExamplePush, PulledWeights, Push, PushReceipt, Rotation
+    from trilith.ps.messages import (
+        Arrival,
+        DensePull,
+        ExamplePush,
+        PulledWeights,
+        Push,
+        PushReceipt,
+        Rotation,
+    )
     from trilith.ps.net.data import Call
     from trilith.ps.server.concurrent_shard import ConcurrentShard
     from trilith.ps.shard.alignment import Report, Window
@@ -55,7 +63,7 @@ class ShardAccess:
                 f"the current leader has fencing token {held.generation}",
             )
 
-    def pull(self, fids: Mapping[str, U64], *, dense: bool) -> PulledWeights:
+    def pull(self, fids: Mapping[str, U64], *, dense: DensePull) -> PulledWeights:
         return self._get_shard("a pull").pull(fids, dense=dense)
 
     def push(self, push: Push) -> PushReceipt:

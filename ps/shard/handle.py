@@ -9,7 +9,15 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.messages import Arrival, ExamplePush, PulledWeights, Push, PushReceipt, Rotation
+    from trilith.ps.messages import (
+        Arrival,
+        DensePull,
+        ExamplePush,
+        PulledWeights,
+        Push,
+        PushReceipt,
+        Rotation,
+    )
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
@@ -56,7 +64,9 @@ class ShardHandle(Protocol):
         """Apply one batch's gradients exactly once."""
         return self.begin_push(push).result()
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[PulledWeights]:
+    def begin_pull(
+        self, fids: Mapping[str, U64], *, dense: DensePull
+    ) -> PendingCall[PulledWeights]:
         """Start a pull of rows and, if `dense` is set, of the dense variables.
 
         With `dense`, the pull runs after the pushes that this handle has begun, and may raise their errors.

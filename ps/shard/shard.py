@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor, TableDelta
-    from trilith.ps.messages import ExamplePush, Origin, Push, RowGradients
+    from trilith.ps.messages import DensePull, ExamplePush, Origin, Push, RowGradients
     from trilith.ps.stream import Positions
 
 __all__ = ["Shard", "ShardSpec"]
@@ -155,9 +155,11 @@ class Shard:
         self.finish_push(push, fids)
         return PushReceipt(applied=True, rows_created=created, rows_rejected=rejected)
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> CompletedCall[PulledWeights]:
+    def begin_pull(
+        self, fids: Mapping[str, U64], *, dense: DensePull
+    ) -> CompletedCall[PulledWeights]:
         """Pull rows, and dense variables if `dense` is set, synchronously."""
-        variables = self.pull_dense() if dense else {}
+        variables = self._dense.pull(dense) if dense else {}
         if LINEAR in variables and any(key.endswith(WITH_STATE) for key in fids):
             variables[LINEAR + WITH_STATE] = self._dense.storage_view(LINEAR).copy()
         return CompletedCall(

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.messages import PulledWeights
+    from trilith.ps.messages import DensePull, PulledWeights
     from trilith.ps.shard.handle import ShardHandle
 
 
@@ -27,7 +27,9 @@ class BatchReads:
         # For each table, the sorted keys and the rows of each prefetch, latest first.
         self._held: dict[str, list[tuple[U64, F32]]] = {}
 
-    def prefetch(self, keys: Iterable[tuple[str, U64]], *, dense: bool = False) -> PulledWeights:
+    def prefetch(
+        self, keys: Iterable[tuple[str, U64]], *, dense: DensePull = False
+    ) -> PulledWeights:
         """Pull the rows of pairs of a table and its keys in one round trip, and keep them."""
         if not self._is_remote:
             return self._client.begin_pull({}, dense=dense).result()

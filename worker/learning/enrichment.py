@@ -133,7 +133,7 @@ class EnrichmentStep:
             outside=None if batch.impressions is None else ~batch.has_effect(Effect.IS_IMPRESSION),
             numbers=seen.numbers,
             needs_inputs=needs_all or seen.learned is None or bool((seen.learned >= 0).any()),
-            variables=self._client.begin_pull({}, dense=True).result().dense if pulls else {},
+            variables=self._client.begin_pull({}, dense="small").result().dense if pulls else {},
             awaits_labels=needs_all,
         )
         results = self._enrichment.run(examples, self._pull_state_rows)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
     from trilith.ps.merge_rules import MergeRule
-    from trilith.ps.messages import PulledWeights, PushReceipt, StateUpdate
+    from trilith.ps.messages import DensePull, PulledWeights, PushReceipt, StateUpdate
     from trilith.worker.learning.step import Compensation, TrainingStep
     from trilith.worker.metrics.retrieval import RetrievalSample
     from trilith.worker.metrics.stages import StageTimer
@@ -214,9 +214,15 @@ class BatchLearner(SynchronousLearner):
         generation: int,
         stages: StageTimer,
         compensation: Compensation | None = None,
+        *,
+        is_alone: bool = False,
     ) -> None:
-        """Create the learner, which uses `model` exclusively. `compensation` corrects for stale gradients."""
+        """Create the learner, which uses `model` exclusively. `compensation` corrects for stale gradients.
+
+        is_alone: Whether no other worker pushes, so that local shards need not copy their layers.
+        """
         super().__init__(generation, stages)
+        self._dense: DensePull = "views" if is_alone else True
         self._compensation = compensation
         self._model = model
         self._client = client
@@ -231,7 +237,7 @@ class BatchLearner(SynchronousLearner):
             pulled_s = computed_s = began_s
         else:
             fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
-            pulled = self._client.begin_pull(fids, dense=True).result()
+            pulled = self._client.begin_pull(fids, dense=self._dense).result()
             pulled_s, self._stages.at = clock.monotonic_s(), "compute"
             step = compute_step(
                 self._model, batch, ready.lookups, pulled.rows, pulled.dense, slates

@@ -177,7 +177,7 @@ class PushPlanner:
     def _plan_step(self, prepared: PreparedBatch) -> PlannedPush:
         batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval
         reads = BatchReads(self._client, is_remote=self._is_remote)
-        pulled = reads.prefetch(self._known_keys(prepared), dense=True)
+        pulled = reads.prefetch(self._known_keys(prepared), dense="small")
         step = replace(
             empty_step(batch),
             probabilities=np.zeros(batch.size, np.float32),

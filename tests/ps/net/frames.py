@@ -13,7 +13,7 @@ from trilith.ps.net import wire
 
 def frame_of(*messages: wire.Packed) -> bytes:
     """Return the first frame of a connection."""
-    return bytes(wire.join_messages(messages, {}))
+    return b"".join(wire.frame_messages(messages, {}))
 
 
 def decoded(

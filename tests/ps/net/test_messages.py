@@ -26,7 +26,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.messages import Origin, PulledWeights, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net import messages
 from trilith.ps.net.messages import TargetShard
-from trilith.ps.net.wire import FRAME, MAGIC, VERSION, MessageKind, is_pull, join_messages
+from trilith.ps.net.wire import FRAME, MAGIC, VERSION, MessageKind, frame_messages, is_pull
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -212,7 +212,7 @@ def test_connection_sends_each_layout_once_and_bounds_its_layout_cache() -> None
         for count in (2, 4):
             rows = RowGradients(ROWS.fids[:count], ROWS.grads[:count], ROWS.counts[:count])
             push = Push((Span(f"p{partition}", 0, count),), 0, rows={"table": rows})
-            frame = bytes(join_messages([messages.encode_push_request(push)], sent))
+            frame = b"".join(frame_messages([messages.encode_push_request(push)], sent))
             assert is_bit_identical(messages.decode_push_request(*decoded(frame, layouts)), push)
         assert b"table" not in frame
     assert len(layouts) == 64
