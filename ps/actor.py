@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.ps.net.access import DataAccess
     from trilith.ps.server.port import SavedBlock
+    from trilith.ps.shard.layer_sync import Layers
 
 
 P = ParamSpec("P")
@@ -137,11 +138,13 @@ class ShardActor:
     def prepare_seal(self, term: int) -> None:
         self._seal_executor.submit(self.shard_server.prepare_seal, term).result()
 
-    def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        self._seal_executor.submit(self.shard_server.cut, term, epoch, sealed_us).result()
+    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> None:
+        self._seal_executor.submit(self.shard_server.cut, term, epoch, sealed_us, layers).result()
 
-    def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        return self._seal_executor.submit(self.shard_server.seal, term, epoch, sealed_us).result()
+    def seal(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> Cursor:
+        return self._seal_executor.submit(
+            self.shard_server.seal, term, epoch, sealed_us, layers
+        ).result()
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
         return self._save_executor.submit(self.shard_server.save, term, after, upto).result()

@@ -19,7 +19,7 @@ _PUSHES = "Gradient pushes that a shard received: applied, or ignored as repeats
 class ShardStatus:
     """The status of one shard. Only shard 0, which keeps the workers in step, knows how far they are apart.
 
-    standby_epoch: The model version of the shard's standby, or None if there is no standby.
+    standby_epoch: The newest model version that the shard's standby has received, or None if there is no standby.
     gradient_delay: The moving average of the number of pushes between a batch's pull and its push.
     event_time_spread_s: The moving average of the event-time gap between the slowest and fastest worker.
     batches_behind: The number of batches trained without count or history features because a worker lagged.
@@ -62,6 +62,7 @@ class ReplicaStatus:
 
     staleness_p50_s, staleness_p99_s: Recent delays from reading an example to serving a model trained on it.
     age_s: The age of the oldest shard version that is being served. It grows while no updates arrive.
+    layers_age_s: The age of the dense weights, which exceeds age_s if they sync at their own pace.
     newest_event_ts_us: Like age_s, it is None until the replica is ready.
     serving_pid: The ID of the child process that answers requests, if there is exactly one.
     why_in_threads: Why threads of the process that trains answer requests instead, if they do.
@@ -85,6 +86,11 @@ class ReplicaStatus:
     )
     serving_pid: int | None = None
     why_in_threads: str | None = None
+    layers_age_s: float | None = gauge(
+        "serving_layers_age_seconds",
+        "Age of a replica's dense weights for the job's own model.",
+        default=None,
+    )
 
 
 @status_record

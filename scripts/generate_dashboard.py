@@ -155,7 +155,14 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             {"replica {{replica}}, shard {{shard}}": "trilith_serving_staleness_seconds{}"},
             "Time from reading an example to serving its update.",
         ),
-        Graph("Age of the weights", "s", {"replica {{replica}}": "trilith_serving_age_seconds{}"}),
+        Graph(
+            "Age of the weights",
+            "s",
+            {
+                "replica {{replica}}": "trilith_serving_age_seconds{}",
+                "layers of replica {{replica}}": "trilith_serving_layers_age_seconds{}",
+            },
+        ),
         Graph(
             "Predict latency",
             "s",

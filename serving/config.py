@@ -161,6 +161,14 @@ class ServeSection:
         name="sync_interval",
         default=_SYNC_INTERVAL_S,
     )
+    layer_sync_interval_s: Annotated[Duration, at_most("30d")] | None = key(
+        "How often replicas receive the dense weights, in wall-clock time. If null, up to a million weights "
+        "are part of every model version, and larger layers wait 1 second per million weights. "
+        "A young model syncs them more often.",
+        "10m",
+        name="layer_sync_interval",
+        default=None,
+    )
     threads: int = key("Number of request threads per replica.", 8, ge=1, le=1_024, default=4)
     processes: int | None = key(
         "Number of serving processes per replica. They share its port and one copy of the embeddings. "

@@ -42,6 +42,7 @@ class ReplicaHeartbeat:
 
     shards: The number of shards that it replicates. part: The partition of the embeddings that it serves to
         peers at `rows_address`, or None if it holds all embeddings. http_url: Empty if HTTP is disabled.
+    layer_requests: Increases whenever the replica needs large layers before their next regular sync.
     """
 
     replica: int
@@ -57,6 +58,7 @@ class ReplicaHeartbeat:
     counts: ReplicaCounts = field(default_factory=ReplicaCounts)
     http_url: str = ""
     withdrawals_version: int = 0
+    layer_requests: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,6 +110,7 @@ class ReplicaProcess:
             shared=config.is_multiprocess or config.in_child,
             buckets=buckets,
             awaits_catch_up=True,
+            layer_sync_interval_s=config.layer_sync_interval_s,
         )
         self.process = uuid.uuid4().hex
         self._number = number
@@ -315,6 +316,7 @@ class ReplicaProcess:
             rows_address="" if exchange is None else exchange.address,
             http_url=self.http_url,
             withdrawals_version=withdrawals_version,
+            layer_requests=self.replica.layer_requests,
             models=models or ModelsReport(models=(model_status(self._predictor, 0),)),
             counts=ReplicaCounts(
                 RequestCounts() if self.server is None else self.server.request_counts(),

@@ -482,6 +482,7 @@ class ReplicaStatus(google.protobuf.message.Message):
     NEWEST_EVENT_TS_US_FIELD_NUMBER: builtins.int
     SERVING_PID_FIELD_NUMBER: builtins.int
     WHY_IN_THREADS_FIELD_NUMBER: builtins.int
+    LAYERS_AGE_S_FIELD_NUMBER: builtins.int
     address: builtins.str
     ready: builtins.bool
     rows: builtins.int
@@ -497,6 +498,8 @@ class ReplicaStatus(google.protobuf.message.Message):
     """The ID of the child process that answers requests, if there is exactly one."""
     why_in_threads: builtins.str
     """Why threads of the process that trains answer requests. Absent on a cluster, and if children do."""
+    layers_age_s: builtins.float
+    """The age of the served dense weights, which may sync less often. Absent until the replica is ready."""
     @property
     def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """One entry per shard."""
@@ -518,13 +521,16 @@ class ReplicaStatus(google.protobuf.message.Message):
         newest_event_ts_us: builtins.int | None = ...,
         serving_pid: builtins.int | None = ...,
         why_in_threads: builtins.str | None = ...,
+        layers_age_s: builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "age_s", b"age_s", "last_error", b"last_error", "newest_event_ts_us", b"newest_event_ts_us", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "address", b"address", "age_s", b"age_s", "epochs", b"epochs", "generations", b"generations", "last_error", b"last_error", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "age_s", b"age_s", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "address", b"address", "age_s", b"age_s", "epochs", b"epochs", "generations", b"generations", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_age_s", b"_age_s"]) -> typing.Literal["age_s"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_last_error", b"_last_error"]) -> typing.Literal["last_error"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_layers_age_s", b"_layers_age_s"]) -> typing.Literal["layers_age_s"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_newest_event_ts_us", b"_newest_event_ts_us"]) -> typing.Literal["newest_event_ts_us"] | None: ...
     @typing.overload

@@ -20,10 +20,12 @@ from trilith.base.errors import (
     StoreError,
     error_signature,
 )
+from trilith.cluster.coordinator.layer_schedule import LayerSchedule
 from trilith.cluster.coordinator.leaders import make_deadline_extender
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, is_throttled
 from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ps.shard.layer_sync import Layers, layer_bytes, layer_interval_s
 from trilith.ps.store.names import parse_shard_number
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.worker.accounting.state import read_worker_state
@@ -76,6 +78,7 @@ class Checkpoints:
 
     suspect: Called with a shard whose leader failed a request.
     restore: Called with a shard that must be restored, because its updates do not continue the saved ones.
+    milestone: Returns a value that changes whenever replicas need the newest layers at once, or None if they must wait.
     """
 
     def __init__(
@@ -83,10 +86,15 @@ class Checkpoints:
         job: CoordinatorContext,
         suspect: Callable[[int], None],
         restore: Callable[[int], None],
+        milestone: Callable[[], object] = lambda: None,
     ) -> None:
         self._job = job
         self._suspect = suspect
         self._restore = restore
+        self._milestone = milestone
+        specs = job.layout.specs
+        every_s = layer_interval_s(specs, job.plan.serve.layer_sync_interval_s)
+        self._layers = None if every_s is None else LayerSchedule(layer_bytes(specs), every_s)
         self._commit_lock = threading.RLock()
         self._seal_lock = threading.Lock()
         self._rows: dict[int, Mapping[str, int]] = {}
@@ -98,6 +106,11 @@ class Checkpoints:
         # The number of seals so far, and the monotonic time of the last one.
         self.seals = 0
         self.sealed_s = job.clock.monotonic_s()
+
+    @property
+    def paces_layers(self) -> bool:
+        """Whether only some model versions have the layers."""
+        return self._layers is not None
 
     @property
     def _store(self) -> CheckpointStore:
@@ -114,13 +127,28 @@ class Checkpoints:
         finally:
             self._commit_lock.release()
 
-    def seal(self, deadline_s: float = _SEAL_S) -> int:
+    def seal(self, deadline_s: float = _SEAL_S, layers: Layers = Layers.OMITTED) -> int:
         """Create a model version on every shard that has a leader, and return its number.
 
         Shards that do not respond in time are skipped. Training continues meanwhile.
+        layers: The readers that get large layers even if they are not due.
         """
         with self._sealing_lock():
-            return self._seal_shards("seal", deadline_s, self._job.epochs.next_epoch()).at
+            if due := self._add_due_layers(layers):
+                deadline_s = max(deadline_s, _SEAL_S)
+            return self._seal_shards("seal", deadline_s, self._job.epochs.next_epoch(), due).at
+
+    def _add_due_layers(self, layers: Layers) -> Layers | None:
+        """Return the readers that get the layers with the next version, or None if every version has them."""
+        job = self._job
+        if self._layers is None:
+            return None
+        milestone = self._milestone()
+        if milestone is not None and self._layers.begin_if_due(
+            job.clock.monotonic_s(), job.members.progress()[0], milestone
+        ):
+            layers |= Layers.SERVED | (Layers.SAVED if job.has_standbys else Layers.OMITTED)
+        return layers if job.fleet.replicas else layers & Layers.SAVED
 
     def commit(
         self,
@@ -139,10 +167,10 @@ class Checkpoints:
         A shard without a responsive leader keeps its stored state, or raises ShardUnavailableError if `whole`
         is set. `is_wanted` is called after step 3, with whether the metrics arrived in time. Returns None if it
         is false or if nothing changed. Raises FencedError, StaleTermError, StoreError, OperationCancelledError
-        and, if `whole` is set, the shard servers' errors.
+        and, if `whole` is set, the shard servers' errors. With `whole`, replicas get large layers at once.
         """
         with self.block_checkpoints(requested), self._store.timed_call():
-            saved = self._seal_and_save(whole=whole, requested=requested)
+            saved = self._seal_and_save(whole=whole, requested=requested, is_served=whole)
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
             counted, has_metrics = self._worker_state_for(saved)
@@ -187,15 +215,20 @@ class Checkpoints:
             if known.positions != state.positions or known.examples != state.examples:
                 self.commit_chains()
 
-    def _seal_and_save(self, *, whole: bool, requested: WaitReporter) -> _SavedBlocks:
+    def _seal_and_save(
+        self, *, whole: bool, requested: WaitReporter, is_served: bool = False
+    ) -> _SavedBlocks:
         job = self._job
         with self._sealing_lock():
             epoch, is_cut, counted = job.epochs.next_epoch(), False, None
+            layers = self._add_due_layers(
+                Layers.SAVED | (Layers.SERVED if is_served else Layers.OMITTED)
+            )
             if job.fleet.stops_at_checkpoints:
-                is_cut, counted = self._seal_between_batches(epoch)
+                is_cut, counted = self._seal_between_batches(epoch, layers)
             crash_point("checkpoint.seal")
             saved = self._seal_shards(
-                "seal a checkpoint", _SEAL_S, epoch, whole=whole, requested=requested
+                "seal a checkpoint", _SEAL_S, epoch, layers, whole=whole, requested=requested
             )
         saved.is_cut, saved.counted = is_cut, counted
         crash_point("checkpoint.save")
@@ -206,7 +239,9 @@ class Checkpoints:
         """Return a lock that serializes model version creation, or a no-op if workers never pause."""
         return self._seal_lock if self._job.fleet.stops_at_checkpoints else nullcontext()
 
-    def _seal_between_batches(self, epoch: int) -> tuple[bool, WorkerState | None]:
+    def _seal_between_batches(
+        self, epoch: int, layers: Layers | None
+    ) -> tuple[bool, WorkerState | None]:
         """Create a model version on all shards while the workers are paused between batches.
 
         Returns (True, the workers' state), or (False, None) if a worker takes too long to pause.
@@ -232,7 +267,7 @@ class Checkpoints:
             job.fanout.call_all(
                 "cut",
                 job.leaders.by_shard(),
-                lambda _, leader: leader.instance.port.cut(job.term, epoch, now_us),
+                lambda _, leader: leader.instance.port.cut(job.term, epoch, now_us, layers),
                 _SEAL_S,
             )
             return True, job.members.merged_state()
@@ -303,6 +338,7 @@ class Checkpoints:
         what: str,
         deadline_s: float,
         epoch: int,
+        layers: Layers | None,
         *,
         whole: bool = False,
         requested: WaitReporter = NO_REPORTER,
@@ -315,7 +351,7 @@ class Checkpoints:
         answers = job.fanout.call_all(
             what,
             led,
-            lambda _, leader: leader.instance.port.seal(job.term, epoch, now_us),
+            lambda _, leader: leader.instance.port.seal(job.term, epoch, now_us, layers),
             deadline_s,
             requested,
             # The next periodic version does not wait for a slow shard.
@@ -323,6 +359,8 @@ class Checkpoints:
         )
         for cursor in answers.results.values():
             job.epochs.record(cursor.epoch)
+        if self._layers and layers and answers.errors:
+            self._layers.record_failure(job.clock.monotonic_s())
         self._handle_leader_errors(answers.errors)
         if whole:
             answers.raise_first_error()

@@ -175,6 +175,10 @@ class CoordinatorContext:
     def shard_count(self) -> int:
         return len(self.layout.specs)
 
+    @property
+    def has_standbys(self) -> bool:
+        return any(len(self.fleet.instances(shard)) > 1 for shard in range(self.shard_count))
+
     def record(self, status: ShardServerStatus) -> None:
         """Record a shard server's model version and partition names, so that they are never reused."""
         if status.cursor is not None:

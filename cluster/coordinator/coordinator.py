@@ -193,6 +193,7 @@ class Coordinator:
             self.job,
             suspect=lambda shard: self.supervisor.report_unresponsive([shard]),
             restore=lambda shard: self.leadership.ensure_leader(shard, may_keep=False),
+            milestone=self._layer_milestone,
         )
         self.holds = HoldManager(self.job, self.models, self.checkpoints)
         self.operations = OperationTracker(clock, notify)
@@ -268,8 +269,7 @@ class Coordinator:
         if self.plan.store is not None:
             threads["commit"] = partial(self.schedule.checkpoint_loop, self._unsaved_bytes)
             threads["lease"] = self.schedule.lease_loop
-        has_standbys = any(len(job.fleet.instances(shard)) > 1 for shard in range(job.shard_count))
-        if job.fleet.replicas or has_standbys:
+        if job.fleet.replicas or job.has_standbys:
             threads["seal"] = self.schedule.run_seal_loop
         elif self.plan.store is None:  # checkpoints seal their own epochs
             threads["seal"] = partial(self.schedule.run_seal_loop, UNREAD_INTERVALS)
@@ -293,6 +293,7 @@ class Coordinator:
         """Return a value that changes when the served weights become obsolete.
 
         That happens when a shard gets a new leader or its first live batch, and when the history or the stream ends.
+        Large layers also become obsolete when that leader has caught up, another model goes live, or a replica requests them.
         """
         job = self.job
         stages = [
@@ -300,8 +301,17 @@ class Coordinator:
             for server in self.supervisor.seen.values()
             if server.role == "leading" and server.status is not None
         ]
-        routing = job.leaders.routing_table
-        return routing.version, stages.count("live"), job.ownership.is_in_history, self.is_finished
+        stream = stages.count("live"), job.ownership.is_in_history, self.is_finished
+        replicas = job.members.replica_heartbeats()
+        requests = [(beat.process, beat.layer_requests) for beat in replicas if beat.layer_requests]
+        version = job.leaders.routing_table.version
+        layers = self.supervisor.replay.has_caught_up(version), self.models.live_model, requests
+        return version, stream, layers if self.checkpoints.paces_layers else None
+
+    def _layer_milestone(self) -> object:
+        """Return _milestone(), or None while one shard's layers are behind those of the others."""
+        has_caught_up = self.supervisor.replay.has_caught_up(self.job.leaders.routing_table.version)
+        return self._milestone() if has_caught_up or self.is_finished else None
 
     def wait_for_leaders(self, timeout_s: float) -> None:
         """Wait until every shard has a leader. At job start, a damaged checkpoint is replaced by an older

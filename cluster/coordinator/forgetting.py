@@ -11,6 +11,7 @@ from trilith.cluster.coordinator.leader_calls import call_all_leaders
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.model.deleted_ids import ITEM_TABLES, USER_TABLES, deleted_fids, purge_steps
 from trilith.ps.deletions import is_among
+from trilith.ps.shard.layer_sync import Layers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -74,7 +75,11 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
         with checkpoints.block_checkpoints():
             if job.lifecycle.stopped.is_set():
                 raise JobBusyError("forget: the job has stopped")
-            epoch = checkpoints.commit_all().at.epoch if job.plan.store else checkpoints.seal()
+            epoch = (
+                checkpoints.commit_all().at.epoch
+                if job.plan.store
+                else checkpoints.seal(layers=Layers.SAVED)
+            )
             if job.leaders.routing_table.version != leaders:
                 return
             if names == USER_TABLES:  # 4

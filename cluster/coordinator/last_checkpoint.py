@@ -13,6 +13,7 @@ from trilith.base.errors import (
     ShardUnavailableError,
 )
 from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.ps.shard.layer_sync import Layers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -108,7 +109,7 @@ class LastCheckpoint:
         job, checkpoints = self._job, self._checkpoints
         try:
             if job.plan.store is None:
-                checkpoints.seal()
+                checkpoints.seal(layers=Layers.SAVED | Layers.SERVED)
             elif checkpoints.commit(whole=whole) is None:
                 checkpoints.commit_latest_metrics()
         except (ShardUnavailableError, NotLeadingError, BlockGapError):

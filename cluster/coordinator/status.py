@@ -140,7 +140,7 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
             continue
         others = [seen.get(instance.name) for instance in job.fleet.instances(shard)]
         epochs = [
-            other.cursor.epoch
+            max(other.cursor.epoch, other.waiting_epoch)
             for other in others
             if other is not None and other.role == "following" and other.cursor is not None
         ]

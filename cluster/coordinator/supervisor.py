@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError, error_signature
 from trilith.base.units import RoutineMessage
+from trilith.cluster.coordinator.layer_schedule import ReplayTracker
 from trilith.cluster.coordinator.leaders import live_processes
 from trilith.cluster.coordinator.memory import MemoryForecast
 from trilith.cluster.coordinator.pace import shard_poll_interval_s
@@ -50,6 +51,7 @@ class Supervisor:
         # When the next poll of a job with many shards is due, unless the routing table changes from this version.
         self._poll_due: tuple[float, tuple[int, int] | None] = (0.0, None)
         self.memory = MemoryForecast(job.notify)
+        self.replay = ReplayTracker()
         self.seen: dict[str, ShardServerStatus] = {}
 
     def report_unresponsive(self, shards: Iterable[int]) -> None:
@@ -167,6 +169,7 @@ class Supervisor:
 
     def _record_progress(self, said: Mapping[str, ShardServerStatus], polled_s: float) -> None:
         """Record the leaders' count of examples, and have workers reread a deleted partition that one has lost."""
+        routing_version = self._job.leaders.routing_table.version
         leaders = [
             status
             for led in self._job.leaders.by_shard().values()
@@ -176,6 +179,7 @@ class Supervisor:
         ]
         if len(leaders) == self._job.shard_count:
             self._job.members.record_applied(max(status.examples for status in leaders), polled_s)
+            self.replay.observe(routing_version, leaders)
             reached = [status.positions for status in leaders]
             self._job.ownership.record_offset_mismatch(misaligned_partitions(reached))
 

@@ -77,6 +77,7 @@ def status_json(
                 "epochs": replica.status.epochs,
                 "rows": replica.status.rows,
                 "age_s": replica.status.age_s,
+                "layers_age_s": replica.status.layers_age_s,
                 "staleness_s": max(replica.counts.staleness_by_shard_s.values(), default=None),
                 "staleness_p99_s": replica.status.staleness_p99_s,
                 "answered": replica.counts.requests.success_count,

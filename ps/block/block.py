@@ -81,6 +81,13 @@ class FilterDelta:
     cells: U8
 
 
+class ServedLayers(NamedTuple):
+    """The dense weights that replicas get with a model version, and whether the version has newer ones."""
+
+    weights: Mapping[str, F32]
+    is_behind: bool
+
+
 @dataclass(frozen=True, slots=True)
 class Block:
     """The changes to one shard in one model version (epoch) or, if `base` is set, a full snapshot of the
@@ -92,6 +99,8 @@ class Block:
     ingest_us: The wall time at which the oldest example was read, or None if nothing was trained on.
     positions: Each stream partition's first unapplied offset. owners: The fencing token of its last worker.
     filters: The changes to the ID occurrence counts that decide when a new ID gets an embedding.
+    lacks_layers: Whether `dense` omits changes. Training cannot resume from such a version, so it is never saved.
+    served: If set, replicas get this instead of `dense` and `lacks_layers`. It is not serialized.
     """
 
     model: str
@@ -112,6 +121,8 @@ class Block:
     pushes_applied: int = 0
     pushes_repeated: int = 0
     examples: int = 0
+    lacks_layers: bool = False
+    served: ServedLayers | None = None
 
     @property
     def cursor(self) -> Cursor:

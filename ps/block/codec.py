@@ -38,8 +38,10 @@ VERSION = 2
 PIECE_BYTES = 16 << 20
 
 _PRELUDE = struct.Struct("<4sHHIQ")
-# The flags of a block with a partial optimizer state, and with a count of examples. Releases reject unknown flags.
-_PARTIAL, _COUNTED = 1, 2
+# The flags of a block with a partial optimizer state, with a count of examples, and without its layers. Releases reject
+# unknown flags.
+_PARTIAL, _COUNTED, _LACKS_LAYERS = 1, 2, 4
+_ALL_FLAGS = _PARTIAL | _COUNTED | _LACKS_LAYERS
 _CHECKSUM_BYTES = 16
 _ALIGNMENT = 8
 _U64 = np.dtype("<u8")
@@ -85,7 +87,11 @@ def iter_encoded_chunks(block: Block) -> Iterator[bytes | memoryview]:
 
 def _block_flags(block: Block) -> int:
     is_partial = any(delta.indexes is not None for delta in block.dense.values())
-    return (_PARTIAL if is_partial else 0) | (_COUNTED if block.examples else 0)
+    return (
+        (_PARTIAL if is_partial else 0)
+        | (_COUNTED if block.examples else 0)
+        | (_LACKS_LAYERS if block.lacks_layers else 0)
+    )
 
 
 def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
@@ -243,10 +249,10 @@ def _verify_envelope(read: Read, size: int) -> tuple[bytes | memoryview, int, in
     magic, version, flags, header_bytes, body_bytes = _PRELUDE.unpack(read(0, _PRELUDE.size))
     if magic != MAGIC:
         raise CorruptBlockError(f"block begins with {magic!r}, expected {MAGIC!r}")
-    if version != VERSION or flags & ~(_PARTIAL | _COUNTED):
+    if version != VERSION or flags & ~_ALL_FLAGS:
         raise ForeignBlockError(
             f"block has format version {version} (flags {flags}), but this release reads version "
-            f"{VERSION} (flags 0 to {_PARTIAL | _COUNTED}); use the release that wrote it"
+            f"{VERSION} (flags 0 to {_ALL_FLAGS}); use the release that wrote it"
         )
     body_at = padded_size(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
@@ -299,6 +305,7 @@ def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
         pushes_applied=header.read_int(),
         pushes_repeated=header.read_int(),
         examples=header.read_int() if flags & _COUNTED else 0,
+        lacks_layers=bool(flags & _LACKS_LAYERS),
     )
     body.finish()
     return block

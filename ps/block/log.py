@@ -24,7 +24,9 @@ _BLOCK_OVERHEAD_BYTES = 4096
 
 def block_bytes(block: Block) -> int:
     """Estimate a model update's memory use in bytes."""
-    return _BLOCK_OVERHEAD_BYTES + payload_bytes(block)
+    served = {} if block.served is None else block.served.weights
+    served_bytes = sum(served[key].nbytes for key in served.keys() - block.dense.keys())
+    return _BLOCK_OVERHEAD_BYTES + payload_bytes(block) + served_bytes
 
 
 def payload_bytes(block: Block) -> int:

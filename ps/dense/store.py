@@ -293,6 +293,16 @@ class DenseStore:
         variable.moved, variable.step = True, None
         return variable.spec, variable.words, variable.example_hyper
 
+    @property
+    def has_changes(self) -> bool:
+        """Whether any variable has changed since the last seal()."""
+        return any(variable.moved for variable in self._variables.values())
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory of all weights and their optimizer state."""
+        return sum(variable.words.nbytes for variable in self._variables.values())
+
     def seal(self) -> dict[str, DenseDelta]:
         """Return copies of the variables that changed since the previous call, and reset change tracking."""
         return {name: v.seal() for name, v in self._variables.items() if v.moved}

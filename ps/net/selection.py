@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import ShapeError
-from trilith.ps.block.block import DenseDelta
+from trilith.ps.block.block import DenseDelta, ServedLayers
 from trilith.ps.block.codec import iter_encoded_chunks
 from trilith.ps.store.rows import ALL_BUCKETS, BucketRange, rows_in_buckets
 
@@ -33,6 +33,9 @@ class Selection:
 
     def select_from(self, block: Block) -> Block:
         """Return the selected tables and rows of a model update. Raises ShapeError for a missing column."""
+        served = block.served or ServedLayers(
+            {name: delta.weights for name, delta in block.dense.items()}, block.lacks_layers
+        )
         return replace(
             block,
             tables={
@@ -41,8 +44,10 @@ class Selection:
                 if name in block.tables
             },
             dense={
-                name: DenseDelta(delta.weights, _NO_STATE) for name, delta in block.dense.items()
+                name: DenseDelta(weights, _NO_STATE) for name, weights in served.weights.items()
             },
+            lacks_layers=served.is_behind,
+            served=None,
             filters={},
         )
 

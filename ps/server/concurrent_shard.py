@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import DensePull, ExamplePush, PulledWeights, Push
     from trilith.ps.shard.alignment import Report, Window
+    from trilith.ps.shard.layer_sync import Layers
     from trilith.ps.shard.shard import Shard
     from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
@@ -98,7 +100,8 @@ class ConcurrentShard:
         self._on_gathered = on_gathered
         self.spec = shard.spec
         self.shards = shards
-        self.log = BlockLog(limits.log_bytes, limits.log_blocks)
+        # Large layers must not displace the blocks before them, even if a sync and a checkpoint are close together.
+        self.log = BlockLog(limits.log_bytes + 2 * shard.dense.size_bytes, limits.log_blocks)
         begin = SealedBlock(shard.current_header(), _row_counts(shard))
         self.uncommitted = UncommittedBlocks(begin, limits.unsaved_bytes, limits.unsaved_blocks)
         self.saving = threading.Lock()
@@ -118,6 +121,8 @@ class ConcurrentShard:
         self._has_led = False
         # The highest epoch number that the current coordinator has used. The shard's own can be higher.
         self._requested_epoch = 0
+        # The latest epochs that were requested with layers.
+        self._layer_epochs: deque[int | None] = deque(maxlen=8)
         # The row counts of the last epoch that was cut, and its block until it is published.
         self._cut_rows: dict[str, int] = {}
         self._unpublished_block: Block | None = None
@@ -303,7 +308,9 @@ class ConcurrentShard:
                 for table in self.spec.tables:
                     self._shard.table(table.name).prepare_seal()
 
-    def close_epoch(self, epoch: int | None, sealed_us: int, gather_rows: int = 0) -> None:
+    def close_epoch(
+        self, epoch: int | None, sealed_us: int, gather_rows: int = 0, layers: Layers | None = None
+    ) -> None:
         """End the current model version, numbering it `epoch` (None: the next number). seal() publishes it.
 
         gather_rows: How many changed rows to copy before releasing the lock. Raises NotLeadingError.
@@ -312,17 +319,20 @@ class ConcurrentShard:
             self._finish_seal()
             with self._lock:
                 self._require_leader("sealing an epoch")
-                if epoch is not None and epoch <= self._requested_epoch:
+                needs_layers = layers and epoch not in self._layer_epochs
+                if epoch is not None and epoch <= self._requested_epoch and not needs_layers:
                     return
                 self._cut_rows = _row_counts(self._shard)
                 number = max(epoch or 0, self._shard.cursor.epoch + 1)
                 crash_point("seal.begin")
-                self._shard.begin_seal(sealed_us, number)
-                self._requested_epoch = epoch or self._requested_epoch
+                self._shard.begin_seal(sealed_us, number, layers)
+                self._requested_epoch = max(epoch or 0, self._requested_epoch)
+                if needs_layers:
+                    self._layer_epochs.append(epoch)
                 if gather_rows:
                     self._unpublished_block = self._shard.gather(gather_rows)
 
-    def seal(self, epoch: int | None, sealed_us: int) -> Cursor:
+    def seal(self, epoch: int | None, sealed_us: int, layers: Layers | None = None) -> Cursor:
         """Publish the shard's changes since the last call as a new version, and return the newest version.
 
         1. End the current version, numbering it `epoch` or, if that is None, the next number.
@@ -330,12 +340,12 @@ class ConcurrentShard:
         3. Keep the changes for the next checkpoint.
         4. Publish the changes. This comes last, so that everything that a replica has can also be saved.
 
-        A repeated or late request has no effect. If the shard has already used the number
-        (ps.server.unattended), it takes the next one. A version that an error interrupted is finished first.
-        Raises NotLeadingError or NonFiniteWeightsError.
+        A repeated request has no effect. Nor has a late one, unless it requests `layers` (see Shard.begin_seal). If the
+        shard has already used the number (ps.server.unattended), it takes the next one. A version that an error
+        interrupted is finished first. Raises NotLeadingError or NonFiniteWeightsError.
         """
         self.prepare_seal()
-        self.close_epoch(epoch, sealed_us, self._first_turn_rows)
+        self.close_epoch(epoch, sealed_us, self._first_turn_rows, layers)
         with self._seal_lock:
             self._finish_seal()
         if self._limits.has_readers:
@@ -476,7 +486,7 @@ class ConcurrentShard:
     def _publish_block(self, block: Block, rows: dict[str, int]) -> None:
         if self.uncommitted.newest_cursor != block.cursor:
             crash_point("seal.keep")
-            self.uncommitted.add(block, rows)
+            self.uncommitted.add(replace(block, served=None) if block.served else block, rows)
         if not self._limits.has_store:
             self.uncommitted.drop_through(block.cursor)
         if self._limits.has_readers:

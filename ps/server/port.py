@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.block.row_order import RowOrder
+    from trilith.ps.shard.layer_sync import Layers
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.status import InspectedRow, InspectedSlot, ShardStatus, TableStatus
     from trilith.ps.store.manifest import Manifest
@@ -55,6 +56,8 @@ class ShardServerStatus:
     idle_s: Mapping[Work, float] = field(default_factory=dict, compare=False)
     unsaved_bytes: int = field(default=0, compare=False)
     examples: int = 0
+    # The newest model version that a standby has received, but cannot apply until its layers arrive.
+    waiting_epoch: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,15 +128,18 @@ class ShardPort(Protocol):
         """Allocate memory for the next model version while training continues. seal() also does this."""
         ...
 
-    def cut(self, term: int, epoch: int, sealed_us: int) -> None:
+    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> None:
         """Close the current model version to further pushes; seal() publishes it. Raises NotLeadingError."""
         ...
 
-    def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
+    def seal(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> Cursor:
         """Publish the changes since the last model version as version `epoch`, and return the newest version.
 
-        This has no effect if this coordinator has already requested that version or a later one. If the shard
-        has already used the number, it takes the next one. Pushes continue meanwhile. Raises NotLeadingError.
+        This has no effect if this coordinator has already requested that version, or a later one and `layers` is
+        empty. If the shard has already used the number, it takes the next one. Pushes continue meanwhile.
+
+        layers: The readers that get the dense variables. None if every version has their changes.
+        Raises NotLeadingError.
         """
         ...
 

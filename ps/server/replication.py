@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING
 
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import BlockGapError, ForeignBlockError, JobBusyError, PsError
+from trilith.ps.block.merge import merge_blocks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.ps.block.block import Block
     from trilith.ps.net.feed_source import BlockSource
     from trilith.ps.server.concurrent_shard import ConcurrentShard
     from trilith.ps.server.standby_bootstrap import StandbyBootstrap
@@ -23,6 +25,8 @@ _POLL_S = 10.0
 # The retry delay after an error or after repeated failed restarts.
 _RETRY_S = 0.5
 _ATTEMPTS_AT_ONCE = 2
+# Updates that wait for their layers are merged at this number, so that a frequent row takes memory only once.
+_MOST_WAITING = 32
 
 
 class Replication:
@@ -30,6 +34,7 @@ class Replication:
 
     A snapshot from the leader includes unpublished changes, which serving replicas would never get if the
     standby were promoted. Such a standby is therefore used only after the leader publishes its next update.
+    Updates without layers wait for the next one with layers, so the standby's layers always match its offsets.
 
     held: The shard to continue with, or None to build a new one.
     replaces: Whether the server holds a shard that may still be promoted. If so, a new shard is installed
@@ -50,6 +55,7 @@ class Replication:
         self.last_error: str | None = None
         self._held = held
         self._pending_shard: ConcurrentShard | None = None  # not installed yet
+        self._waiting: list[Block] = []
         self._started_mid_epoch = False
         self._replaces = replaces
         self._connect = connect
@@ -67,6 +73,11 @@ class Replication:
     @property
     def is_active(self) -> bool:
         return not self._ended.is_set()
+
+    @property
+    def waiting_epoch(self) -> int:
+        """The newest model version that has arrived but waits for its layers, or 0."""
+        return max((block.epoch for block in self._waiting), default=0)
 
     def request_stop(self) -> None:
         """Stop replicating after the block that is being applied, if any. This does not block."""
@@ -101,18 +112,26 @@ class Replication:
         if held is None:
             self._rebuild_standby(feed)
             return
+        has_applied = False
         try:
             is_to_fit = held is self._pending_shard and not self._started_mid_epoch
-            blocks = feed.read(held.uncommitted.newest_cursor, 0.0 if is_to_fit else _POLL_S)
-            for block in blocks:
-                held.apply_leader_block(block, lambda: self.is_active)
+            after = self._waiting[-1].cursor if self._waiting else held.uncommitted.newest_cursor
+            for block in feed.read(after, 0.0 if is_to_fit else _POLL_S):
+                self._waiting.append(block)
+                if not block.lacks_layers:
+                    blocks, self._waiting = self._waiting, []
+                    held.apply_leader_block(merge_blocks(blocks), lambda: self.is_active)
+                    has_applied = True
+                elif len(self._waiting) >= _MOST_WAITING:
+                    self._waiting = [merge_blocks(self._waiting)]
         except (BlockGapError, ForeignBlockError) as error:
             logger.info("rebuilding the standby: %s", error)
             self._pending_shard = self._held = None
+            self._waiting = []
             return
         self._attempts = 0
         if held is self._pending_shard:
-            if blocks or not self._started_mid_epoch:
+            if has_applied or not self._started_mid_epoch:
                 self._install_standby(held)
         elif held.uncommitted.needs_merge():
             self._trim_uncommitted(held)

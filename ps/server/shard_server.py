@@ -27,6 +27,7 @@ from trilith.ps.server.standby_bootstrap import StandbyBootstrap
 from trilith.ps.server.warmup import warm_up
 from trilith.ps.shard import inspection
 from trilith.ps.shard.buckets import even_shard_map, fid_buckets
+from trilith.ps.shard.layer_sync import Layers
 from trilith.ps.store.opening import LazyStore
 
 if TYPE_CHECKING:
@@ -89,6 +90,8 @@ class ShardServer(ShardAccess):
         self._followed: tuple[str, ShardSpec, int] | None = None
         self._last_rollback: tuple[int, RollbackResult] | None = None
         self._seal_requested_s = clock.monotonic_s()
+        # Layers with their own pace wait for a coordinator, because only it can give all shards one version.
+        self._unattended_layers: Layers | None = None
         self._last_work_s: dict[Work, float] = {}
 
     def hello(self) -> ShardServerStatus:
@@ -113,6 +116,7 @@ class ShardServer(ShardAccess):
             idle_s={work: now_s - at_s for work, at_s in self._last_work_s.copy().items()},
             unsaved_bytes=0 if held is None else held.unsaved_bytes(),
             examples=0 if poll is None else poll.examples,
+            waiting_epoch=0 if following is None else following.waiting_epoch,
         )
 
     def restore(
@@ -210,14 +214,15 @@ class ShardServer(ShardAccess):
         self._accept_term(term)
         self._get_shard("sealing an epoch").prepare_seal()
 
-    def cut(self, term: int, epoch: int, sealed_us: int) -> None:
+    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> None:
         self._accept_term(term)
-        self._get_shard("sealing an epoch").close_epoch(epoch, sealed_us)
+        self._get_shard("sealing an epoch").close_epoch(epoch, sealed_us, layers=layers)
 
-    def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
+    def seal(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> Cursor:
         self._accept_term(term)
         self._seal_requested_s = self._clock.monotonic_s()
-        return self._get_shard("sealing an epoch").seal(epoch, sealed_us)
+        self._unattended_layers = None if layers is None else Layers.OMITTED
+        return self._get_shard("sealing an epoch").seal(epoch, sealed_us, layers)
 
     def seal_unattended(self, after_s: float) -> Cursor | None:
         """Publish a model version if the coordinator has requested none for `after_s` seconds.
@@ -228,7 +233,7 @@ class ShardServer(ShardAccess):
         is_time = self._clock.monotonic_s() >= self._seal_requested_s + after_s
         if held is None or not held.is_leader or not is_time:
             return None
-        return held.seal(None, self._clock.now_us())
+        return held.seal(None, self._clock.now_us(), self._unattended_layers)
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
         self._accept_term(term)

@@ -114,6 +114,7 @@ class UncommittedBlocks:
         """Return the metadata of model version `after` and the later updates, to be saved together.
 
         upto: The last version to include. If it is None or no update ends there, all updates are included.
+            The updates after the last one with layers are always left out.
         Raises BlockGapError if the updates are no longer in memory.
         """
         with self._merge_lock:
@@ -126,7 +127,7 @@ class UncommittedBlocks:
                 before = self._blocks[number - 1] if number else self._begin
                 ends = [entry.block.epoch for entry in self._blocks]
                 last = ends.index(upto) + 1 if upto in ends else None
-                blocks = self._blocks[number:last]
+                blocks = self._blocks[number : _count_resumable(self._blocks[:last])]
                 if blocks:
                     self._saves.append(blocks[-1].block.cursor)
             taken = []
@@ -158,7 +159,11 @@ class UncommittedBlocks:
         if not self._merge_lock.acquire(blocking=False):
             return  # publishing must not wait for a save
         try:
-            for run in self._runs_between_saves(self._blocks[:-_KEPT_APART]):
+            # The next save may have to end at the last update with layers.
+            older, end = self._blocks[:-_KEPT_APART], _count_resumable(self._blocks[:])
+            for run in self._runs_between_saves(older[:end]) + self._runs_between_saves(
+                older[end:]
+            ):
                 if len(run) > 1:
                     self._replace_run(run, self._merge_run(run))
         finally:
@@ -214,3 +219,8 @@ class UncommittedBlocks:
             return 0
         ends = (i for i, entry in enumerate(self._blocks, start=1) if entry.block.cursor == after)
         return next(ends, None)
+
+
+def _count_resumable(blocks: Sequence[SealedBlock]) -> int:
+    """Count the updates up to the last one that has its layers, from which training can resume."""
+    return max((n for n, entry in enumerate(blocks, 1) if not entry.block.lacks_layers), default=0)

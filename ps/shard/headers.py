@@ -116,7 +116,10 @@ def check_weights_finite(spec: ShardSpec, block: Block) -> Block:
     """Return a shard's block. Raises NonFiniteWeightsError if a trained weight is NaN or infinite."""
     trained = {table.name for table in spec.tables if not table.is_state_table}
     found = [(name, delta.weights) for name, delta in block.tables.items() if name in trained]
-    for name, weights in found + [(name, delta.weights) for name, delta in block.dense.items()]:
+    dense = {name: delta.weights for name, delta in block.dense.items()}
+    if block.served is not None:
+        dense |= block.served.weights
+    for name, weights in (*found, *dense.items()):
         if not np.isfinite(weights).all():
             raise NonFiniteWeightsError(
                 f"training diverged: {name!r} has NaN or infinite weights, so the model cannot be saved "

@@ -13,6 +13,7 @@ import numpy as np
 
 from trilith.base.errors import SealInProgressError, SpecError, UnknownTableError
 from trilith.ps.admission import AdmissionFilter
+from trilith.ps.block.block import ServedLayers
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.gradients import check_gradient
 from trilith.ps.messages import WITH_STATE, PulledWeights, PushReceipt, ShardStats
@@ -30,6 +31,7 @@ from trilith.ps.shard.headers import (
     is_next_block,
     new_header,
 )
+from trilith.ps.shard.layer_sync import Layers
 from trilith.ps.shard.progress import Progress
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.shard.weights import ShardWeights
@@ -42,7 +44,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.block.block import Block, Cursor, TableDelta
+    from trilith.ps.block.block import Block, Cursor, DenseDelta, TableDelta
     from trilith.ps.messages import DensePull, ExamplePush, Origin, Push, RowGradients
     from trilith.ps.stream import Positions
 
@@ -74,6 +76,8 @@ class Shard:
         self._dense = DenseStore(spec.dense, spec.seed)
         self._progress = Progress(generation)
         self._sealing_block: Block | None = None
+        # The count of pushes when replicas last got the layers. None if they may have those of another history.
+        self._served_pushes: int | None = None
         # The moving average of the number of pushes between a batch's pull and its push. Not saved.
         self.gradient_delay = 0.0
         self._forgetting_tables: Collection[str] = ()
@@ -328,11 +332,14 @@ class Shard:
             block = self.gather(_WHOLE_TABLE)
         return block
 
-    def begin_seal(self, sealed_us: int, epoch: int | None = None) -> None:
+    def begin_seal(
+        self, sealed_us: int, epoch: int | None = None, layers: Layers | None = None
+    ) -> None:
         """Create a model version. Call gather() next to collect its changed rows while training continues.
 
         epoch: The version number, by default the next one. It may skip numbers, but must increase
             (SpecError).
+        layers: The readers that get the dense variables. None if every version has their changes.
         Raises SealInProgressError if the previous version is still being gathered.
         """
         if self._sealing_block is not None:
@@ -344,15 +351,31 @@ class Shard:
         after = progress.begin_epoch(epoch)
         self.remove(self._forgetting_tables, self._forgotten)
         self._state.remove_orphans()
+        if layers is not None and self._served_pushes is None:
+            layers = Layers.SAVED | Layers.SERVED
+        is_saved = layers is None or Layers.SAVED in layers
+        dense = self._dense.seal() if is_saved else {}
         self._sealing_block = replace(
             new_header(self.spec, progress, self._tables, sealed_us, base=False),
             after=after,
-            dense=self._dense.seal(),
+            dense=dense,
+            lacks_layers=not is_saved and self._dense.has_changes,
+            served=None if layers is None else self._serve_layers(layers, dense),
             filters=collect_filter_deltas(self._tables, AdmissionFilter.take_delta),
         )
         for table in self._tables.values():
             table.begin_seal()
         progress.follows = progress.ingest_us = None
+
+    def _serve_layers(self, layers: Layers, sealed: Mapping[str, DenseDelta]) -> ServedLayers:
+        """Return the dense weights for replicas, which share the copies in `sealed`."""
+        has_trained = self._served_pushes != self._progress.pushes_applied
+        if not has_trained or Layers.SERVED not in layers:
+            return ServedLayers({}, is_behind=has_trained)
+        self._served_pushes = self._progress.pushes_applied
+        weights = {key: delta.weights for key, delta in sealed.items()}
+        others = (dense.key for dense in self.spec.dense if dense.key not in sealed)
+        return ServedLayers(weights | self._dense.copy_weights(others), is_behind=False)
 
     def gather(self, budget_rows: int) -> Block | None:
         """Copy up to budget_rows of the changed rows of the model version that begin_seal() created.
@@ -505,6 +528,7 @@ class Shard:
             replace(head, epoch=self.cursor.epoch, generation=self.cursor.generation)
         )
         self._dense.mark_all_changed()
+        self._served_pushes = None
         for name, table in self._tables.items():
             table.admission.rewind_to(earlier.table(name).admission)
 

@@ -432,7 +432,7 @@ class MultiprocessServer:
 
     def _send_version(self, newest: ShardSet, behind: list[ServingProcess]) -> bool:
         """Send a model version to these processes. Return False if some must be tried again."""
-        reported, files = describe_shared_shards(newest)
+        reported, files = describe_shared_shards(newest, [process.reported for process in behind])
         try:
             parcel = SharedPayload(ServedSet(reported))
         except OSError:  # this process is short of files or memory

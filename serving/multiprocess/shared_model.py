@@ -14,7 +14,7 @@ from trilith.serving.replica.shard_set import ReplicaShard, ShardSet, make_shard
 from trilith.serving.replica.shard_tables import TableReaders
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32
 
@@ -35,14 +35,17 @@ class SharedShard:
     """One shard's tables, dense weights and version, in a form that can be sent to another process."""
 
     rows: Mapping[str, SharedRows]
-    dense: Mapping[str, F32]
+    dense: Mapping[str, F32] | None  # None if the process already has these weights
     version: ShardVersion
     end_bucket: int | None = None  # set for the shards in ShardSet.interim
 
 
-def describe_shared_shards(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
+def describe_shared_shards(
+    shards: ShardSet, known: Sequence[ShardSet | None] = (None,)
+) -> tuple[list[SharedShard], dict[int, int]]:
     """Return a picklable description of the model shards, and their shared-memory file descriptors by ID.
 
+    known: The set that each recipient has. Dense weights that all of them have are left out.
     The caller must not close the descriptors. Raises TypeError if a table is not in shared memory.
     """
     reported: list[SharedShard] = []
@@ -59,8 +62,13 @@ def describe_shared_shards(shards: ShardSet) -> tuple[list[SharedShard], dict[in
                 table = _pickled_tables[store] = pickle.dumps(store.table)
             rows[name] = SharedRows(table, store.memory.number, store.memory.capacity_rows)
             files[store.memory.number] = store.memory.fd
-        reported.append(SharedShard(rows, shard.dense, shard.version, end))
+        is_known = end is None and all(_has_dense(before, shard) for before in known)
+        reported.append(SharedShard(rows, None if is_known else shard.dense, shard.version, end))
     return reported, files
+
+
+def _has_dense(shards: ShardSet | None, shard: ReplicaShard) -> bool:
+    return shards is not None and any(own.dense is shard.dense for own in shards.loaded_shards())
 
 
 class AttachedRows:
@@ -68,6 +76,7 @@ class AttachedRows:
 
     def __init__(self) -> None:
         self._readers: dict[int, RowReader] = {}
+        self._dense: list[Mapping[str, F32]] = []
 
     def shard_set(self, reported: list[SharedShard], files: Mapping[int, int]) -> ShardSet:
         """Map the model shards that the parent process described. `files` must include all new segments."""
@@ -86,10 +95,12 @@ class AttachedRows:
                     reader = RowReader(table, memory)
                 here[name] = readers[rows.memory] = reader
                 stores[name] = TableStores(reader.table)
-            attached = ReplicaShard(TableReaders(here), shard.dense, shard.version)
+            dense = self._dense[shard.version.shard] if shard.dense is None else shard.dense
+            attached = ReplicaShard(TableReaders(here), dense, shard.version)
             if shard.end_bucket is None:
                 shards.append(attached)
             else:
                 interim[shard.end_bucket] = attached
         self._readers = readers
+        self._dense = [shard.dense for shard in shards]
         return ShardSet(tuple(shards), stores, make_shard_router(len(shards)), interim)

@@ -239,5 +239,6 @@ def replica_status(
         staleness_p99_s=stats.staleness.p99_s,
         last_error=replica.describe_fault(fault),
         age_s=stats.staleness_s,
+        layers_age_s=replica.layers_age_s(),
         newest_event_ts_us=stats.version.newest_event_ts_us if stats.ready else None,
     )

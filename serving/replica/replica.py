@@ -17,6 +17,7 @@ from trilith.serving.replica.freshness import (
     StalenessSummary,
     StalenessWindow,
 )
+from trilith.serving.replica.layer_versions import LayerVersions
 from trilith.serving.replica.row_store import RowReader
 from trilith.serving.replica.shard_set import ShardSet, load_shard, make_shard_router
 from trilith.serving.replica.weights import ModelWeights
@@ -107,6 +108,7 @@ class Replica:
         dense: Collection[str] = (),
         prepare: Callable[[Block], Block] = lambda block: block,
         awaits_catch_up: bool = False,
+        paces_layers: bool = False,
     ) -> None:
         """Create an empty replica.
 
@@ -115,11 +117,13 @@ class Replica:
         dense: The variables needed to be ready. awaits_catch_up: If True, also wait for record_catch_up().
         prepare: Transforms each update before it is applied (serving.replica.served_blocks). Its exceptions
             propagate from apply() and load() and leave the served model unchanged.
+        paces_layers: Whether only some updates have the dense variables, which then change on all shards at once.
         """
         self.model = model
         self._clock = clock
         self._needed = frozenset(dense)
         self._prepare = prepare
+        self._layers = LayerVersions() if paces_layers else None
         self.deleted: DeletedRows | None = None
         self._window = StalenessWindow(4_096)
         self._apply_lock = threading.Lock()
@@ -178,6 +182,8 @@ class Replica:
         with self._apply_lock:
             if self._complete_since_s is None or not self._awaits_catch_up:
                 return
+            if self._layers is not None and self._layers.sealed_us is None:
+                is_current = False
             if not is_current and self._clock.monotonic_s() - self._complete_since_s < _NEWS_S:
                 return
             self._awaits_catch_up = False
@@ -208,6 +214,26 @@ class Replica:
         """Return the age in seconds of the least recently updated shard's weights, or None until ready."""
         published = self._published
         return published.version.staleness_s(self._clock.now_us()) if published.ready else None
+
+    def layers_age_s(self) -> float | None:
+        """Return the age in seconds of the dense weights, or None until ready."""
+        if not self.ready or self._layers is None or self._layers.sealed_us is None:
+            return self.staleness_s()
+        return max(0, self._clock.now_us() - self._layers.sealed_us) / 1e6
+
+    @property
+    def layer_requests(self) -> int:
+        """A count that increases whenever the replica needs the layers before their next regular sync."""
+        return 0 if self._layers is None else self._layers.requests
+
+    def serve_checkpoint_layers(self) -> None:
+        """Serve each shard's newest layers, because all shards have reached one checkpoint."""
+        with self._apply_lock:
+            before = self._published.shards
+            if self.ready and self._layers is not None:
+                shards = self._layers.serve_received(before)
+                if shards is not before:
+                    self._publish(shards)
 
     def staleness_by_shard(self) -> dict[int, float]:
         """Return each shard's latest delay in seconds from reading an example to serving its update."""
@@ -261,7 +287,12 @@ class Replica:
             if not shards.should_apply(block, self.model):
                 self._ignored_count += 1
                 return False
-            became_ready = self._publish(changed(shards))
+            if self._layers is None:
+                shards = changed(shards)
+            else:
+                self._layers.check(block)
+                shards = self._layers.receive(block, changed(shards))
+            became_ready = self._publish(shards)
             self.blocks_applied += 1
             if not block.base:
                 self.synced = self.synced.with_block(block)
@@ -335,6 +366,8 @@ class Replica:
         with self._apply_lock:
             if all(shards.shards):
                 self._awaits_catch_up = False
+                if self._layers is not None:
+                    self._layers.reset(shards)
             elif all(self._published.shards.shards):
                 shards = self._published.shards.with_reloaded_shards(shards)
             else:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from trilith.model.pipeline import Pipeline
 from trilith.ps.net.selection import Selection
+from trilith.ps.shard.layer_sync import layer_interval_s
 from trilith.ps.store.migration import pad_rows
 from trilith.ps.store.rows import ALL_BUCKETS, rows_in_buckets
 from trilith.serving.replica.evidence import add_evidence_tables
@@ -36,6 +37,7 @@ def build_replica(
     shared: bool = False,
     buckets: BucketRange | None = None,
     awaits_catch_up: bool = False,
+    layer_sync_interval_s: float | None = None,
 ) -> Replica:
     """Return an empty serving replica for the model whose shards `specs` describes.
 
@@ -51,6 +53,7 @@ def build_replica(
         dense=[variable.name for spec in specs for variable in spec.dense],
         prepare=make_block_preprocessor(specs, make_model=make_model, buckets=buckets),
         awaits_catch_up=awaits_catch_up,
+        paces_layers=layer_interval_s(specs, layer_sync_interval_s) is not None,
     )
 
 

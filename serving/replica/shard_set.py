@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaShard:
-    """A replica's copy of one shard. `version` and `dense` always come from the same model update.
+    """A replica's copy of one shard. `dense` belongs to `version`, unless the layers have their own pace.
 
     tables: The embedding tables. They are writable (ShardTables) only in the process that applies updates.
     """

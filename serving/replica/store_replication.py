@@ -84,7 +84,9 @@ class StoreReplication:
         if not self._replica.has_shard_count(shards):
             feed = _StoreFeed(self._replica, self._stored, shards)
             replica.reshard(replica.verify_snapshots(lambda: list(map(feed.base, range(shards)))))
-        self._follower.catch_up()
+        if not self._follower.catch_up():
+            # A checkpoint can hold its shards at different versions, and no later one may follow.
+            replica.serve_checkpoint_layers()
 
     def _run_loop(self) -> None:
         failures = 0

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.simulation.clients import CoordinatorClient, ShardClient
+from tests.simulation.layers import LayerChecker
 from tests.simulation.removals import Removals
 from tests.simulation.served import ServedChecker
 from tests.simulation.stream import counts_in, expected_counts, record_count, specs_for
@@ -30,6 +31,7 @@ from trilith.cluster.coordinator.leaders import LeaderRegistry
 from trilith.cluster.coordinator.operations import rollback
 from trilith.ps.server import concurrent_shard
 from trilith.ps.server.concurrent_shard import ConcurrentShard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import decode_manifest
@@ -90,6 +92,7 @@ class Checker:
         self.counts: dict[Cursor, dict[int, int]] = {}
         self.skips: list[Skips] = [{}]
         self.served = ServedChecker(cluster, self)
+        self.layers = LayerChecker(cluster.scheduler, self)
         self.removals = Removals(cluster)
         # Every file of retired offsets that was ever written.
         self._retired_files: dict[str, bytes] = {}
@@ -108,13 +111,15 @@ class Checker:
     def check_checkpoint(self, manifest: Manifest) -> None:
         """Check that each shard restores, and holds each record before its positions exactly once."""
         shards = len(manifest.shards)
+        specs = specs_for(shards, has_layers=self._cluster.setup.layer_sync_interval_s is not None)
         try:
             with self._scheduler.atomic():
                 load_retired_offsets(self._cluster.store, manifest.positions)
-                restored = restore_shards(self._cluster.store, manifest, specs_for(shards))
+                restored = restore_shards(self._cluster.store, manifest, specs)
         except StoreError as error:
             self._scheduler.fail(RESTORES, f"checkpoint {manifest.at}: {error}")
             return
+        self.layers.on_checkpoint(manifest, restored)
         self.counts[manifest.at] = {
             fid: count for shard in restored for fid, count in counts_in(shard).items()
         }
@@ -314,6 +319,9 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, LeaderRegistry, "_set_leaders", checker.on_routing)
         _observe(patch, barrier, "_wait_until_paused", checker.on_barrier)
         _observe(patch, ShardClient, "begin_push", checker.on_send)
+        _observe(patch, Shard, "begin_seal", checker.layers.on_seal)
+        _observe(patch, Shard, "apply", checker.layers.on_standby_update)
+        _observe(patch, Replica, "_publish", checker.layers.on_publish)
         for owner, name, after in (
             (HeartbeatHandler, "on_worker_heartbeat", checker.on_worker_instructions),
             (ShardVersion, "from_block", served.on_version),

@@ -19,9 +19,11 @@ from trilith.cluster.coordinator.withdrawals import WithdrawalList
 from trilith.ingest.events_service.catalog import JobCatalog
 from trilith.ingest.events_service.relay import EventsRelay
 from trilith.ps.server import saving
+from trilith.ps.server.replication import Replication
 from trilith.ps.shard.progress import Progress
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.writer import StoreWriter
+from trilith.serving.replica.layer_versions import LayerVersions
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.replication import LeaderReplication
 from trilith.serving.replica.shard_set import ShardSet
@@ -114,6 +116,18 @@ BUGS = {
         Replica._publish,
         "if self.deleted is not None:",
         "if False:",
+    ),
+    "lost-layers": Bug(
+        "a standby advances its offsets without the updates of the layers",
+        Replication._replicate_once,
+        "if not block.lacks_layers:",
+        "if True:",
+    ),
+    "mixed-layers": Bug(
+        "a replica serves each shard's layers as they arrive",
+        LayerVersions.receive,
+        "if self._have_one_version():",
+        "if True:",
     ),
 }
 

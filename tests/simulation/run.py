@@ -65,6 +65,7 @@ def run(seed: int) -> Outcome:
             "thread switches": scheduler.switches,
             "checkpoints restored": checker.checkpoints,
             "served versions checked": checker.served.checks,
+            "versions served with lagging layers": checker.layers.lagging,
             "messages lost": cluster.network.lost,
             "messages delayed": cluster.network.delayed,
             "store operations failed": cluster.store.errors,
@@ -107,6 +108,7 @@ def _setup(draw: random.Random) -> Setup:
         memory_rows=12 if draw.random() < 0.15 else None,
         evicts=draw.random() < 0.5,
         push_s=draw.choice([0.0, 0.5]),
+        layer_sync_interval_s=draw.choice([None, None, 2.5, 3_600.0]),
     )
     if setup.compact_after_blocks == 300 and setup.batch_size == 5:  # these runs merge blocks
         return replace(setup, compact_after_blocks=6, compact_least_bytes=1, compact_share=1_000)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.simulation.challenger import NAME
+from tests.simulation.layers import layer_counts
 from tests.simulation.stream import TABLE, counts_for_shard, counts_in, expected_counts
 from trilith.ps.store.rows import bucket_ranges
 
@@ -60,6 +61,16 @@ class ServedChecker:
             counts = expected_counts(positions, skips)
             if cluster.setup.memory_rows:
                 counts = {fid: n for leader in leaders for fid, n in _counts_of(leader).items()}
+            layers = set().union(
+                *(layer_counts(leader._held_shard._shard.pull_dense()) for leader in leaders)
+            )
+            for process in (instance.program for instance in cluster.replica_instances):
+                if (
+                    process
+                    and process.replica.ready
+                    and layer_counts(process.replica.read({}).dense) != layers
+                ):
+                    return False
         newest = None if checker.newest is None else checker.newest.at
         return self._serve(None, counts) and self._serve_challenger(newest)
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from tests.simulation.layers import LAYERS, CountingWithLayers
 from tests.simulation.store import URL
 from trilith.ingest.stream.events import EventChunk
 from trilith.ingest.stream.source import Source
@@ -22,7 +23,7 @@ from trilith.model.fids import IDENTITY_BITS, make_fid
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard.buckets import even_shard_map, fid_buckets
+from trilith.ps.shard.buckets import even_shard_map, fid_buckets, specs_by_shard
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.stream import EVENT_TIME, Span
 from trilith.ps.table import TableSpec
@@ -156,39 +157,53 @@ class Stream(Source):
 def plan_for(stream: Stream, setup: Setup, store: StoreSection) -> Plan:
     """Return the plan of the counting job."""
     assert store.url == URL
-    specs = partial(specs_for, memory_rows=setup.memory_rows, evicts=setup.evicts)
+    has_layers = setup.layer_sync_interval_s is not None
+    specs = partial(
+        specs_for, memory_rows=setup.memory_rows, evicts=setup.evicts, has_layers=has_layers
+    )
     return Plan(
         name="job",
         examples=_EXAMPLES,
         source=stream,
-        make_model=lambda: build_model("counting", _FEATURES.layout, {}),
+        make_model=lambda: (
+            CountingWithLayers(_FEATURES.layout)
+            if has_layers
+            else build_model("counting", _FEATURES.layout, {})
+        ),
         shards=specs(setup.shards),
         make_shards=specs,
         train=TrainingSettings(
-            batch_size=setup.batch_size, metrics=_METRICS, max_jump_s=None, active_workers="all"
+            batch_size=setup.batch_size,
+            metrics=_METRICS,
+            max_jump_s=None,
+            active_workers="all",
         ),
-        serve=ServingConfig(replicas=2, sync_interval_s=setup.sync_interval_s),
+        serve=ServingConfig(
+            replicas=2,
+            sync_interval_s=setup.sync_interval_s,
+            layer_sync_interval_s=setup.layer_sync_interval_s,
+        ),
         store=store,
     )
 
 
 @cache
 def specs_for(
-    shards: int, memory_rows: int | None = None, *, evicts: bool = False
+    shards: int, memory_rows: int | None = None, *, evicts: bool = False, has_layers: bool = False
 ) -> tuple[ShardSpec, ...]:
     """Return shards whose weights are minus the sum of their gradients."""
     tables = (TableSpec(TABLE, 1, Sgd(learning_rate=1.0), capacity_rows=4_096),)
     limit = memory_rows and memory_rows * row_bytes(tables[0])
-    return tuple(
+    return specs_by_shard(
         ShardSpec(
             "counting",
             tables,
-            shard=number,
+            LAYERS if has_layers else (),
             memory_bytes=limit,
             evicts=evicts,
             features=describe_features(_FEATURES),
-        )
-        for number in range(shards)
+        ),
+        shards,
     )
 
 

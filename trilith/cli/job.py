@@ -143,15 +143,22 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     from trilith.cli.outcome import show_recipe
     from trilith.job import facts
     from trilith.job.model_recipe import explained_decisions
+    from trilith.ps.shard.layer_sync import layer_interval_s
 
     def print_line(heading: str, text: str) -> None:
         screen.print(Text.assemble((heading, "bold"), "  ", text), soft_wrap=True)
 
     train, serve = plan.train, plan.serve
+    layers_s = layer_interval_s(plan.shards, serve.layer_sync_interval_s)
+    layers = (
+        ""
+        if layers_s is None
+        else f", layers every {formatting.format_seconds(max(layers_s, serve.sync_interval_s))}"
+    )
     print_line(
         plan.name,
         f"{len(plan.shards)} shard(s), {serve.replicas} replica(s), model sync every "
-        f"{formatting.format_seconds(serve.sync_interval_s)}",
+        f"{formatting.format_seconds(serve.sync_interval_s)}{layers}",
     )
     features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
     for heading in ("slot", "table", "ttl", "admission"):

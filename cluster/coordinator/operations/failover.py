@@ -17,6 +17,7 @@ from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S
 from trilith.cluster.coordinator.reports import FailoverReport
+from trilith.ps.shard.layer_sync import Layers
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
@@ -100,7 +101,7 @@ def _replace_leader(
 def _wait_for_standby(coordinator: Coordinator, shard: int, requested: WaitReporter) -> bool:
     """Wait briefly for a standby to reach the newest model version, and return whether one did."""
     job = coordinator.job
-    epoch = coordinator.checkpoints.seal()
+    epoch = coordinator.checkpoints.seal(layers=Layers.SAVED)
     by_s = job.clock.monotonic_s() + _CAUGHT_UP_S
     while job.clock.monotonic_s() < by_s:
         found = [candidate.status for candidate in coordinator.leadership.candidates(shard)]

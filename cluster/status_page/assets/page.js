@@ -236,11 +236,12 @@
     const own = !job.models.length || job.models[0].name === job.job;
     if (job.replicas.length) {
       found.push(table(
-        [job.replicas.length === 1 ? "Replica" : "Replicas", wide("version"), "staleness", "succeeded", "failed", wide("rows")],
+        [job.replicas.length === 1 ? "Replica" : "Replicas", wide("version"), "staleness", wide("layer age"), "succeeded", "failed", wide("rows")],
         job.replicas.map((one) => [
           state(`${one.address || one.replica}${`replica-${one.replica}` in job.absent ? ", down" : ""}`, !one.ready ? "bad" : one.error ? "warning" : ""),
           wide(one.epochs.length ? whole(Math.min(...one.epochs)) : "–"),
           shown(one.staleness_s === null || !own ? null : Math.max(one.staleness_s, one.age_s), "seconds"),
+          wide(shown(own ? one.layers_age_s : null, "seconds")),
           whole(one.answered), whole(one.failed), wide(whole(one.rows)),
         ])));
     }

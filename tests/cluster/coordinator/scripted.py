@@ -92,7 +92,13 @@ class Job:
             name="job",
             store=StoreSection("store"),
             train=TrainingSettings(batch_size=10, active_workers="all", **train),
-            serve=SimpleNamespace(sync_interval_s=0.25, replicas=1, parts=1, is_multiprocess=False),
+            serve=SimpleNamespace(
+                sync_interval_s=0.25,
+                layer_sync_interval_s=None,
+                replicas=1,
+                parts=1,
+                is_multiprocess=False,
+            ),
             guard=None,
         )
         self.store, self.source = NoStore(), ListedSource(names, is_live=is_live)
@@ -105,7 +111,7 @@ class Job:
         self.deletions = DeletionList(self.store, None)
         self.fanout = self.saving = Fanout()
         self.layout = ShardLayout(
-            tuple(SimpleNamespace(model="ctr", shard=shard) for shard in range(shards))
+            tuple(SimpleNamespace(model="ctr", shard=shard, dense=()) for shard in range(shards))
         )
         self.ownership = PartitionOwnership(
             self.fleet,

@@ -90,7 +90,7 @@ class Saving:
         job.store.require_store = lambda _: self.store
         self.ports = [instances[0].port for instances in job.instances]
         for shard, port in enumerate(self.ports):
-            port.seal.side_effect = lambda _term, epoch, _now_us: Cursor(epoch, 1)
+            port.seal.side_effect = lambda _term, epoch, *_: Cursor(epoch, 1)
             head = SimpleNamespace(positions=positions or {})
             port.save.return_value = SimpleNamespace(
                 head=head, quiet=False, n_bytes=10, rows={"rows": 2 + shard}

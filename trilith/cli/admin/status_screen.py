@@ -181,7 +181,7 @@ def _shards_table(shards: Sequence[ShardStatus]) -> Table:
 
 def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
     table = screen.make_table(
-        "replica", "state", "rows", "epochs", "age", "newest event", "staleness p50", "p99",
+        "replica", "state", "rows", "epochs", "age", "layers", "newest event", "staleness p50", "p99",
         text=("replica", "state", "epochs"), times=("newest event",),
     )  # fmt: skip
     for replica in replicas:
@@ -192,6 +192,7 @@ def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
             formatting.format_number(replica.rows),
             " ".join(map(str, replica.epochs)) or formatting.UNKNOWN,
             formatting.format_seconds(replica.age_s),
+            formatting.format_seconds(replica.layers_age_s),
             formatting.format_timestamp(replica.newest_event_ts_us),
             formatting.format_seconds(replica.staleness_p50_s),
             formatting.format_seconds(replica.staleness_p99_s),

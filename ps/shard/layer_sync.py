@@ -1,0 +1,40 @@
+"""Decide whether a model's layers sync at their own pace, and how often (docs/design/replicas.md#layers)."""
+
+from __future__ import annotations
+
+from enum import Flag, auto
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ps.shard.spec import ShardSpec
+
+# Smaller layers, which include those of the default models, are part of every model version.
+_LEAST_PACED_BYTES = 4 << 20
+# This rate is 3% of a gigabit link, and receiving it takes about 1% of a core.
+_BYTES_PER_S = 4e6
+
+
+class Layers(Flag):
+    """The readers that get the dense variables with a model version.
+
+    SAVED: Checkpoints and standbys get the changed variables with their optimizer state.
+    SERVED: Replicas get the weights of all variables, if the shard has trained since they last did.
+    """
+
+    OMITTED = 0
+    SAVED = auto()
+    SERVED = auto()
+
+
+def layer_bytes(specs: Sequence[ShardSpec]) -> int:
+    """Return the size of a model's dense weights."""
+    return 4 * sum({dense.name: dense.size for spec in specs for dense in spec.dense}.values())
+
+
+def layer_interval_s(specs: Sequence[ShardSpec], setting_s: float | None) -> float | None:
+    """Return the time between two syncs of the layers, or None if every model version has them."""
+    if setting_s is None and (size := layer_bytes(specs)) >= _LEAST_PACED_BYTES:
+        return size / _BYTES_PER_S
+    return setting_s

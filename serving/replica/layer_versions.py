@@ -1,0 +1,113 @@
+"""Hold back each shard's layers until all shards have sent the same version (docs/design/replicas.md#layers)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import ForeignBlockError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32
+    from trilith.ps.block.block import Block
+    from trilith.ps.stream import Positions
+    from trilith.serving.replica.freshness import ShardVersion
+    from trilith.serving.replica.shard_set import ShardSet
+
+
+@dataclass(slots=True)
+class _ShardLayers:
+    """The newest dense weights from one shard. They belong to all versions sealed from first_us to last_us.
+
+    version, positions: The last of those versions and its stream offsets, if they are known.
+    is_behind: Whether a later version has arrived without its layers.
+    """
+
+    weights: Mapping[str, F32]
+    first_us: int
+    last_us: int
+    version: ShardVersion
+    positions: Positions | None
+    is_behind: bool = False
+
+
+class LayerVersions:
+    """The layers that a replica has received and those that it serves. Not thread-safe.
+
+    sealed_us: The time of the served layers' version, or None until all shards have sent one version.
+    requests: Increases whenever the replica needs another sync to get layers of one version.
+    """
+
+    def __init__(self) -> None:
+        self.sealed_us: int | None = None
+        self.requests = 0
+        self._received: dict[int, _ShardLayers] = {}
+        self._served: dict[int, Mapping[str, F32]] = {}
+
+    def check(self, block: Block) -> None:
+        """Raise ForeignBlockError if a model update builds on layers that the replica has not received."""
+        known = self._received.get(block.shard)
+        if known is None or block.base or block.lacks_layers:
+            return
+        if known.is_behind and known.weights.keys() - block.dense.keys():
+            raise ForeignBlockError(
+                f"shard {block.shard}: version {block.epoch} builds on layers that this replica lacks"
+            )
+
+    def receive(self, block: Block, shards: ShardSet) -> ShardSet:
+        """Record a model update that was just applied to `shards`, and return them with the layers to serve."""
+        shard, known = shards.shards[block.shard], self._received.get(block.shard)
+        assert shard is not None  # noqa: S101  # the update has loaded it
+        if known and block.lacks_layers:
+            known.is_behind = True
+            # Only merged updates still have layers here, and their version is unknown.
+            self.requests += bool(block.dense)
+        else:
+            new = _ShardLayers(
+                shard.dense, block.sealed_us, block.sealed_us, shard.version, block.positions
+            )
+            if known and not block.base and block.dense:
+                new.weights = {**known.weights, **{key: shard.dense[key] for key in block.dense}}
+            elif known and not block.base:
+                new.weights, new.first_us = known.weights, known.first_us
+            self._received[block.shard] = new
+        if len(self._received) == len(shards):
+            if self._have_one_version():
+                return self.serve_received(shards)
+            self.requests += block.base
+        # A replica that has no other layers serves these once it has waited too long to become ready.
+        if self.sealed_us is None:
+            self._served = {number: own.weights for number, own in self._received.items()}
+        return self._with_served(shards)
+
+    def reset(self, shards: ShardSet) -> None:
+        """Serve the layers of a newly loaded set of shards."""
+        self._received = {
+            number: _ShardLayers(
+                shard.dense, shard.version.sealed_us, shard.version.sealed_us, shard.version, None
+            )
+            for number, shard in enumerate(shards.loaded_shards())
+        }
+        self.requests += not self._have_one_version()
+        self.serve_received(shards)
+
+    def serve_received(self, shards: ShardSet) -> ShardSet:
+        """Return the shards with the newest layers of each."""
+        self._served = {number: own.weights for number, own in self._received.items()}
+        self.sealed_us = min(own.version.sealed_us for own in self._received.values())
+        return self._with_served(shards)
+
+    def _have_one_version(self) -> bool:
+        layers = list(self._received.values())
+        if max(own.first_us for own in layers) <= min(own.last_us for own in layers):
+            return True
+        positions = layers[0].positions
+        return positions is not None and all(own.positions == positions for own in layers)
+
+    def _with_served(self, shards: ShardSet) -> ShardSet:
+        for shard in shards.loaded_shards():
+            if shard.dense is not (served := self._served[shard.version.shard]):
+                shards = shards.with_shard(replace(shard, dense=served))
+        return shards

@@ -1,0 +1,92 @@
+"""Layers that count the examples of their updates, and the invariants of layers that sync at their own pace."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.batch import Gradients
+from trilith.model.models.counting import Counting
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.optimizers import Sgd
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from tests.simulation.invariants import Checker
+    from tests.simulation.scheduler import Scheduler
+    from trilith.base.arrays import F32
+    from trilith.ps.shard.shard import Shard
+    from trilith.ps.store.manifest import Manifest, Skips
+    from trilith.serving.replica.replica import Replica
+
+MATCH_OFFSETS = "a shard's layers match its offsets"
+NO_MIX = "a replica serves layers of one version"
+
+# There are enough layers for every shard to own some. A frozen one is missing from most updates.
+_TRAINED = tuple(f"layer.{number}" for number in range(8))
+LAYERS = tuple(DenseSpec(name, (1,), Sgd(learning_rate=1.0)) for name in (*_TRAINED, "frozen"))
+
+
+class CountingWithLayers(Counting):
+    def backward(self, dlogits: F32) -> Gradients:
+        gradient = np.full(1, -len(dlogits), np.float32)
+        return Gradients(super().backward(dlogits).rows, dict.fromkeys(_TRAINED, gradient))
+
+
+def layer_counts(dense: Mapping[str, F32]) -> set[tuple[str, int]]:
+    """Return the number of examples in each trained layer."""
+    return {(name, int(dense[name][0])) for name in _TRAINED if name in dense}
+
+
+class LayerChecker:
+    """Compares the layers of shards with their offsets, and those of replicas with the sealed versions.
+
+    lagging: how often a replica served embeddings that were newer than its layers.
+    """
+
+    def __init__(self, scheduler: Scheduler, checker: Checker) -> None:
+        self.lagging = 0
+        self._scheduler = scheduler
+        self._checker = checker
+        self._versions: dict[object, set[tuple[str, int]]] = defaultdict(set)
+        self._first_sealed_us: dict[frozenset[tuple[str, int]], int] = {}
+
+    def on_checkpoint(self, manifest: Manifest, shards: Sequence[Shard]) -> None:
+        for shard in shards:
+            self._versions[manifest.at] |= layer_counts(shard.pull_dense())
+            self._check_offsets(shard, [manifest.skips], f"checkpoint {manifest.at}")
+
+    def on_seal(self, shard: Shard, sealed_us: int, *_: object) -> None:
+        counts = layer_counts(shard.pull_dense())
+        first_us = self._first_sealed_us.setdefault(frozenset(counts), sealed_us)
+        self._versions[sealed_us] |= counts
+        # Unchanged layers also belong to the versions that their shard has missed.
+        for key, sealed in self._versions.items():
+            if (
+                isinstance(key, int)
+                and key > first_us
+                and dict(sealed).keys().isdisjoint(dict(counts))
+            ):
+                sealed.update(counts)
+
+    def on_standby_update(self, shard: Shard, *_: object) -> None:
+        """A standby can be promoted at any time."""
+        self._check_offsets(shard, self._checker.skips, "a standby")
+
+    def on_publish(self, replica: Replica, *_: object) -> None:
+        if not replica.ready or replica._layers is None:
+            return
+        self.lagging += replica.layers_age_s() > replica.staleness_s()
+        served = layer_counts(replica.read({}).dense)
+        is_uniform = len({count for _, count in served}) == 1
+        if not is_uniform and not any(served <= sealed for sealed in self._versions.values()):
+            self._scheduler.fail(NO_MIX, f"no version has the layers {sorted(served)}")
+
+    def _check_offsets(self, shard: Shard, skips: Iterable[Skips], where: str) -> None:
+        positions = shard.positions()
+        for count in {count for _, count in layer_counts(shard.pull_dense())}:
+            if not any(count in self._checker.true_example_counts(positions, own) for own in skips):
+                self._scheduler.fail(MATCH_OFFSETS, f"{where} has {count} examples at {positions}")
