@@ -14,6 +14,7 @@ from trilith.ingest.sources.staged import StagedSource
 from trilith.ingest.stream.source import ReadFailures
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import delayed_examples_folder
+from trilith.model.models.torch_device import Placement
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
 
@@ -51,12 +52,14 @@ def make_worker(
     coordination: WorkerCoordination,
     clock: Clock,
     node: str,
+    reserved_gpus: float | None = None,
     on_batch: BatchObserver | None = None,
     on_scored: ScoreObserver | None = None,
     open_stream: OpenStream | None = None,
 ) -> WorkerLoop:
     """Create worker `number` of `workers`.
 
+    reserved_gpus: The GPUs that Ray has reserved for the worker, or None outside a cluster.
     on_batch, on_scored: Callbacks that observe the worker's batches and predictions (see worker.accounting.ledger).
     open_stream: Opens a stream to read instead of the plan's source.
     """
@@ -74,7 +77,7 @@ def make_worker(
         settings,
         connect=connect,
         open_stream=open_stream or partial(stream_of_plan, plan, clock, unread=unread),
-        make_model=plan.make_model,
+        make_model=partial(Placement(number, reserved_gpus).make_model, plan.make_model),
         parts=plan.parts(),
         coordination=coordination,
         clock=clock,

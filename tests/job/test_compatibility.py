@@ -161,6 +161,9 @@ batch updates: {train: {grain: batch}}
 guard alarms: {guard: {on_alarm: hold}}
 guard.window|warm_up|on_alarm|webhook: {guard: {on_alarm: hold}}
 frozen baseline: {train: {metrics: {frozen: 2h}}}
+reserved GPUs: {cluster: {resources: {worker: {num_gpus: 1}}}}
+device index above 0: {model: {kind: torch, module: "tests.model.modules:Does", arguments: {what: branch}, device: "cuda:1"}}
+"model.device: cpu": {model: {kind: torch, module: "tests.model.modules:Does", arguments: {what: branch}, device: cpu}}
 several servers: {serve: {replicas: 2}}
 file settings: {source: {order_by: z}}
 followed source: {source: {follow: true}}

@@ -16,7 +16,12 @@ from trilith.job.errors import JobFileError
 from trilith.job.facts import describe_cluster
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve_job_config
-from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection, RolesSection
+from trilith.job.schema.operator_sections import (
+    ClusterSection,
+    ResourcesSection,
+    RolesSection,
+    WorkerResourcesSection,
+)
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
@@ -50,7 +55,7 @@ def test_all_keys_of_the_cluster_section_are_read() -> None:
         "workers": 4,
         "replicas": 3,
         "staleness": 0,
-        "resources": {"shard": needs, "worker": {"num_cpus": 0.5}},
+        "resources": {"shard": needs, "worker": {"num_cpus": 0.5, "num_gpus": 1}},
         "standby_apart": "required",
         "replicas_apart": "required",
         "start_timeout": "2m",
@@ -64,7 +69,8 @@ def test_all_keys_of_the_cluster_section_are_read() -> None:
         replicas=3,
         staleness=0,
         resources=RolesSection(
-            ResourcesSection(2.0, 1 << 30, {"ssd": 0.5}), ResourcesSection(num_cpus=0.5)
+            ResourcesSection(2.0, 1 << 30, {"ssd": 0.5}),
+            WorkerResourcesSection(num_cpus=0.5, num_gpus=1),
         ),
         standby_apart="required",
         replicas_apart="required",
@@ -121,6 +127,10 @@ def test_cluster_section_has_no_effect_in_a_single_process() -> None:
             {"cluster": {"resources": {"shard": {"custom": {"CPU": 2}}}}},
             "cluster.resources.shard.custom.CPU: this name is not a custom resource; give it as num_cpus",
         ),
+        ({"cluster": {"resources": {"worker": {"custom": {"GPU": 1}}}}}, "give it as num_gpus"),
+        ({"cluster": {"resources": {"worker": {"num_gpus": 2}}}}, "num_gpus: found 2"),
+        ({"cluster": {"resources": {"worker": {"num_gpus": 1e-5}}}}, "at least 0.0001"),
+        ({"cluster": {"resources": {"shard": {"num_gpus": 1}}}}, "num_gpus: unknown key"),
         ({"cluster": {"resources": {"shard": {"memory": "much"}}}}, "such as 500MB"),
         (
             {"cluster": {"replicas": 1}, "events": {"listen": "127.0.0.1:0"}},

@@ -233,6 +233,7 @@ def _make_worker(
         coordination=ActorCoordination(job.name, clock, plan.cluster.hang_timeout_s),
         clock=clock,
         node=node_name_and_address()[0],
+        reserved_gpus=plan.cluster.resources.worker.num_gpus,
     )
 
 

@@ -165,6 +165,7 @@ def _create_actor(
             # Ray would report every heartbeat and poll to its head, which costs CPU on both sides.
             enable_task_events=False,
             num_cpus=needs.num_cpus,
+            num_gpus=needs.to_ray_bundle().get("GPU"),
             memory=needs.memory_bytes,
             resources=dict(needs.custom) or None,
             scheduling_strategy=strategy,

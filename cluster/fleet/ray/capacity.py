@@ -126,7 +126,8 @@ def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, floa
 def placement_difficulty(room: PlacementRequest) -> tuple[float, ...]:
     """Return a sort key that is largest for the groups that are hardest to place."""
     needs = room.needs
-    return len(needs.custom), room.apart == "required", needs.memory_bytes or 0, needs.num_cpus
+    scarce = len(needs.custom) + ("GPU" in needs.to_ray_bundle())
+    return scarce, room.apart == "required", needs.memory_bytes or 0, needs.num_cpus
 
 
 def unplaceable_groups(

@@ -45,7 +45,9 @@ if TYPE_CHECKING:
 _LEAST_COMPACTOR_BYTES = 1 << 20
 
 # Names that Ray rejects as custom resources, each with the key in cluster.resources to use instead.
-_NAMED_RESOURCES = {"CPU": "num_cpus", "memory": "memory"}
+_NAMED_RESOURCES = {"CPU": "num_cpus", "GPU": "num_gpus of the worker", "memory": "memory"}
+# Ray rejects a smaller share of a resource.
+_LEAST_GPUS = 1e-4
 
 
 @dataclass(frozen=True, slots=True)
@@ -357,6 +359,9 @@ def _store_url(folder: Path, text: str) -> str:
 
 
 def _check_resources(job: LoadedJob, section: ClusterSection) -> None:
+    if 0 < (gpus := section.resources.worker.num_gpus) < _LEAST_GPUS:
+        path = ("cluster", "resources", "worker", "num_gpus")
+        job.reject(path, f"found {gpus:g}; set it to 0, or to at least {_LEAST_GPUS:g}")
     for role in fields(section.resources):
         needs: ResourcesSection = getattr(section.resources, role.name)
         for name in needs.custom:

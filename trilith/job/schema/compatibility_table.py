@@ -81,6 +81,8 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "quantization": ("tables.*.served_as", lambda precision: precision != "float32"),
     "second table": ("features.*.table", lambda name: name != "default"),
     "guard alarms": ("guard", lambda guard: isinstance(guard, dict) and guard.keys() - {"columns"}),
+    "reserved GPUs": "cluster.resources.worker.num_gpus > 0",
+    "device index above 0": ("model.device", lambda name: name.partition(":")[2] not in ("", "0")),
     "several servers": "serve.replicas|parts|processes > 1",
     "file settings": "source.!lateness|unique|shuffle",
     "frozen baseline": "train.metrics.frozen, train.metrics.frozen_share",
@@ -330,6 +332,9 @@ REJECTED = {
         "computed.*": "running servers cannot load new code for computed columns; compute the values in the "
         "client, and read them as plain columns",
     },
+    "--cluster and reserved GPUs": {
+        "device index above 0": "each worker sees only its own GPU; leave the index out",
+    },
 }
 
 # These settings have no effect. They are not rejected, because earlier releases accepted them.
@@ -408,6 +413,9 @@ IGNORED = {
 
 # These settings work, but with a limit that would surprise.
 LIMITED = {
+    "no model.kind: torch, model.device: cpu": {
+        "reserved GPUs": "this model trains on the CPU, so the GPUs stay idle; leave num_gpus out",
+    },
     "model.kind: recommender": {
         "attribute with slot": "a recommender has no embeddings for an attribute to share; leave slot out",
         "attribute with ttl": "an attribute expires with its item; set the item's ttl instead",

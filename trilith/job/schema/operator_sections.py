@@ -90,6 +90,23 @@ class CoordinatorResourcesSection(ResourcesSection):
 
 
 @section
+class WorkerResourcesSection(ResourcesSection):
+    """The resources that one worker reserves."""
+
+    num_gpus: float = key(
+        "GPUs to reserve for training a PyTorch module. With a fraction, several workers share one GPU.",
+        1,
+        ge=0,
+        le=1,
+        default=0.0,
+    )
+
+    def to_ray_bundle(self) -> dict[str, float]:
+        gpus = {"GPU": self.num_gpus} if self.num_gpus else {}
+        return ResourcesSection.to_ray_bundle(self) | gpus
+
+
+@section
 class RolesSection:
     """The resources that each kind of process reserves."""
 
@@ -98,8 +115,8 @@ class RolesSection:
         {"memory": "16GiB"},
         default=ResourcesSection(),
     )
-    worker: ResourcesSection = key(
-        "Resources for each training worker.", {"num_cpus": 2}, default=ResourcesSection()
+    worker: WorkerResourcesSection = key(
+        "Resources for each training worker.", {"num_cpus": 2}, default=WorkerResourcesSection()
     )
     replica: ResourcesSection = key(
         "Resources for each serving replica.", {"num_cpus": 2}, default=ResourcesSection()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -22,6 +21,7 @@ from trilith.model.models.scratch import SavedForward, Scratch
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_checks import validate_spec
 from trilith.model.models.torch_chunks import values_per_example
+from trilith.model.models.torch_device import allowed_threads, current_placement
 from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
 from trilith.model.models.torch_module import (
     ModuleSpec,
@@ -50,8 +50,6 @@ _MOST_PAIRS = 1 << 22
 _LONGEST_UNMEASURED = 64
 # With a count this large, a running mean becomes exactly the pushed value.
 _REPLACES = np.float32(2.0**30)
-# The threads of OpenMP do not survive a fork.
-_FIRST_PROCESS = os.getpid()
 
 
 class RunOptions(NamedTuple):
@@ -86,7 +84,12 @@ class ModuleModel:
             n: _to_numpy(buffer).copy() for n, buffer in persistent_buffers(self._module).items()
         }
         self._cpu_count = available_cpus()
-        self._device: str | None = None
+        self._placement = current_placement()
+        # The first training batch chooses the device, so a model that only predicts uses no GPU.
+        self._device: Any = None
+        self._recurrent = [
+            m for m in self._module.modules() if isinstance(m, self._torch.nn.RNNBase)
+        ]
         # The ONNX runtimes, by whether they share the context.
         self._runtimes: dict[bool, Runtime | None] = {}
         self._loss, self.has_own_loss = ModuleLoss(self._spec, self._module), self._spec.has_loss
@@ -130,7 +133,7 @@ class ModuleModel:
         leaf = self._to_tensor(logits.reshape(shape)).requires_grad_()
         targets = Targets(labels.reshape(shape), weights.reshape(shape), slates)
         with (
-            seeded_rng(self._batch_seed(inputs) + 1),
+            seeded_rng(self._batch_seed(inputs) + 1, self._device),
             self._torch.enable_grad(),
             self._weights.guard(),
         ):
@@ -188,21 +191,25 @@ class ModuleModel:
     def _forward_training(self, inputs: Inputs, state: list[Any]) -> F32:
         batch = inputs.batch
         if self._device is None:
-            has_gpu = self._torch.cuda.is_available()
-            self._device = self._options.device or ("cuda" if has_gpu else "cpu")
-            with self._spec.translate_errors(f"cannot be moved to device {self._device}"):
-                self._weights.move_to(self._torch.device(self._device))
+            name = self._options.device
+            with self._spec.translate_errors(f"cannot be moved to device {name or 'cuda'}"):
+                device = self._placement.choose_device(self._torch, name, warn_once)
+                self._weights.move_to(device)
+            self._device = device
         worth = min(max(batch.size * self._weights.size // _WORK_OF_A_THREAD, 1), self._cpu_count)
         self._set_thread_count(self._options.threads or worth)
         # A single example has no variance.
         self._load_state(state, training=batch.size > 1 or not self._spec.has_own_statistics)
+        if self._device.type != "cpu" and not self._module.training:
+            for layer in self._recurrent:  # cuDNN has no backward pass for them in eval() mode
+                layer.train()
         [arrays] = self._input_chunks(inputs, self._spec, max(batch.size, 1))
         tensors = [*map(self._to_tensor, arrays)]
         leaves = self._spec.enable_gradients(tensors)
         # The context slows every operation down, and a module without buffers does not need it.
         norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
         with (
-            seeded_rng(self._batch_seed(inputs)),
+            seeded_rng(self._batch_seed(inputs), self._device),
             self._torch.enable_grad(),
             self._weights.guard(),
             norms,
@@ -292,7 +299,7 @@ class ModuleModel:
         return kept[1:].reshape(initial.shape).astype(initial.dtype) if kept[0] else initial
 
     def _load_state(self, state: Sequence[Any], *, training: bool) -> None:
-        if self._module.training != training:
+        if any(layer.training != training for layer in (self._module, *self._recurrent)):
             with self._weights.guard():
                 self._module.train(training)
         count = len(self._weights.initial)
@@ -304,8 +311,8 @@ class ModuleModel:
         return self._torch.from_numpy(as_kernel_input(array)).to(self._device or "cpu")
 
     def _set_thread_count(self, threads: int) -> None:
-        """Set the number of PyTorch threads for the calling thread. A forked process always gets one."""
-        threads = threads if os.getpid() == _FIRST_PROCESS else 1
+        """Set the number of PyTorch threads for the calling thread."""
+        threads = allowed_threads(threads)
         if self._torch.get_num_threads() != threads:
             self._torch.set_num_threads(threads)
 

@@ -7,7 +7,7 @@ import json
 import os
 import threading
 import traceback
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from trilith.model.features import FeatureLayout, FidField
 
-# PyTorch has one global random generator per process.
+# PyTorch has one global random generator per process and device.
 _chance = threading.RLock()
 # Copying a tensor with fewer values takes less time than an autograd function in Python.
 _LEAST_ALIASED = 1 << 16
@@ -46,16 +46,22 @@ def import_class(path: str, folder: Path) -> Any:
 
 
 @contextmanager
-def seeded_rng(seed: int) -> Iterator[None]:
-    """Seed PyTorch's CPU random generator within the context, and restore its state afterward."""
-    generator = import_torch().default_generator
-    with _chance:
-        before = generator.get_state()
-        generator.manual_seed(seed % (1 << 63))
-        try:
-            yield
-        finally:
-            generator.set_state(before)
+def seeded_rng(seed: int, device: Any = None) -> Iterator[None]:
+    """Seed the random generators of the CPU and of a torch.device within the context, and restore them afterward.
+
+    The device becomes the current device of this thread.
+    """
+    torch, seed = import_torch(), seed % (1 << 63)
+    backend: Any = device and getattr(torch, device.type, None)
+    with _chance, ExitStack() as restore:
+        restore.callback(torch.set_rng_state, torch.get_rng_state())
+        torch.default_generator.manual_seed(seed)
+        if hasattr(backend, "manual_seed"):
+            if hasattr(backend, "set_device"):  # Apple's backend has only one device
+                backend.set_device(device)
+            restore.callback(backend.set_rng_state, backend.get_rng_state(device), device)
+            backend.manual_seed(seed)
+        yield
 
 
 @dataclass(frozen=True)

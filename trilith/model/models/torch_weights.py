@@ -59,6 +59,8 @@ class ModuleWeights:
         if device.type != "cpu":
             self._module.to(device)
             self._parameters, self._borrowed = self._find_parameters(), set()
+            if self._parameters.keys() != self.initial.keys():
+                raise ValueError("this device unties shared parameters; share their layer instead")
 
     def load(self, arrays: Sequence[F32]) -> None:
         """Set the parameters, in the order of `initial`. The arrays must not change until release()."""
