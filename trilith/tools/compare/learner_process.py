@@ -25,7 +25,6 @@ from trilith.base.jit.compilation import on_compile
 from trilith.base.machine import thread_names
 from trilith.base.process_channel import ProcessChannel, SharedPayload
 from trilith.base.switching import SWITCH_INTERVAL_S
-from trilith.cluster.errors import RunError
 from trilith.job.warmup import warm_up
 from trilith.tools.compare.learner_messages import (
     Batches,
@@ -71,7 +70,8 @@ def main() -> None:
             os.wait()
 
 
-def _compile_kernels(channel: ProcessChannel, message: Compile | Exception) -> Exception | None:
+def _compile_kernels(channel: ProcessChannel, message: Compile | Exception) -> Exception | bool:
+    """Warm the models up, and return an error or whether this process can still fork."""
     if isinstance(message, Exception):
         return to_picklable_error(message)
     try:
@@ -82,12 +82,7 @@ def _compile_kernels(channel: ProcessChannel, message: Compile | Exception) -> E
         return to_picklable_error(error)
     names = thread_names()
     threads = set(names.values()) - _SAFE - {names.get(os.getpid(), "")}
-    if threads or threading.active_count() > 1:
-        return RunError(
-            "cannot fork training processes, because these models start threads "
-            f"({', '.join(threads)}); add --processes 1"
-        )
-    return None
+    return not threads and threading.active_count() == 1
 
 
 def _train_until_closed(channel: ProcessChannel) -> None:

@@ -29,6 +29,10 @@ class LearnerServer:
 
     def __init__(self, processes: int | None = None) -> None:
         self.processes = processes
+        self._warms_up = True
+        self._start()
+
+    def _start(self) -> None:
         self._has_forked = False
         self._process, self._channel = start_fork_server("trilith.tools.compare.learner_process")
         self._channel.send(sys.path)
@@ -50,6 +54,9 @@ class LearnerServer:
     def compile(self, plans: object) -> None:
         """Compile the numba kernels in the fork server, so that every training process inherits them.
 
+        If the models start threads, as PyTorch does on a machine with a GPU, the server can no longer fork. A new
+        server that runs no model then replaces it, and its processes load the kernels from the cache.
+
         plans: The job configurations (learner_messages.Compile). Raises RunError or a configuration's error.
         """
         try:
@@ -59,9 +66,15 @@ class LearnerServer:
                 f"cannot send these trials to other processes ({error}); add --processes 1 to train "
                 "them in this process"
             ) from error
-        failure = self._request(parcel)
-        if failure is not None:
-            raise failure
+        if not self._warms_up:
+            return
+        can_fork = self._request(parcel)
+        if isinstance(can_fork, Exception):
+            raise can_fork
+        if not can_fork:
+            self._warms_up = False
+            self.__exit__()
+            self._start()
 
     def fork(self) -> tuple[int, ProcessChannel]:
         """Fork a process, and return its PID and its channel. Raises RunError."""

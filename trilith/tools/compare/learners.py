@@ -14,6 +14,7 @@ from trilith.base.clock import thread_cpu_s
 from trilith.base.machine import available_cpus
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.passes import pass_number
+from trilith.model.models.torch_device import Placement
 from trilith.tools.compare.blocks import BlockSums
 from trilith.tools.compare.shared_batches import SharedBatches
 from trilith.tools.compare.trials import TrialOutcome, TrialProgress
@@ -128,8 +129,9 @@ class _Learner:
         self._training_s = 0.0
         self._error: Exception | None = None
         self._progress: RunProgress | None = None
+        make_model = partial(Placement(number).make_model, plan.make_model)
         self._run = LocalRun(
-            replace(plan, train=replace(plan.train, early_stopping=False)),
+            replace(plan, make_model=make_model, train=replace(plan.train, early_stopping=False)),
             clock=clock,
             serve=False,
             on_batch=self._record_predictions,
