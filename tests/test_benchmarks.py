@@ -9,13 +9,15 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 import psutil
+import pyarrow.parquet as pq
 import pytest
 
 from benchmarks import deletion
 from benchmarks.__main__ import NAMES, run
 from benchmarks.peers import __main__ as peers
-from benchmarks.peers.ranker import HISTORY, ranker_job
-from benchmarks.peers.ranker.log import ranker_log, with_row_numbers
+from benchmarks.peers.ranker import HISTORY, SPARSE, job_of_size
+from benchmarks.peers.ranker.log import ranker_log
+from benchmarks.peers.ranker.vocabulary import read_row_numbers
 from benchmarks.peers.rows import job_of, parse_row, steady_us
 from benchmarks.staleness import Probes
 from tests.conditions import until
@@ -104,14 +106,17 @@ def test_missing_baseline_library_is_reported_with_its_install_command(
     assert f"scripts/install_peers.sh {tmp_path} tfra" in capsys.readouterr().err
 
 
-def test_ranker_and_its_peer_get_the_documented_features(tmp_path: Path) -> None:
-    features = parse_job(json.dumps(ranker_job()), folder=tmp_path).settings.features
+@pytest.mark.parametrize("size", ["wide", "30M"])
+def test_ranker_and_its_peer_get_the_documented_features(tmp_path: Path, size: str) -> None:
+    features = parse_job(json.dumps(job_of_size(size)), folder=tmp_path).settings.features
     kinds = Counter(feature.kind for feature in features)
     assert kinds == {"categorical": 200, "multi_valued": 101, "numeric": 100}
     log = ranker_log(50)
     assert {feature.name for feature in features} < set(log.column_names)
-    ids, rows = (
-        table[HISTORY].chunk(0).values.to_pylist() for table in (log, with_row_numbers(log))
-    )
+    pq.write_table(log, tmp_path / "log.parquet", row_group_size=20)
+    records, sizes = read_row_numbers(tmp_path / "log.parquet")
+    ids = log[HISTORY].chunk(0).values.to_pylist()
+    rows = records[HISTORY].values.to_pylist()
+    assert sizes[SPARSE.index(HISTORY)] == len(set(ids))
     assert len(ids) == 50 * 200
     assert len(set(ids)) == len(set(zip(ids, rows, strict=True))) == max(rows) + 1

@@ -20,10 +20,12 @@ torchrec: Any = importlib.import_module("torchrec")
 _WIDTH = DIM + 4
 
 
-def fused_tables(sizes: list[int], *, rowwise: bool, rate: float = peers.EMBEDDING_RATE) -> Any:
+def fused_tables(
+    sizes: list[int], *, rowwise: bool, rate: float = peers.EMBEDDING_RATE, width: int = _WIDTH
+) -> Any:
     """Return the operator of a fused collection. Calling it directly avoids Python work for each feature."""
     tables = [
-        torchrec.EmbeddingBagConfig(size, _WIDTH, f"t{at}", feature_names=[f"f{at}"])
+        torchrec.EmbeddingBagConfig(size, width, f"t{at}", feature_names=[f"f{at}"])
         for at, size in enumerate(sizes)
     ]
     modules: Any = importlib.import_module("torchrec.modules.fused_embedding_modules")
@@ -36,7 +38,7 @@ def fused_tables(sizes: list[int], *, rowwise: bool, rate: float = peers.EMBEDDI
         weights.zero_()[:, :DIM].normal_(0, peers.INITIAL_SCALE)
     for (sums,) in operator.split_optimizer_states():
         # The row-wise mean of squared gradients includes the padding.
-        sums.fill_(peers.ACCUMULATOR * ((DIM + 1) / _WIDTH if rowwise else 1))
+        sums.fill_(peers.ACCUMULATOR * ((DIM + 1) / width if rowwise else 1))
     return operator
 
 

@@ -1,9 +1,11 @@
-"""The benchmark of a ranker with 400 features, and the columns that all its programs share.
+"""The benchmark of rankers with 400 features, and the columns that all its programs share.
 
 A column's name starts with its owner: a user, a visit or an item. This module imports no library.
 """
 
 from typing import Any
+
+from benchmarks.peers import ACCUMULATOR, DENSE_RATE, DIM
 
 
 def _names(kind: str, **counts: int) -> list[str]:
@@ -26,6 +28,10 @@ NUMBERS = _names("amount", user=34, visit=33, item=33)
 CANDIDATES = 100
 # These are the layers of Trilith's default DeepFM.
 HIDDEN = 64
+# The large rankers, by their number of dense weights: the rank of the cross layers, and the two hidden widths.
+DCN_LAYERS = {"10M": (192, 1_024, 1_024), "30M": (512, 3_072, 1_536)}
+# The rate of the narrow benchmark is too large for so many features.
+EMBEDDING_RATE, INITIAL_SCALE = 0.002, 0.001
 
 
 def ranker_job(file_format: str = "parquet") -> dict[str, Any]:
@@ -45,4 +51,21 @@ def ranker_job(file_format: str = "parquet") -> dict[str, Any]:
         "store": {"url": "store"},
         "admin": "off",
         "status_page": "off",
+    }
+
+
+def job_of_size(size: str) -> dict[str, Any]:
+    """Return the job file of a size. A large ranker has the peer's module and optimizers, and default batches."""
+    if size not in DCN_LAYERS:
+        return ranker_job()
+    module = {"module": f"{__name__}.dcn:Dcn", "arguments": {"size": size}, "raw_logits": True}
+    rates = {"learning_rate": EMBEDDING_RATE, "initial_accumulator": ACCUMULATOR}
+    table = {
+        "optimizer": {"kind": "adagrad", **rates},
+        "initializer": {"kind": "normal", "scale": INITIAL_SCALE},
+    }
+    return ranker_job() | {
+        "model": {"kind": "torch", "dim": DIM, "device": "cpu", **module},
+        "tables": {"default": table},
+        "dense": {"optimizer": {"kind": "adam", "learning_rate": DENSE_RATE}},
     }

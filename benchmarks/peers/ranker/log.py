@@ -1,14 +1,11 @@
 """Write the ranker's seeded log, and print its base rate: python -m benchmarks.peers.ranker.log EXAMPLES FOLDER
 
-log.parquet has 63-bit IDs. In log.rows, which is Parquet too, each column's IDs are numbered from 0 for the peer.
-
-IDs follow Zipf's law over vocabularies of ten to a million values, and a list has up to ten IDs. A user or an item
+The 63-bit IDs follow Zipf's law over vocabularies of ten to a million values, and a list has up to ten IDs. A user or an item
 always has the same values, and each example is a new visit. The logit of a click is a sum over a fifth of the columns.
 """
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -74,24 +71,10 @@ def ranker_log(examples: int) -> pa.Table:
     return pa.table(columns | {LABEL: (rng.logistic(size=examples) < logits).astype(np.int8)})
 
 
-def with_row_numbers(log: pa.Table) -> pa.Table:
-    """Replace IDs with row numbers, and list the number of rows of each column in the metadata."""
-    columns: dict[str, Any] = {name: log[name].chunk(0) for name in log.column_names}
-    sizes = []
-    for name in SPARSE:
-        column = columns[name]
-        encoded = (column.values if name in LISTS else column).dictionary_encode()
-        sizes.append(len(encoded.dictionary))
-        rows = encoded.indices
-        columns[name] = pa.ListArray.from_arrays(column.offsets, rows) if name in LISTS else rows
-    return pa.table(columns).replace_schema_metadata({"sizes": json.dumps(sizes)})
-
-
 def main() -> None:
-    """Write the files."""
+    """Write the log."""
     log = ranker_log(int(sys.argv[1]))
-    for name, table in (("log.parquet", log), ("log.rows", with_row_numbers(log))):
-        pq.write_table(table, Path(sys.argv[2], name), row_group_size=8 * BATCH)
+    pq.write_table(log, Path(sys.argv[2], "log.parquet"), row_group_size=8 * BATCH)
     print(log[LABEL].to_numpy().mean())
 
 

@@ -1,7 +1,7 @@
-"""The ranker's peer: python -m benchmarks.peers.ranker.with_torchrec FOLDER [REQUESTS]
+"""The ranker's peer: python -m benchmarks.peers.ranker.with_torchrec FOLDER SIZE [REQUESTS]
 
-It trains DeepFM with TorchRec's fused tables and a compiled model, and saves it once. With REQUESTS, it instead times
-that model in plain PyTorch, on ready tensors and without RPC. Lists are averaged, and a context is processed once.
+It reads the log, maps its IDs to rows, trains with TorchRec's fused tables, and saves the model once. With REQUESTS, it instead
+times the saved DeepFM in plain PyTorch, on ready tensors and without RPC. Lists are averaged, and a context is processed once.
 """
 
 from __future__ import annotations
@@ -10,29 +10,32 @@ import json
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
-import pyarrow.parquet as pq
 
 from benchmarks import peers
 from benchmarks.peers import BATCH, DIM
-from benchmarks.peers.loop import distinct_ids
 from benchmarks.peers.ranker import (
     CANDIDATES,
+    DCN_LAYERS,
+    EMBEDDING_RATE,
     HIDDEN,
+    INITIAL_SCALE,
     LABEL,
     LISTS,
     NUMBERS,
     SPARSE,
     is_item_column,
 )
+from benchmarks.peers.ranker.dcn import Dcn
+from benchmarks.peers.ranker.vocabulary import read_row_numbers
 from benchmarks.peers.with_torchrec import fused_tables, torch
 
 functional = torch.nn.functional
-# The rate of the narrow benchmark is too large for so many features.
-_EMBEDDING_RATE = 0.002
-_INITIAL_SCALE = 0.001
+# DeepFM's rows also hold a linear weight, and FBGEMM needs a multiple of four floats.
+_DEEPFM_WIDTH = DIM + 4
 _LISTS = frozenset(LISTS)
 _CONTEXT_FIELDS = sum(not is_item_column(name) for name in SPARSE)
 _CONTEXT_NUMBERS = sum(not is_item_column(name) for name in NUMBERS)
@@ -74,13 +77,9 @@ def _layers() -> Any:
     return layers
 
 
-def train(log: Path, model: Path) -> dict[str, Any]:
-    """Train, save the weights with the optimizers' state, and return the result."""
-    tables = fused_tables(distinct_ids(str(log)), rowwise=False, rate=_EMBEDDING_RATE)
-    for weights in tables.split_embedding_weights():
-        weights *= _INITIAL_SCALE / peers.INITIAL_SCALE
+def _deepfm() -> tuple[Any, Any]:
+    """Return DeepFM's layers, and its compiled loss function."""
     layers, uses_bf16 = _layers(), peers.has_bf16()
-    adam = torch.optim.Adam(layers.parameters(), peers.DENSE_RATE, fused=True)
 
     def loss_of(sums: Any, shares: Any, inputs: Any, labels: Any) -> Any:
         vectors, rest = (sums.view(BATCH, len(SPARSE), -1) * shares[:, :, None]).split(DIM, dim=2)
@@ -92,21 +91,53 @@ def train(log: Path, model: Path) -> dict[str, Any]:
         return functional.binary_cross_entropy_with_logits(logits, labels, reduction="sum")
 
     compiled = torch.compile(loss_of, fullgraph=True, dynamic=False)
-    marks, total = [(0, 0.0)], 0.0
-    for batch in pq.ParquetFile(log).iter_batches(BATCH, use_threads=False):
+    # The first call compiles, which belongs to the startup.
+    sums = torch.zeros(BATCH, len(SPARSE) * _DEEPFM_WIDTH, requires_grad=True)
+    shares, inputs = (torch.ones(BATCH, len(names)) for names in (SPARSE, NUMBERS))
+    compiled(sums, shares, inputs, torch.zeros(BATCH)).backward()
+    layers.zero_grad()
+    torch.compiler.set_stance("fail_on_recompile")
+    return layers, compiled
+
+
+def _dcn(size: str) -> tuple[Any, Any]:
+    """Return a large ranker's module, and its loss function. As in Trilith, it runs uncompiled and in float32."""
+    module = Dcn(None, size)
+
+    def loss_of(sums: Any, shares: Any, inputs: Any, labels: Any) -> Any:
+        means = sums.view(BATCH, len(SPARSE), DIM) * shares[:, :, None]
+        logits = module(SimpleNamespace(flat=means.flatten(1), numbers=inputs))
+        return functional.binary_cross_entropy_with_logits(logits, labels, reduction="sum")
+
+    return module, loss_of
+
+
+def train(log: Path, model: Path, size: str) -> dict[str, Any]:
+    """Train, save the weights with the optimizers' state, and return the result."""
+    layers, loss_of = _dcn(size) if size in DCN_LAYERS else _deepfm()
+    adam = torch.optim.Adam(layers.parameters(), peers.DENSE_RATE, fused=True)
+    began_s = time.process_time()
+    records, sizes = read_row_numbers(log)
+    width = DIM if size in DCN_LAYERS else _DEEPFM_WIDTH
+    tables = fused_tables(sizes, rowwise=False, rate=EMBEDDING_RATE, width=width)
+    for weights in tables.split_embedding_weights():
+        weights *= INITIAL_SCALE / peers.INITIAL_SCALE
+    total = 0.0
+    for first in range(0, len(records), BATCH):
+        batch = records.slice(first, BATCH)
         rows, offsets = _bags(batch, SPARSE)
         shares = 1 / offsets.diff().clamp(min=1).view(-1, BATCH).T.contiguous()
         labels = torch.from_numpy(batch[LABEL].to_numpy().astype(np.float32))
-        loss = compiled(tables(rows, offsets), shares, _inputs(batch), labels)
+        loss = loss_of(tables(rows, offsets), shares, _inputs(batch), labels)
         loss.backward()
         adam.step()
         adam.zero_grad()
         total += float(loss.detach())
-        marks.append((marks[-1][0] + BATCH, time.process_time()))
     model.parent.mkdir()
     state = tables.split_optimizer_states(), adam.state_dict()
     torch.save((tables.split_embedding_weights(), layers.state_dict(), state), model)
-    return {"log_loss": total / marks[-1][0], "marks": marks}
+    training_s = time.process_time() - began_s
+    return {"examples": len(records), "log_loss": total / len(records), "training_s": training_s}
 
 
 def predict(log: Path, model: Path, count: int) -> dict[str, Any]:
@@ -138,7 +169,7 @@ def predict(log: Path, model: Path, count: int) -> dict[str, Any]:
         deep = layers.top(hidden + layers.numbers(inputs))
         return (total[:, DIM] + pairs + (layers.linear(inputs) + deep)[:, 0]).sigmoid()
 
-    records = next(pq.ParquetFile(log).iter_batches((count + 1) * CANDIDATES))
+    records, _ = read_row_numbers(log)
     requests = []
     for at in range(count + 1):
         batch = records.slice(at * CANDIDATES, CANDIDATES)
@@ -158,12 +189,12 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     torch.manual_seed(0)
-    files = Path(sys.argv[1], "log.rows"), Path(sys.argv[1], "store", "model.pt")
-    if sys.argv[2:]:
+    files = Path(sys.argv[1], "log.parquet"), Path(sys.argv[1], "store", "model.pt")
+    if sys.argv[3:]:
         with torch.inference_mode():
-            print(json.dumps(predict(*files, int(sys.argv[2]))))
+            print(json.dumps(predict(*files, int(sys.argv[3]))))
     else:
-        print(json.dumps(train(*files)))
+        print(json.dumps(train(*files, sys.argv[2])))
 
 
 if __name__ == "__main__":
