@@ -1,4 +1,4 @@
-"""The default batch size grows only if that changes no prediction, or for the layers of an older model."""
+"""The default batch size grows if that changes no prediction, and with the age and size of a model's layers."""
 
 from dataclasses import replace
 
@@ -93,6 +93,54 @@ def test_a_wide_deepfm_of_an_earlier_release_still_trains_per_example():
     assert plan.with_stored_model(TrainedModel(stored)).train.grain == "batch"
     earlier = replace(stored, recipe=stored.recipe.replace(',"batches_if_wide":true', ""))
     assert plan.with_stored_model(TrainedModel(earlier)).train.grain == "example"
+
+
+LARGE = {"kind": "dcn", "hidden": [2_048, 2_048]}
+HUGE = {"kind": "dcn", "hidden": [4_096, 4_096]}
+TWO_LABELS = {"label": None, "labels": [{"column": "click"}, {"column": "like"}]}
+LONG = {"name": "seen", "kind": "sequence", "of": "user", "last": 1_000}
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"model": {**LARGE, "hidden": [2_048, 1_024]}}, [64] * 5),
+        ({"model": LARGE}, [16] + [128] * 4),
+        ({"model": HUGE}, [16] + [256] * 4),
+        ({"model": HUGE, "train": {"shards": 3}}, [16] + [256] * 4),
+        ({"model": HUGE, "train": {"batch_size": 50}}, [50] * 5),
+        ({"model": HUGE, "statistics": "auto"}, [512] * 5),
+        (
+            {"model": HUGE, "features": [USER, *({**LONG, "name": n} for n in "abcde")]},
+            [16] + [128] * 4,
+        ),
+        ({"model": {"kind": "deepfm"}, **TWO_LABELS}, [32] * 5),
+        ({"model": {**HUGE, "kind": "deepfm"}, **TWO_LABELS}, [16] + [256] * 4),
+        ({"model": {**LARGE, "kind": "deepfm"}}, [16, 128, 128, 512, 4_096]),
+    ],
+)
+def test_large_layers_get_larger_default_batches(changes, expected):
+    assert sizes_of(plan_of(**changes)) == expected
+
+
+def test_the_batches_of_large_layers_ramp_up_only_while_the_model_is_new():
+    plan = plan_of(model=HUGE, source={"format": "synthetic", "records": 1_024})
+
+    def sizes(trained):
+        request = StreamRequest(plan.source.partitions(), [{"earlier": trained}])
+        [(_, batches)] = open_stream(plan, ManualClock(), request)
+        return [prepared.batch.size for prepared in batches]
+
+    assert sizes(0) == [16, 16, 16, 16, 32, 32, 64, 64, 128, 128, 256, 256]
+    assert sizes(512) == [256] * 4
+
+
+def test_large_layers_of_an_earlier_release_keep_their_batches():
+    plan = plan_of(model=HUGE)
+    stored = describe_model(plan.shards)
+    assert sizes_of(plan.with_stored_model(TrainedModel(stored))) == sizes_of(plan)
+    earlier = replace(stored, recipe=stored.recipe.replace(',"scales_batches":true', ""))
+    assert sizes_of(plan.with_stored_model(TrainedModel(earlier))) == [64] * 5
 
 
 def test_batches_with_pair_counts_grow_after_a_million_records():

@@ -100,6 +100,7 @@ class ModelRecipe(Struct, frozen=True):
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
     settling_layers: Whether those narrow layers use AdaGrad instead of Adam, because the labels are delayed.
     batches_if_wide: Whether a DeepFM with `fast_layers` trains per batch by default if its examples have many IDs.
+    scales_batches: Whether the default batch size depends on the number of dense weights and on a module's memory use.
     """
 
     version: int = VERSION
@@ -119,6 +120,7 @@ class ModelRecipe(Struct, frozen=True):
     batches_if_wide: bool = False
     compresses_numbers: bool = False
     item: str | None = None
+    scales_batches: bool = False
 
 
 @dataclass(frozen=True, slots=True)

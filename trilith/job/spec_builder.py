@@ -182,7 +182,7 @@ class JobSpecBuilder:
         )
         make_shards = _ShardFactory(defaults, features, make_model, self.train.unique)
         shards = make_shards(self.shards, model)
-        mode = decide_training_mode(given, recipe, features, shards, is_local=self.is_local)
+        mode = decide_training_mode(given, recipe, features, model, shards, is_local=self.is_local)
         return ModelSpec(
             name=job.name,
             task=task,

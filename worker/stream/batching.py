@@ -27,6 +27,8 @@ _RECORDS_AT_ONCE = 8_192
 # The maximum number of feature values to process together. Larger arrays are slower, because they do not fit into the
 # CPU cache and need newly allocated memory pages.
 VALUES_AT_ONCE = 1 << 20
+# The size of the first batches of a schedule that ramps up.
+_RAMP_EXAMPLES = 16
 
 
 class OffsetSizes(NamedTuple):
@@ -80,16 +82,20 @@ class BatchSizeGrowth(NamedTuple):
 
     doubled_below: If the size has grown but is still below this number of examples, twice that size is used instead.
     density: If set, this rule keeps batches smaller where the stream has few records per unit of event time.
+    ramps_up: Whether the first batches are smaller, and hold at most half as many records as came before them.
     """
 
     after: int
     most_doublings: int
     doubled_below: int = 0
     density: DensityLimit | None = None
+    ramps_up: bool = False
 
     def size_at(self, batch_size: int, place: int) -> int:
         """Return the size of the batch that begins after `place` records."""
         size = batch_size << min((place >> self.after).bit_length(), self.most_doublings)
+        if self.ramps_up and place < 2 * batch_size:
+            return max(_RAMP_EXAMPLES, (1 << place.bit_length()) // 4)
         return 2 * size if batch_size < size < self.doubled_below else size
 
 

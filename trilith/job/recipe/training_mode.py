@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, TrainingMode
+from trilith.job.recipe.batch_scaling import BatchSizes, scale_batches
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.negatives import resolve_negative_sampling
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from trilith.job.model_recipe import ModelRecipe, RecipeInputs
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
+    from trilith.model.model import Model
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.table.spec import TableSpec
@@ -61,6 +63,7 @@ def decide_training_mode(
     given: RecipeInputs,
     recipe: ModelRecipe,
     features: FeatureSpec,
+    model: Model,
     shards: Sequence[ShardSpec],
     *,
     is_local: bool,
@@ -95,7 +98,10 @@ def decide_training_mode(
         elif grain.value == "example" and features.pair_counts is not None:
             growth = _OF_PAIRS if resolve_delay(job) is None else None
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
-    if growth:
+    if recipe.scales_batches and settings.model.has_layers and not settings.train.batch_size:
+        usual = BatchSizes(first, growth, reason)
+        first, growth, reason = scale_batches(usual, model, features.layout.values_per_example)
+    if growth and growth.most_doublings:
         reason += f", which grows in long{', dense' if growth.density else ''} streams"
     size = Decision(first, reason, "train.batch_size")
     precision = Defaults(job).precision
@@ -159,7 +165,7 @@ def _decide_grain(
 
 
 def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
-    """Return the batch size at the start of the stream."""
+    """Return the batch size at the start of the stream, before scale_batches() adapts it."""
     settings, defaults = job.settings, Defaults(job)
     train, model = settings.train, settings.model
     if size := train.batch_size or task_of(job).presets.batch_size:

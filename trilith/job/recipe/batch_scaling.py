@@ -1,0 +1,65 @@
+"""Adapt the default batch sizes to a model's dense weights and memory use (docs/design/models.md#batch-size)."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
+
+from trilith.model.models.recommender import RecommenderCore
+from trilith.model.pipeline import Pipeline
+from trilith.worker.stream.batching import VALUES_AT_ONCE, BatchSizeGrowth
+
+if TYPE_CHECKING:
+    from trilith.model.model import Model
+
+# Layers with this many weights get batches of this size, which doubles with each fourfold increase in weights.
+_LARGE_WEIGHTS, _LARGE_EXAMPLES = 1 << 22, 128
+# This is a constant instead of a share of the machine's memory, so that all workers and restarts cut the same batches.
+_MOST_ACTIVATION_BYTES = 2 << 30
+_NO_GROWTH = BatchSizeGrowth(0, 0)
+
+
+@runtime_checkable
+class _MeasuredModel(Protocol):
+    def activation_bytes(self, examples: int) -> float:
+        """Estimate the memory that a batch of this size keeps for its backward pass."""
+
+
+class BatchSizes(NamedTuple):
+    """A batch size, its growth in long streams, and the reason that the user is shown."""
+
+    size: int
+    growth: BatchSizeGrowth | None
+    reason: str
+
+
+def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> BatchSizes:
+    """Return the `usual` sizes of a model with layers, raised for large layers, and lowered to fit into memory."""
+    # A variable with its own optimizer holds statistics instead of weights.
+    shapes = [shape for shape in model.dense_shapes().values() if shape.optimizer is None]
+    weights = sum(math.prod(shape.shape) for shape in shapes)
+    wanted = _LARGE_EXAMPLES * math.isqrt(weights // _LARGE_WEIGHTS)
+    size, reason = usual.size, usual.reason
+    while 2 * size <= min(wanted, VALUES_AT_ONCE // values_per_example):
+        size *= 2
+        reason = f"the default for {weights / 1e6:.0f} million dense weights"
+
+    growth = usual.growth or _NO_GROWTH
+    largest = max(size, usual.size << growth.most_doublings)
+    scorer = model.scorer if isinstance(model, RecommenderCore) else model
+    core: object = scorer.core if isinstance(scorer, Pipeline) else scorer
+    if isinstance(core, _MeasuredModel):
+        while largest > 2 and core.activation_bytes(largest) > _MOST_ACTIVATION_BYTES:
+            largest //= 2
+    if largest < size:
+        size = largest
+        reason = f"the module would need over {_MOST_ACTIVATION_BYTES >> 30} GiB for larger batches"
+
+    # Any further growth begins when the usual schedule has reached `size`.
+    skipped = max(size.bit_length() - usual.size.bit_length(), 0)
+    growth = growth._replace(
+        after=growth.after + skipped,
+        most_doublings=largest.bit_length() - size.bit_length(),
+        ramps_up=size > usual.size,
+    )
+    return BatchSizes(size, growth if usual.growth or growth.ramps_up else None, reason)
