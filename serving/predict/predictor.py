@@ -327,9 +327,12 @@ class Predictor:
             positions = ids.layout.split_by_table(fids)
             weights = self.weights.read({table: fids[at] for table, at in positions.items()})
             widths = {table: weights.rows[table].shape[1] for table in positions}
-            rows = np.zeros((len(fids), max(widths.values())), np.float32)
-            for table, at in positions.items():
-                rows[at, : widths[table]] = weights.rows[table]
+            # Renumbering the IDs by table is cheaper than moving each row to its ID's position.
+            order, widest = np.concatenate([*positions.values()]), max(widths.values())
+            ranks = np.empty_like(order)
+            ranks[order] = np.arange(len(order))
+            fids, places = fids[order], ranks[places]
+            rows = np.concatenate([_pad_rows(weights.rows[table], widest) for table in positions])
         given = places, fids, rows, numbers, weights.dense, None, widths
         candidates = Candidates(ids.layout, ids.size, ids.order, ids.shared, *given)
         if ids.entries.offsets is not None:
@@ -543,6 +546,10 @@ def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logi
     return sample_slate(
         explore, scores.astype(np.float64), own, request_id, share, are_logits=are_logits
     )
+
+
+def _pad_rows(rows: F32, width: int) -> F32:
+    return rows if rows.shape[1] == width else np.pad(rows, ((0, 0), (0, width - rows.shape[1])))
 
 
 def _log_odds(loss: Loss, logits: F32, probabilities: F32) -> F32:

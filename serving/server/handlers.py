@@ -8,6 +8,7 @@ import uuid
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
+from trilith.base.allocator import keep_freed_memory
 from trilith.base.rpc.undecodable import parse_message
 from trilith.base.section import NO_KEYS
 from trilith.serving import predict_pb2 as pb
@@ -136,6 +137,7 @@ class ModelHandlers:
 
     def start(self, *, wait: bool = False) -> None:
         """Start background work once the replica is ready. With `wait`, block until retrieval works."""
+        keep_freed_memory()  # or each request of a wide model faults in megabytes of new pages
         if self.recommender is not None:
             self.recommender.start()
             if wait:

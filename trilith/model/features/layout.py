@@ -71,7 +71,7 @@ class FeatureLayout:
     table_dims: The name and embedding size of each table that does not use the model's size.
     """
 
-    fields: tuple[FidField, ...]
+    fields: tuple[FidField, ...] = field(hash=False)  # too slow to hash for each request
     numbers: tuple[str, ...] = ()
     normalised: tuple[str, ...] = ()
     counted: int = 0
