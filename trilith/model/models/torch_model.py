@@ -23,6 +23,7 @@ from trilith.model.models.torch_checks import validate_spec
 from trilith.model.models.torch_chunks import values_per_example
 from trilith.model.models.torch_device import allowed_threads, current_placement
 from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
+from trilith.model.models.torch_memory import estimate_activation_bytes
 from trilith.model.models.torch_module import (
     ModuleSpec,
     import_torch,
@@ -119,6 +120,10 @@ class ModuleModel:
             self._set_thread_count(1)
             for spec in filter(None, (self._spec, self._shared_spec)):
                 start_runtime(spec)
+
+    def activation_bytes(self, examples: int) -> float:
+        """Estimate the memory that a batch of this size keeps for its backward pass."""
+        return estimate_activation_bytes(self._spec, examples)
 
     def forward(self, inputs: Inputs) -> F32:
         """Return the logits. Any exception from the module is raised as ModelOptionsError."""
