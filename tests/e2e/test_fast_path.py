@@ -19,7 +19,9 @@ from tests.e2e.shop import (
     shop_job,
     train,
 )
+from tests.e2e.test_own_ranker import encoder_predictor, module
 from trilith.base.clock import SystemClock
+from trilith.model.features.candidates import Candidates
 from trilith.serving.exploration.policies import Explore, SlateRequest, Thompson
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.requests import row_wise_request
@@ -81,6 +83,7 @@ JOBS = {
     "two labels": {"model": sequences.DEEP, **LABELS},
     "dcn": {"model": {"kind": "dcn", "dim": 4, "hidden": [4]}, "tables": NARROW},
     "module": {"model": TORCH},
+    "module with several sizes": {"model": module("Plain"), "tables": NARROW},
 }
 
 
@@ -100,7 +103,7 @@ def random_weighted_request(rng):
 
 @pytest.mark.parametrize("name", JOBS)
 def test_paths_agree_on_weighted_lists_in_several_tables(tmp_path, name):
-    if name == "module":
+    if "module" in name:
         pytest.importorskip("torch")
     keys = {"tables": {"items": {}, "tags": {}}} | JOBS[name]
     history = BEFORE | keys.pop("history", {"pooling": "mean"})
@@ -129,3 +132,23 @@ def test_paths_agree_on_weighted_lists_in_several_tables(tmp_path, name):
             if "serve" in keys:
                 np.testing.assert_allclose(served.deviations, expected.deviations, rtol=1e-5)
                 np.testing.assert_allclose(served.slate.scores, expected.slate.scores, rtol=1e-3)
+
+
+def test_a_module_encodes_a_shared_context_once_without_a_batch(tmp_path, monkeypatch):
+    pytest.importorskip("torch")
+    predictor = encoder_predictor(tmp_path, "expand")
+    model, reader = predictor.make_model(), FastPathReader(predictor.spec, 100, None)
+    predictor = predictor.with_model(lambda: model)
+    monkeypatch.setattr(Candidates, "to_inputs", None)
+    for context, own, encoded in (
+        ({"user": 1, "age": 3}, [{}] * 3, 1),
+        ({}, [{"user": 1, "age": 3}] * 3, 1),
+        ({"age": 3}, [{"user": user} for user in (1, 1, 2)], 3),
+        ({"user": 1}, [{"age": age} for age in (3, 3, 8)], 3),
+    ):
+        candidates = [values | {"item": f"i{at}"} for at, values in enumerate(own)]
+        request = reader.decode(row_wise_request(context, candidates).SerializeToString())
+        served = predictor.predict_from_features(reader.extract_features(request, FIRST_S * 10**6))
+        assert model.core._module.sizes[-1] == encoded
+        expected = predictor.predict(query(predictor, context, candidates))
+        np.testing.assert_allclose(served.probabilities, expected.probabilities, atol=1e-6)

@@ -59,6 +59,7 @@ class Embedding:
         # The number of output columns that forward() fills.
         self.width = int(dims.sum())
         self._columns = dims.cumsum() - dims
+        self._fields_by_dim = {dim: np.flatnonzero(dims == dim) for dim in sorted({*dims.tolist()})}
         self._single_fields = group_fields(layout, pooled=False)
         self._pooled_fields = group_fields(layout, pooled=True)
         self._weighted = [field for field in layout.fields if field.weighted]
@@ -72,6 +73,13 @@ class Embedding:
             inverse = inputs.lookups[table].inverse_index(names)
             gather(rows[table], widths[table], lead, inverse, columns[fields], linear, out)
         self._gather_lists(inputs, columns, linear, _NO_SUMS, out)
+
+    def forward_pooled(self, rows: F32, places: I64, linear: F32, x: F32) -> None:
+        """Do the work of forward() for the `rows` and the place_matrix() of Candidates."""
+        for dim, fields in self._fields_by_dim.items():
+            width, columns = self._lead + dim, self._columns[fields]
+            flat = as_kernel_input(rows[:, :width]).reshape(-1)
+            gather(flat, width, self._lead, places[fields].ravel(), columns, linear, x.reshape(-1))
 
     def _gather_lists(self, inputs: Inputs, columns: I64, linear: F32, sums: F32, x: F32) -> None:
         """Pool all multi-valued fields into `x`, with one kernel call per table. The arrays are flat."""

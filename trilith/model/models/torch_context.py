@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import UserDict
+from copy import copy
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
@@ -38,7 +39,8 @@ class _RecordingDict(UserDict[str, Any]):
     """A mapping that adds each key that is read to a set."""
 
     def __init__(self, tensors: Mapping[str, Any], read: set[str]) -> None:
-        self.data, self._read = dict(tensors), read
+        self.data = copy(tensors)  # type: ignore[arg-type]  # dict() would slice every embedding
+        self._read = read
 
     def __getitem__(self, name: str) -> Any:
         tensor = self.data[name]

@@ -5,7 +5,9 @@ Both classes are tuples of six fields, which programs may unpack. Their other me
 
 from __future__ import annotations
 
-from functools import cached_property
+from collections import UserDict
+from functools import cached_property, partial
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
@@ -46,6 +48,15 @@ class _InputFields(NamedTuple):
     vectors: Mapping[str, Any]
 
 
+class _LazyViews(UserDict[str, Any]):
+    """Tensors that are sliced on first use. ONNX Runtime copies each slice, so unused ones must not be traced."""
+
+    def __getitem__(self, name: str) -> Any:
+        if isinstance(view := self.data[name], partial):
+            view = self.data[name] = view()
+        return view
+
+
 class ModuleInputs(_InputFields):
     """The tensors of a batch of n examples, passed to a PyTorch module's forward().
 
@@ -68,7 +79,12 @@ class ModuleInputs(_InputFields):
     def embeddings(self) -> Mapping[str, Any]:
         """The embeddings of `flat` by feature, each `[n, size]`."""
         sizes = [self.shapes.dims[name] for name in self.shapes.ids]
-        return dict(zip(self.shapes.ids, self.flat.split(sizes, 1), strict=True))
+        if self.flat.requires_grad:  # one split has a much cheaper gradient than many slices
+            return dict(zip(self.shapes.ids, self.flat.split(sizes, 1), strict=True))
+        spans = zip(self.shapes.ids, accumulate(sizes), sizes, strict=True)
+        return _LazyViews(
+            {name: partial(self.flat.narrow, 1, end - size, size) for name, end, size in spans}
+        )
 
     @cached_property
     def scalars(self) -> Mapping[str, Any]:

@@ -11,12 +11,12 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.base.arrays import as_kernel_input
 from trilith.base.machine import available_cpus
-from trilith.model.batch import Gradients
+from trilith.model.batch import FidColumn, Gradients, Inputs
 from trilith.model.errors import ModelOptionsError
 from trilith.model.graph import concat_tensors
 from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
-from trilith.model.models.embedding import Embedding, field_id_offsets
+from trilith.model.models.embedding import Embedding
 from trilith.model.models.scratch import SavedForward, Scratch
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_checks import validate_spec
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.batch import Inputs
     from trilith.model.features import FidField
+    from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.models.torch_onnx import Runtime
 
@@ -100,6 +100,7 @@ class ModuleModel:
             replace(spec.layout, fields=spec.id_fields), spec.dim, lead=True
         )
         self._example_values: float | None = None
+        self._is_id_field = np.array([f.longest is None for f in spec.layout.fields], np.bool_)
         self._scratch = Scratch()
         self._pending: SavedForward[_Trace] = SavedForward()
 
@@ -129,6 +130,10 @@ class ModuleModel:
         """Return the logits. Any exception from the module is raised as ModelOptionsError."""
         run = self._forward_training if inputs.has_labels else self._forward_inference
         logits = run(inputs, self._state_arrays(inputs.dense))
+        return logits if self._has_heads else logits.reshape(-1)
+
+    def forward_candidates(self, candidates: Candidates) -> F32:
+        logits = self._forward_inference(candidates, self._state_arrays(candidates.dense))
         return logits if self._has_heads else logits.reshape(-1)
 
     def loss_gradients(self, logits: F32, labels: F32, weights: F32, slates: I64 | None) -> F32:
@@ -162,7 +167,9 @@ class ModuleModel:
         self._weights.release()
         rows = self._embedding.backward(inputs, dlinear, dids)
         for field, padded in zip(self._spec.history_fields, dhistories, strict=True):
-            places = _padded_places(inputs, field, slice(0, len(dlogits))).reshape(-1)
+            places = _padded_places(
+                _row_indices(inputs, field), field, len(rows[field.table])
+            ).reshape(-1)
             grads = _with_zero_row(rows[field.table])
             none, first = np.zeros(len(places), np.float32), np.zeros(1, np.int64)
             out = grads.shape[1], 1, grads.reshape(-1)
@@ -231,8 +238,8 @@ class ModuleModel:
         spans = ((int(span.begin), int(span.end)) for span in inputs.batch.spans)
         return xxh3_64_intdigest(repr([self._spec.seed, *spans]).encode())
 
-    def _forward_inference(self, inputs: Inputs, state: list[Any]) -> F32:
-        if not inputs.batch.size:
+    def _forward_inference(self, inputs: Inputs | Candidates, state: list[Any]) -> F32:
+        if not len(inputs.numbers):
             return np.empty((0, self._spec.labels), np.float32)
         if self._shared_spec and _examples_agree(inputs, self._shared_spec):
             try:
@@ -242,13 +249,16 @@ class ModuleModel:
                 warn_once(f"{place} cannot share the context of some requests, which are slower")
         return self._predict(inputs, state, self._spec)
 
-    def _predict(self, inputs: Inputs, state: list[Any], spec: ModuleSpec) -> F32:
+    def _predict(self, inputs: Inputs | Candidates, state: list[Any], spec: ModuleSpec) -> F32:
         shares = spec.sharing is not None
         if self._runtimes.get(shares) is None and self._options.served_by == "onnx":
             self._runtimes[shares] = get_runtime(spec)
-        chunks = self._input_chunks(inputs, spec, self._chunk_size(inputs.batch.size, state, spec))
+        chunks = self._input_chunks(
+            inputs, spec, self._chunk_size(len(inputs.numbers), state, spec)
+        )
         if runtime := self._runtimes.get(shares):
-            return np.concatenate([runtime(arrays + state) for arrays in chunks])
+            with spec.translate_errors("failed"):
+                return np.concatenate([runtime(arrays + state) for arrays in chunks])
         self._set_thread_count(1)
         self._load_state(state, training=False)
         with self._torch.no_grad(), self._weights.guard():
@@ -271,24 +281,33 @@ class ModuleModel:
             self._weights.release()
         return max(size, int(_MOST_PAIRS / self._example_values))
 
-    def _input_chunks(self, inputs: Inputs, spec: ModuleSpec, size: int) -> Iterator[list[Any]]:
+    def _input_chunks(
+        self, inputs: Inputs | Candidates, spec: ModuleSpec, size: int
+    ) -> Iterator[list[Any]]:
         """Yield the inputs of `size` examples at a time as a flat list (see ModuleSpec), which the module may modify."""
-        n = inputs.batch.size
+        n = len(inputs.numbers)
         ids, linear = self._scratch.matrix("ids", n, self._embedding.width), np.zeros(n, np.float32)
-        self._embedding.forward(inputs, linear, ids)
-        vectors = {
-            f.table: _with_zero_row(inputs.rows[f.table][:, 1:]) for f in spec.history_fields
-        }
+        if isinstance(inputs, Inputs):
+            self._embedding.forward(inputs, linear, ids)
+            tables = inputs.rows
+        else:
+            places = inputs.place_matrix()[self._is_id_field]
+            self._embedding.forward_pooled(inputs.rows, places, linear, ids)
+            tables = {f.table: (inputs.lists or inputs).rows for f in spec.history_fields}
+        dims = {field.table: spec.shapes.dims[field.name] for field in spec.history_fields}
+        vectors = {name: _with_zero_row(tables[name][:, 1 : 1 + dim]) for name, dim in dims.items()}
+        columns = [
+            _row_indices(inputs, f, repeat=f.name not in spec.context) for f in spec.history_fields
+        ]
         for begin in range(0, max(n, 1), size):
             rows, weights = slice(begin, begin + size), []
-            arrays: list[Any] = [ids[rows], linear[rows], inputs.batch.dense[rows].copy()]
-            for field in spec.history_fields:
-                column = inputs.batch.columns[field.name]
-                own = slice(0, 1) if field.name in spec.context else rows
-                padded = vectors[field.table].take(_padded_places(inputs, field, own), axis=0)
-                arrays += [padded, column.lengths[own]]
+            arrays: list[Any] = [ids[rows], linear[rows], inputs.numbers[rows].copy()]
+            for field, whole in zip(spec.history_fields, columns, strict=True):
+                column = whole.slice(slice(0, 1) if field.name in spec.context else rows)
+                places = _padded_places(column, field, len(tables[field.table]))
+                arrays += [vectors[field.table].take(places, axis=0), column.lengths]
                 if field.weighted:
-                    weights.append(_pad_lists(column.weights, inputs, field, own, 0))
+                    weights.append(_pad_lists(column.weights, column, field, 0))
             yield arrays + weights
 
     def _state_arrays(self, dense: Mapping[str, F32]) -> list[Any]:
@@ -331,31 +350,40 @@ def _with_zero_row(rows: F32) -> F32:
     return np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
 
 
-def _padded_places(inputs: Inputs, history: FidField, rows: slice) -> I64:
-    """Return the table rows of some examples' entries, int64[k, longest]. Padding gets the row after the last."""
-    places = inputs.lookups[history.table].inverse[history.name]
-    padded: I64 = _pad_lists(places, inputs, history, rows, len(inputs.rows[history.table]))
+def _row_indices(
+    inputs: Inputs | Candidates, field: FidField, *, repeat: bool = False
+) -> FidColumn:
+    """Return a field's column with row indices in place of IDs; see Candidates.row_indices()."""
+    if not isinstance(inputs, Inputs):
+        number = inputs.layout.field_names.index(field.name)
+        return inputs.row_indices([number], repeat=repeat)[field.name]
+    places = inputs.lookups[field.table].inverse[field.name].view(np.uint64)
+    return replace(inputs.batch.columns[field.name], fids=places)
+
+
+def _padded_places(indices: FidColumn, history: FidField, padding: int) -> I64:
+    """Return the table rows of each example's entries, int64[k, longest]."""
+    padded: I64 = _pad_lists(indices.fids.view(np.int64), indices, history, padding)
     return padded
 
 
-def _pad_lists(values: Any, inputs: Inputs, history: FidField, rows: slice, padding: int) -> Any:
-    """Return a matrix with a row for each of some examples, given one value for each entry of a history."""
-    offsets = field_id_offsets(inputs, history.name)[rows.start : rows.stop + 1]
-    mask = np.arange(history.longest or 0) < np.diff(offsets)[:, None]
+def _pad_lists(values: Any, column: FidColumn, history: FidField, padding: int) -> Any:
+    """Return a matrix with a row for each example, given one value for each entry of a history."""
+    mask = np.arange(history.longest or 0) < column.lengths[:, None]
     padded = np.full(mask.shape, padding, values.dtype)
-    padded[mask] = values[offsets[0] : offsets[-1]]
+    padded[mask] = values
     return padded
 
 
-def _examples_agree(inputs: Inputs, spec: ModuleSpec) -> bool:
+def _examples_agree(inputs: Inputs | Candidates, spec: ModuleSpec) -> bool:
     """Return whether all examples have the same values of the features in `spec.context`."""
-    batch, spans = inputs.batch, spec.layout.dense_slices
-    arrays: list[Any] = [batch.dense[:, spans[name]] for name in spec.context if name in spans]
-    for field in (field for field in spec.layout.fields if field.name in spec.context):
-        if field.pooling:
-            column = batch.columns[field.name]
-            arrays += [column.lengths, column.weights]
-        arrays.append(inputs.lookups[field.table].inverse[field.name])
+    spans, size = spec.layout.dense_slices, len(inputs.numbers)
+    arrays: list[Any] = [inputs.numbers[:, spans[name]] for name in spec.context if name in spans]
+    varying = spec.layout.fields
+    if not isinstance(inputs, Inputs):
+        varying = tuple(varying[at] for at in inputs.order[inputs.shared :].tolist())
+    for column in (_row_indices(inputs, f) for f in varying if f.name in spec.context):
+        arrays += [column.lengths, column.weights, column.fids]
     # A list's lengths are compared first, so its values can then be split evenly.
-    rows = (array.reshape(batch.size, -1) for array in arrays if array is not None)
+    rows = (array.reshape(size, -1) for array in arrays if array is not None)
     return all((values == values[0]).all() for values in rows)
