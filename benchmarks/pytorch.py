@@ -35,6 +35,7 @@ from trilith.job.warmup import warm_up
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.model import prepare_for_inference
+from trilith.model.models.torch_onnx import load_runtimes
 from trilith.model.pipeline import Pipeline
 from trilith.ps.shard.shard import Shard
 
@@ -169,7 +170,8 @@ def compare_inference(arrow: Path) -> Figures:
     ):
         plan = plan_of(arrow, CANDIDATES, CANDIDATES, options)
         model, shard = Pipeline.from_model(plan.make_model()), Shard(plan.shards[0])
-        notify(f"{name}: ready to serve after {seconds(prepare_for_inference, model.core):.1f} s")
+        prepare_for_inference(model.core)
+        notify(f"{name}: ready after {seconds(load_runtimes):.1f} s")
         batch = replace(
             plan.examples.assemble(columns, np.zeros(CANDIDATES, np.int64)).batch, labels=None
         )

@@ -293,10 +293,9 @@ def test_onnx_runtime_rejects_the_same_indexes_as_pytorch(tmp_path):
                 predict(index * np.eye(5)[at])
 
 
-def test_startup_checks_give_a_count_no_negative_value(tmp_path):
-    job = shop_job(
-        tmp_path, records(1), model=module("RootOfCount"), features=[USER, ITEM, BEFORE, DOMAIN]
-    )
+@pytest.mark.parametrize("name", ["RootOfCount", "LogOfPrice"])
+def test_startup_checks_use_possible_numbers(tmp_path, name):
+    job = shop_job(tmp_path, records(1), model=module(name), features=[USER, ITEM, BEFORE, DOMAIN])
     # With NaN for every input, the checks would miss the division by an empty history's length.
     assert resolve_plan(load_job(job)).make_model().core._spec.never_empty == (BEFORE["name"],)
 

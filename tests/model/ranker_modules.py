@@ -137,6 +137,12 @@ class Lookups(nn.Module):
         )
 
 
+class LogOfPrice(Lookups):
+    def forward(self, x):
+        [lengths] = x.lengths.values()
+        return x.linear / lengths + x.scalars["domain"][:, 0].log()
+
+
 class RootOfCount(Lookups):
     def forward(self, x):
         [lengths] = x.lengths.values()

@@ -74,7 +74,7 @@ class ModuleSpec:
     path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
     never_empty: The histories that get one all-zero entry when they are empty.
     has_own_statistics: Whether the module's own code updates buffers from each batch.
-    has_indexes: Whether synthetic numbers must be 0 or 1, because the module indexes with them.
+    has_indexes: Whether synthetic numbers with a fixed scale are 0 or 1, instead of between 0 and 2.
     has_loss, averages_loss: Whether the module has its own loss, and whether that is a mean instead of a sum.
     context, sharing: Set only for batches whose examples have the same context. `context` names the features that
         encode_context() reads, whose histories then have one row.
@@ -246,10 +246,10 @@ class ModuleSpec:
             (n, self.layout.dense_width),
         )
         found: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
-        if self.has_indexes:
-            for name in set(self.shapes.numbers).difference(self.layout.normalised):
+        for name in self.shapes.numbers:
+            if name not in self.layout.normalised:  # a count or a price cannot be negative
                 [values] = self.feature_arrays(found, name)
-                values[:] = values > 0
+                values[:] = values > 0 if self.has_indexes else 1 + np.tanh(values)
         for name, longest in self.shapes.histories.items():
             lengths = np.resize(np.array([1, 2, 1, longest, 3], np.int64), n).clip(max=longest)
             lengths[0] = 0 if empty is None or name in empty else 1
