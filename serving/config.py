@@ -336,6 +336,8 @@ class ServingConfig(ServeSection):
     tracing: TracingSection | None = None
     # The URL of the job's store, through which servers share the ONNX graphs of PyTorch modules.
     graph_store: str | None = field(default=None, repr=False)
+    # Whether the job file has a serve section, so that training should prepare the model for servers.
+    is_configured: bool = False
 
     def __post_init__(self) -> None:
         ServeSection.__post_init__(self)

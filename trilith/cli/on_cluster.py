@@ -93,6 +93,7 @@ def train_on_cluster(
 ) -> int:
     """Train on a cluster until the stream ends or a signal arrives, and return the exit code."""
     from trilith.cli.outcome import show_run_results
+    from trilith.cli.run_setup import export_for_servers
     from trilith.tools.report.outcome import run_results
     from trilith.worker.metrics.heads import new_metrics
 
@@ -114,6 +115,8 @@ def train_on_cluster(
                 )
             )
         outcome = run.finish(digest=digest)
+        if failure is None:
+            export_for_servers(plan, reporter, signals.stop)
     metrics = new_metrics(plan.train.metrics)
     metrics.restore(outcome.metrics)
     found = run_results(plan.name, outcome.progress, metrics, outcome.digest)

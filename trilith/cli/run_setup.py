@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import sys
 from concurrent.futures import wait
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.background import run_in_background
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.local.run import LocalRun
     from trilith.cluster.fleet.local.waiting import WaitingProcess
     from trilith.job import LoadedJob
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig, Plan
     from trilith.job.warmup import ProcessRole
     from trilith.ps.store.resume import ResumeSpec
     from trilith.worker.accounting.ledger import ScoreObserver
@@ -123,6 +124,20 @@ def compile_kernels(
 
     reporter.show_step("preparing the model")
     run_unless_stopped(lambda: warm_up(plan, duty), stop)
+
+
+def export_for_servers(plan: JobConfig, reporter: Reporter, stop: threading.Event) -> None:
+    """Spare the servers of a job with a serve section the export of its model. Setting `stop` abandons this."""
+    from trilith.model.model import ExportedModel
+    from trilith.model.pipeline import Pipeline
+
+    if stop.is_set() or plan.store is None or not plan.serve.is_configured:
+        return
+    core: object = Pipeline.from_model(plan.make_model()).core
+    if isinstance(core, ExportedModel):
+        reporter.show_step("preparing the model for servers")
+        with suppress(CompilingStoppedError):
+            run_unless_stopped(partial(core.export_for_servers, plan.store.url), stop)
 
 
 def run_unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:

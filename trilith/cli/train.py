@@ -159,7 +159,12 @@ def _train(
     from trilith.base.units import RoutineMessage
     from trilith.cli.outcome import show_run_results
     from trilith.cli.reporter import open_reporter
-    from trilith.cli.run_setup import create_local_run, exit_if_compiling, start_run
+    from trilith.cli.run_setup import (
+        create_local_run,
+        exit_if_compiling,
+        export_for_servers,
+        start_run,
+    )
     from trilith.cli.signals import StopOnSignal
     from trilith.ingest.errors import UnusableDataError
     from trilith.tools.report.outcome import run_results
@@ -195,6 +200,8 @@ def _train(
                 )
             metrics = run.metrics
             found = run_results(plan.name, progress, metrics, run.digest() if digest else None)
+            if failure is None:
+                export_for_servers(plan, reporter, signals.stop)
         show_run_results(found, json_file)
         report.write(plan, progress, metrics, found)
         predictions.write(progress)

@@ -179,7 +179,11 @@ def _build_job_config(
     workers = spec.train.workers if spread is None else cluster.workers
     return JobConfig(
         **vars(spec),
-        serve=replace(serve, graph_store=store.url if store else None),
+        serve=replace(
+            serve,
+            graph_store=store.url if store else None,
+            is_configured=bool(job.document.value_at(("serve",))),
+        ),
         store=store,
         init_from=init_from,
         admin=resolve_admin_section(job),

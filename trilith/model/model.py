@@ -108,6 +108,15 @@ class OwnLossModel(Model, Protocol):
         ...
 
 
+@runtime_checkable
+class ExportedModel(Protocol):
+    """A core model whose servers are faster with a file that takes seconds to create."""
+
+    def export_for_servers(self, store: str) -> None:
+        """Write that file to the store at this URL, unless it exists."""
+        ...
+
+
 def prepare_for_inference(core: Model) -> None:
     """Run the one-time setup that speeds up inference, if the core model has one."""
     getattr(core, "prepare_to_serve", lambda: None)()

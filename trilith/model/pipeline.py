@@ -241,9 +241,9 @@ class Pipeline:
         """Return the gradients for the errors of uncorrected_logits(), with all updates except those of apply_stages()."""
         inputs, (logits, updates) = self._pending.take()
         found = self.core.backward(self._base_rate.score_gradients(dlogits, inputs.dense))
-        self._damp_short_batch_grads(found, inputs, updates)
         for name in self._linear & found.dense.keys():
             found.dense[name][1 + self._unweighted] = 0
+        self._damp_short_batch_grads(found, inputs, updates)
         updates |= self._base_rate.update(logits, inputs)
         for stage in self.offsets:
             updates |= stage.update(inputs.dense)
@@ -300,7 +300,7 @@ class Pipeline:
             shapes = self.core.dense_shapes()
             for name, gradient in gradients.dense.items():
                 if shapes[name].optimizer is None:
-                    gradient *= np.float32(inputs.batch.size / self.spec.full_batch)
+                    updates[name] = gradient * np.float32(inputs.batch.size / self.spec.full_batch)
 
     def _core_inputs(
         self, inputs: Inputs, updates: dict[str, F32], products: LayerProducts

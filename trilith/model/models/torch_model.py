@@ -30,7 +30,13 @@ from trilith.model.models.torch_module import (
     persistent_buffers,
     seeded_rng,
 )
-from trilith.model.models.torch_onnx import get_runtime, inputs_by_name, onnx_graph, start_runtime
+from trilith.model.models.torch_onnx import (
+    get_runtime,
+    inputs_by_name,
+    onnx_graph,
+    start_runtime,
+    store_graph,
+)
 from trilith.model.models.torch_weights import ModuleWeights
 from trilith.ps.optimizers import RunningMean
 
@@ -122,6 +128,11 @@ class ModuleModel:
             for spec in filter(None, (self._spec, self._shared_spec)):
                 start_runtime(spec)
 
+    def export_for_servers(self, store: str) -> None:
+        """Store the ONNX graph that requests use, unless the store has it or PyTorch serves."""
+        if self._options.served_by == "onnx":
+            store_graph(self._shared_spec or self._spec, store)
+
     def activation_bytes(self, examples: int) -> float:
         """Estimate the memory that a batch of this size keeps for its backward pass."""
         return estimate_activation_bytes(self._spec, examples)
@@ -175,6 +186,8 @@ class ModuleModel:
             out = grads.shape[1], 1, grads.reshape(-1)
             scatter(none, padded.reshape(-1), np.float32(1), first, places, *out)
             rows[field.table] = grads[:-1]
+        for gradient in dense.values():
+            gradient.flags.writeable = False  # lets a push to a remote shard skip its copy
         for grads in rows.values():
             grads *= np.float32(len(dlogits))
         for name in self._buffers:

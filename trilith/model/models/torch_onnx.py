@@ -38,6 +38,7 @@ __all__ = [
     "onnx_graph",
     "serving_from",
     "start_runtime",
+    "store_graph",
 ]
 
 logger = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ class _ServedModule:
             if self._is_settled:
                 return
             try:
-                result = self._find_graph(store, may_export=may_export)
+                result = self.find_graph(store, may_export=may_export)
                 self._is_settled = result is not None
                 if isinstance(result, bytes):
                     self.runtime = Runtime(self._spec, result)
@@ -79,7 +80,8 @@ class _ServedModule:
             except (ModelError, OSError) as error:
                 logger.warning(_FALLBACK, error)
 
-    def _find_graph(self, store: str | None, *, may_export: bool) -> bytes | str | None:
+    def find_graph(self, store: str | None, *, may_export: bool) -> bytes | str | None:
+        """Return the graph, the reason that the module has none, or None if it has not been exported."""
         if store is None:
             return self._export() if may_export else None
         graphs = StoredGraphs(
@@ -133,6 +135,16 @@ def get_runtime(spec: ModuleSpec) -> Runtime | None:
             load = partial(module.load, stores[0], may_export=may_export)
             threading.Thread(target=load, name="onnx-graph", daemon=True).start()
     return module.runtime
+
+
+def store_graph(spec: ModuleSpec, store: str) -> None:
+    """Export a module into a store, unless that has its graph. Logs a warning on failure."""
+    try:
+        result = _ServedModule(spec).find_graph(store, may_export=True)
+    except (ModelError, OSError) as error:
+        result = str(error)
+    if isinstance(result, str):
+        logger.warning("%s. Servers will start with PyTorch", result)
 
 
 def load_runtimes() -> None:
