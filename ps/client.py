@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
@@ -23,6 +24,7 @@ from trilith.ps.messages import (
     RowGradients,
     StateUpdate,
 )
+from trilith.ps.recycling import RecycledMemory
 from trilith.ps.shard.buckets import dense_owner_shard, even_shard_map
 from trilith.ps.shard.handle import BundlingShard, ShardHandle
 from trilith.ps.stream import min_positions
@@ -127,6 +129,7 @@ class RoutingClient(ShardHandle):
         self._dense_owners: dict[str, int] = {}
         # The names of the dense variables that are split across all shards. None until the first pull of dense variables.
         self._sliced: frozenset[str] | None = None
+        self._joined_memory = defaultdict[str, RecycledMemory](RecycledMemory)
 
     def push(self, push: Push) -> PushReceipt:
         """Send a batch's gradients to the shards that own them, and its stream offsets to every shard.
@@ -240,7 +243,7 @@ class RoutingClient(ShardHandle):
             self._sliced = frozenset(
                 piece.name for piece in map(parse_slice_key, held) if piece is not None
             )
-        return join_weights(held) if self._sliced else held
+        return join_weights(held, self._joined_memory) if self._sliced else held
 
     def _split_dense(self, grads: Mapping[str, F32]) -> list[dict[str, F32]]:
         """Return each shard's dense gradients. If a variable is split across shards, each gets a view of its slice."""

@@ -29,6 +29,7 @@ from trilith.base.errors import SpecError, TableFullError
 from trilith.base.machine import address_space_limit
 from trilith.base.process_channel import SharedPayload, _load_payload
 from trilith.cli.app import app
+from trilith.ps import pages
 from trilith.ps.optimizers import Sgd
 from trilith.ps.state.names import name_table_specs
 from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord
@@ -59,7 +60,7 @@ def test_memory_files_work_without_os_memfd_create_or_huge_pages(monkeypatch):
     assert _load_payload(parcel.file) == "value"
     assert not os.get_inheritable(parcel.file)
     assert not RowMemory.create_shared(10, 4).arrays.words.any()
-    assert not memory.reserve_memory(10).any()
+    assert not pages.reserve_memory(10).any()
 
 
 @pytest.mark.parametrize("how", ["madvise", "mmap", "writing"])

@@ -72,6 +72,7 @@ _TABLE = {
     ("ps.optimizers", "ps.optimizers"): "begun_state>initial_state",
     ("ps.store", "ps.block"): "fields",
     ("ps.store", "ps.store"): "differences>compatibility history>diff changed_fids>diff upkeep>maintenance",
+    ("ps.table", "ps"): "recycling",
     ("ps.table", "ps.table"): "capacity>rows room>rows",
     ("serving", "base"): "process_channel",
     ("serving.kernels", "serving.exploration.kernels"): "normal",

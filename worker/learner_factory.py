@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
+    from trilith.ps.messages import DensePull
     from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.learning.retrieval_sampler import Recommends, RetrievalSampler
@@ -69,6 +70,7 @@ class LearnerFactory:
         self._settings, self._stages = settings, stages
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
+        self._dense: DensePull = True
         self._sampler: RetrievalSampler | None = None
         if parts.make_recommender is not None:
             from trilith.worker.learning import retrieval_sampler
@@ -110,7 +112,7 @@ class LearnerFactory:
         for part in held:
             examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=lookups)
             Enrichment(self._parts.enrichers).run(examples, client.pull)
-            found = predict_batch(self._model, client, lookups, examples.to_batch())
+            found = predict_batch(self._model, client, lookups, examples.to_batch(), self._dense)
             labels, limited = np.split(limited, [part.batch.size])
             likelihoods = np.where(labels > 0, found, 1 - found).clip(1e-7)
             losses = np.where(
@@ -134,7 +136,7 @@ class LearnerFactory:
         offsets = Examples.for_training(batch, seen.groups[rows]).slates
         examples = Examples(batch, lookups, offsets, now_us=now_us)
         Enrichment(self._parts.enrichers).run(examples, client.pull)
-        sample = predict_batch(self._model, client, lookups, examples.to_batch())
+        sample = predict_batch(self._model, client, lookups, examples.to_batch(), self._dense)
         by_row = dict(zip(rows.tolist(), sample.reshape(len(rows), -1).tolist(), strict=True))
         keys = prepared.example_keys()
         trained = seen.training_rows.tolist()
@@ -196,6 +198,7 @@ class LearnerFactory:
 
             return RecommenderLearner(client, generation, stages)
         compensation, is_alone = None, pacing.share == 1
+        self._dense = "views" if is_alone else True
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.feature_count)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
@@ -216,7 +219,7 @@ class LearnerFactory:
             )
         # Workers that take turns already overlap each other's round trips, so pipelining would only add staleness.
         if settings.staleness == 0 or pacing.shares_partitions:
-            return BatchLearner(model, client, generation, stages, compensation, is_alone=is_alone)
+            return BatchLearner(model, client, generation, stages, compensation, self._dense)
         from trilith.worker.learning.pipeline import PipelinedLearner
 
         return PipelinedLearner(

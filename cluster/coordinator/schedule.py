@@ -12,6 +12,7 @@ from trilith.cluster.coordinator.pace import (
     seal_interval_s,
 )
 from trilith.cluster.coordinator.saving_budget import LONGEST_INTERVAL_S, SavingBudget
+from trilith.ps.shard.layer_sync import layer_bytes, layer_interval_s
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.reporting.heartbeat import REST_BEATS
 
@@ -134,6 +135,10 @@ class Schedule:
         # The guard needs a checkpoint in each window, to which it can return.
         window_s = LONGEST_INTERVAL_S if job.plan.guard is None else job.plan.guard.window_s
         budget = SavingBudget(min(window_s, LONGEST_INTERVAL_S))
+        if layer_interval_s(
+            job.layout.specs, None
+        ):  # large layers make even the first checkpoint large
+            budget.spend(layer_bytes(job.layout.specs), job.clock.monotonic_s())
 
         def is_allowed(now_s: float) -> bool:
             return (

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
     from trilith.ps.optimizers import Optimizer
+    from trilith.ps.recycling import RecycledMemory
 
 T = TypeVar("T")
 
@@ -107,11 +108,14 @@ def join_deltas(held: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
     return whole
 
 
-def join_weights(held: Mapping[str, F32]) -> dict[str, F32]:
-    """Return the weights of whole variables. A variable that lacks a slice is left out."""
+def join_weights(
+    held: Mapping[str, F32], memory: Mapping[str, RecycledMemory] | None = None
+) -> dict[str, F32]:
+    """Return the weights of whole variables, optionally in each one's `memory`. One that lacks a slice is left out."""
     whole, sliced = _group_slices(held)
     for name, (shape, slices) in sliced.items():
-        whole[name] = np.concatenate(slices).reshape(shape)
+        out = None if memory is None else memory[name].allocate_floats(math.prod(shape))
+        whole[name] = np.concatenate(slices, out=out).reshape(shape)
     return whole
 
 

@@ -17,6 +17,7 @@ from trilith.ps.messages import BATCH_SHARE, STEP_SCALES, WITH_STATE
 from trilith.ps.optimizers import Adam, FtrlProximal, RunningMean, SampleMerger
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.recycling import RecycledMemory
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -54,6 +55,7 @@ class _Variable:
         "example_hyper",
         "hyper",
         "is_large_layer",
+        "memory",
         "moved",
         "sealed",
         "spec",
@@ -70,6 +72,7 @@ class _Variable:
         self.words: F32 = np.zeros(
             spec.size + spec.optimizer.state_width(spec.size), dtype=np.float32
         )
+        self.memory = RecycledMemory()
         self.step: _OpenStep | None = None
         # The first block must give readers the initial value of every variable.
         self.moved = True
@@ -118,8 +121,8 @@ class _Variable:
         self.words[:] = step.before
         step.total += grad if weight == 1 else grad * weight
         step.weight += origin.weight
-        mean: F32 = step.total / np.float32(max(step.weight, 1.0))
-        return mean
+        mean = self.memory.allocate_floats(grad.size)
+        return np.divide(step.total, np.float32(max(step.weight, 1.0)), out=mean)
 
     def take_step(self, grad: F32, share: float, warm_up: float) -> None:
         """Apply the optimizer to the mean gradient of `share` of a full batch (docs/design/parallel-training.md#layers)."""
@@ -208,11 +211,15 @@ class DenseStore:
         """Return the weights of all variables. `mode` decides whether large layers are copied, shared or omitted."""
         pulled = {}
         for name, variable in self._variables.items():
-            if mode is True or not variable.is_large_layer:
+            if not variable.is_large_layer:
                 pulled[name] = variable.weights.copy()
             elif mode == "views":
                 pulled[name] = variable.weights
                 pulled[name].flags.writeable = False
+            elif mode != "small":
+                spec = variable.spec
+                pulled[name] = variable.memory.allocate_floats(spec.size).reshape(spec.shape)
+                pulled[name][:] = variable.weights
         return pulled
 
     def failure_count(self) -> int:

@@ -14,6 +14,7 @@ import numpy as np
 from trilith.base.rpc.tls import ssl_context
 from trilith.ps.net import wire
 from trilith.ps.net.connection import CONNECT_MS
+from trilith.ps.recycling import RecycledMemory
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 # Cloud firewalls and NAT gateways silently drop connections that are idle for as little as four minutes.
 _KEEPALIVE_S = 60
+# The C allocator reuses the memory of smaller frames by itself.
+_RECYCLED_BYTES = 8 << 20
 
 
 class Channel:
@@ -38,6 +41,7 @@ class Channel:
         self._socket, self._flags = connected, int(socket.MSG_WAITALL) if tls is None else 0
         self._close_lock = threading.Lock()
         self._prelude = memoryview(bytearray(wire.FRAME.size))
+        self._memory = RecycledMemory()
         self._sent: dict[wire.Description, int] = {}
         self._received: dict[int, wire.MessageLayout] = {}
         try:
@@ -70,8 +74,8 @@ class Channel:
     def receive(self) -> list[wire.ArrayMessage]:
         """Return the messages of the next frame. Their arrays are writable. Raises CorruptMessageError."""
         size, checksum = wire.read_size_and_checksum(self.read(self._prelude))
-        body = self.read(np.empty(size, np.uint8).data)
-        return wire.split_messages(body, checksum, self._received)
+        body = np.empty(size, np.uint8) if size < _RECYCLED_BYTES else self._memory.allocate(size)
+        return wire.split_messages(self.read(body.data), checksum, self._received)
 
     def is_readable(self) -> bool:
         """Return whether a frame has begun to arrive, or the connection has ended."""

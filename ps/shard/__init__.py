@@ -1,6 +1,6 @@
 """The shard: a deterministic state machine over tables, dense variables and stream positions.
 
-Interface: `shard.Shard`, `spec.ShardSpec`, `handle`, `buckets` and `inspection`.
+Interface: `shard.Shard`, `spec.ShardSpec`, `handle`, `buckets`, `layer_sync` and `inspection`.
 """
 
 from typing import TYPE_CHECKING

@@ -12,11 +12,11 @@ from trilith.base.errors import ShapeError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.kernels import index, lookup
 from trilith.ps.kernels.layout import CUT_WIDTH, ReadArrays, RowLayout, TableArrays
-from trilith.ps.table.memory import reserve_memory
+from trilith.ps.pages import reserve_memory
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64
-    from trilith.ps.table.recycling import RecycledMemory
+    from trilith.ps.recycling import RecycledMemory
 
 
 _WORD_BYTES = 4

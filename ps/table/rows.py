@@ -10,8 +10,9 @@ import numpy as np
 from trilith.base.errors import TableFullError
 from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.kernels import admit, delta, expire, index, layout, sketch
+from trilith.ps.pages import populate_pages
 from trilith.ps.table.arrays import arrays_for_readers, as_fids, reserve_arrays
-from trilith.ps.table.memory import populate_pages, rows_to_reserve
+from trilith.ps.table.memory import rows_to_reserve
 
 if TYPE_CHECKING:
     import numpy.typing as npt

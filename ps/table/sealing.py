@@ -10,8 +10,8 @@ import numpy as np
 
 from trilith.base.errors import SealInProgressError
 from trilith.ps.kernels import cut, delta, index
+from trilith.ps.recycling import RecycledMemory
 from trilith.ps.table.arrays import output_as_delta, output_buffer_bytes, with_output_buffers
-from trilith.ps.table.recycling import RecycledMemory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

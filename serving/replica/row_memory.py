@@ -13,7 +13,7 @@ import numpy as np
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.base.system import discard_pages, has_memory_files, memory_file, prefer_huge_pages
-from trilith.ps.table.memory import reserve_memory
+from trilith.ps.pages import reserve_memory
 from trilith.serving.kernels.layout import HEADER_WORDS, PLACES, RowArrays
 
 if TYPE_CHECKING:

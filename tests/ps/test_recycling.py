@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from tests.ps.fids import fids_of, gradients
 from trilith.ps.optimizers import AdaGrad
+from trilith.ps.recycling import LEAST_BYTES, RecycledMemory
 from trilith.ps.table import Table, TableSpec
-from trilith.ps.table.recycling import LEAST_BYTES, RecycledMemory
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U8

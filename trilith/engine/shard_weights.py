@@ -32,7 +32,7 @@ class ShardWeightSource:
         stored = {
             name: table_fids for name, table_fids in fids.items() if name not in self._uncertain
         }
-        pulled = self._client.begin_pull(stored, dense=True).result()
+        pulled = self._client.begin_pull(stored, dense="views").result()
         rows = dict(pulled.rows)
         for name in fids.keys() - stored.keys():
             per_shard = [

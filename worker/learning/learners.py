@@ -214,15 +214,14 @@ class BatchLearner(SynchronousLearner):
         generation: int,
         stages: StageTimer,
         compensation: Compensation | None = None,
-        *,
-        is_alone: bool = False,
+        dense: DensePull = True,
     ) -> None:
         """Create the learner, which uses `model` exclusively. `compensation` corrects for stale gradients.
 
-        is_alone: Whether no other worker pushes, so that local shards need not copy their layers.
+        dense: How each batch pulls the dense variables.
         """
         super().__init__(generation, stages)
-        self._dense: DensePull = "views" if is_alone else True
+        self._dense = dense
         self._compensation = compensation
         self._model = model
         self._client = client

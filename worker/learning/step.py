@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.model.loss import Loss
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import PulledWeights
+    from trilith.ps.messages import DensePull, PulledWeights
     from trilith.ps.stream import Spans
     from trilith.worker.metrics.retrieval import RetrievalSample
     from trilith.worker.stream.preparation import PreparedBatch
@@ -304,11 +304,17 @@ def _step_excluding_rows(
     )
 
 
-def predict_batch(model: Model, client: RoutingClient, builder: LookupBuilder, batch: Batch) -> F32:
+def predict_batch(
+    model: Model,
+    client: RoutingClient,
+    builder: LookupBuilder,
+    batch: Batch,
+    dense: DensePull = True,
+) -> F32:
     """Return the predictions that the shards' current weights would serve for a non-empty batch."""
     lookups = builder.build(batch)
     fids = {table: lookup.fids for table, lookup in lookups.items()}
-    pulled = client.begin_pull(fids, dense=True).result()
+    pulled = client.begin_pull(fids, dense=dense).result()
     inputs = Inputs(replace(batch, labels=None), lookups, pulled.rows, pulled.dense)
     return Pipeline.from_model(model).loss.predictions(model.forward(inputs))
 

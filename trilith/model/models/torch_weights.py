@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 from xxhash import xxh3_128_digest
 
+from trilith.base.allocator import keep_freed_memory
 from trilith.base.arrays import as_kernel_input
 from trilith.model.models.torch_module import import_torch
 
@@ -76,6 +77,8 @@ class ModuleWeights:
 
     def gradients(self, objective: Any, leaves: Sequence[Any]) -> tuple[list[F32], dict[str, F32]]:
         """Differentiate a scalar by `leaves` and by the trained parameters. The caller may modify the results."""
+        if self._borrowed:
+            keep_freed_memory()  # otherwise each batch's gradients fault in new pages
         autograd = self._torch.autograd
         trained = {n: p for n, p in self._parameters.items() if p.requires_grad and p.numel()}
         tensors = [*leaves, *trained.values()]

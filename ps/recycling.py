@@ -1,4 +1,4 @@
-"""A pool that reuses the buffers into which each sync epoch's changed rows are copied.
+"""A pool that reuses the buffers into which each sync epoch's changed rows, and each batch's large layers, are copied.
 
 Half a million rows need 75 MB. Fresh memory costs 0.1 ms per MB, or 2 ms in a VM whose host has reclaimed it,
 which would pause training for 0.15 s. The next epoch's buffer is therefore prepared in advance. See
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.table.memory import (
+from trilith.ps.pages import (
     address_space_per_table,
     populate_pages,
     release_pages,
@@ -21,7 +21,7 @@ from trilith.ps.table.memory import (
 )
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import U8
+    from trilith.base.arrays import F32, U8
 
 # Below this size, the normal allocator is just as good.
 LEAST_BYTES = 1 << 20
@@ -59,6 +59,10 @@ class RecycledMemory:
         root = np.frombuffer(piece.data, dtype=np.uint8, count=size_bytes)
         weakref.finalize(root, self._spare.append, piece).atexit = False
         return root
+
+    def allocate_floats(self, size: int) -> F32:
+        """Return an uninitialized float32[size] array, like allocate()."""
+        return self.allocate(4 * size).view(np.float32)
 
     def preallocate(self, known_bytes: int = 0) -> None:
         """Prepare a buffer for the next allocate() call. This is slow, but thread-safe.

@@ -1,0 +1,78 @@
+"""Anonymous memory that is reserved once, never moves, and is committed when first touched."""
+
+from __future__ import annotations
+
+import logging
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.base.errors import SpecError
+from trilith.base.machine import address_space_limit
+from trilith.base.system import (
+    commit_pages,
+    discard_pages,
+    map_anonymous_memory,
+    prefer_huge_pages,
+)
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
+
+    from trilith.base.arrays import U8
+
+HUGE_PAGE_BYTES = 2 << 20
+# A process may hold a dozen tables, each in a shard and twice in a replica, and needs other memory too.
+MOST_TABLES = 64
+
+
+@cache
+def address_space_per_table() -> int | None:
+    """Return each table's share of the address space, or None if that is unlimited."""
+    if (limit := address_space_limit()) is None:
+        return None
+    logging.getLogger(__name__).warning(
+        "ulimit or strict overcommit limits address space, so tables without capacity_rows hold %d MiB each",
+        limit // MOST_TABLES >> 20,
+    )
+    return limit // MOST_TABLES
+
+
+def reserve_memory(size_bytes: int, *, huge_pages: bool = True) -> U8:
+    """Reserve a zeroed uint8 array, rounded up to whole huge pages, that is committed on first touch.
+
+    The mapping is freed with the array. Raises SpecError if the address space is unavailable.
+    """
+    rounded = -(-max(size_bytes, 1) // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
+    try:
+        # Map one extra huge page, so that the array can be aligned to one.
+        mapping = map_anonymous_memory(rounded + HUGE_PAGE_BYTES)
+    except (OSError, ValueError, OverflowError) as error:
+        raise SpecError(
+            f"cannot reserve {rounded:,} bytes of address space ({error}); lower capacity_rows or raise ulimit -v"
+        ) from error
+    if huge_pages:
+        prefer_huge_pages(mapping)
+    whole = np.frombuffer(mapping, dtype=np.uint8)
+    start = -whole.ctypes.data % HUGE_PAGE_BYTES
+    return whole[start : start + rounded]
+
+
+def populate_pages(memory: npt.NDArray[Any], size_bytes: int) -> None:
+    """Allocate physical pages for the first size_bytes of reserved memory, if the system supports it.
+
+    The contents do not change, so another thread may write to the memory at the same time.
+    """
+    begin, end = memory.ctypes.data, memory.ctypes.data + min(size_bytes, memory.nbytes)
+    # Commit one huge page at a time, because each call blocks mmap and munmap in all threads.
+    for at in range(begin, end, HUGE_PAGE_BYTES):
+        if not commit_pages(at, min(HUGE_PAGE_BYTES, end - at)):
+            return
+
+
+def release_pages(memory: U8, kept_bytes: int) -> None:
+    """Release the pages after the first kept_bytes of reserved memory, discarding their contents."""
+    at = -(-kept_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
+    if at < memory.size:
+        discard_pages(memory.ctypes.data + at, memory.size - at)
