@@ -15,6 +15,7 @@ from trilith.model.features.lookup import LookupBuilder
 from trilith.model.labeling.outliers import clip_outliers
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
+from trilith.ps.shard.layer_sync import has_large_layers
 from trilith.ps.shard.shard import Shard
 from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, supervised_steps
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
@@ -71,6 +72,7 @@ class LearnerFactory:
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
         self._dense: DensePull = True
+        self.has_large_layers = has_large_layers(parts.shards)
         self._sampler: RetrievalSampler | None = None
         if parts.make_recommender is not None:
             from trilith.worker.learning import retrieval_sampler

@@ -17,6 +17,8 @@ _AHEAD_SHARE = 0.25
 _MOST_AHEAD, _MOST_APART = 4_096, 500_000
 # A check predicts about this many examples. They come from one or two batches, because each has a fixed cost.
 _SAMPLE_EXAMPLES = 256
+# With large layers, the examples cost more than the fixed part, so a check predicts fewer.
+_LARGE_MODEL_EXAMPLES = 128
 # A model that has trained on fewer examples changes too quickly to be checked.
 _LEAST_AGE = 128
 
@@ -29,6 +31,7 @@ class Lookahead:
 
     def __init__(self, learners: LearnerFactory, client: RoutingClient, age: int) -> None:
         self._learners, self._age = learners, age
+        self._sample_size = _LARGE_MODEL_EXAMPLES if learners.has_large_layers else _SAMPLE_EXAMPLES
         self._client = RoutingClient(client.shards)  # the learner's may be used by a second thread
 
     def batches_needed(self, prepared: PreparedBatch) -> int | None:
@@ -62,13 +65,13 @@ class Lookahead:
         batches = [each.prepared for each in upcoming[: int(_AHEAD_SHARE * age) // size]] or [
             current
         ]
-        count = 1 if size >= _SAMPLE_EXAMPLES else 2
+        count = 1 if size >= self._sample_size else 2
         chosen = np.random.default_rng(age).permutation(len(batches))[:count]
         predictions: dict[int, list[float]] = {}
         for prepared in (batches[at] for at in chosen):
             slates = np.random.default_rng(age).permutation(np.unique(prepared.counted.groups))
             if prepared.batch.size and len(slates):
-                share = _SAMPLE_EXAMPLES / len(chosen) / prepared.batch.size
+                share = self._sample_size / len(chosen) / prepared.batch.size
                 sample = slates[: 1 + int(share * len(slates))]
                 predictions |= self._learners.predict_slates(self._client, prepared, sample, now_us)
         return predictions

@@ -12,7 +12,7 @@ from trilith.cluster.coordinator.pace import (
     seal_interval_s,
 )
 from trilith.cluster.coordinator.saving_budget import LONGEST_INTERVAL_S, SavingBudget
-from trilith.ps.shard.layer_sync import layer_bytes, layer_interval_s
+from trilith.ps.shard.layer_sync import has_large_layers, layer_bytes
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.reporting.heartbeat import REST_BEATS
 
@@ -135,9 +135,7 @@ class Schedule:
         # The guard needs a checkpoint in each window, to which it can return.
         window_s = LONGEST_INTERVAL_S if job.plan.guard is None else job.plan.guard.window_s
         budget = SavingBudget(min(window_s, LONGEST_INTERVAL_S))
-        if layer_interval_s(
-            job.layout.specs, None
-        ):  # large layers make even the first checkpoint large
+        if has_large_layers(job.layout.specs):  # even the first checkpoint is large
             budget.spend(layer_bytes(job.layout.specs), job.clock.monotonic_s())
 
         def is_allowed(now_s: float) -> bool:

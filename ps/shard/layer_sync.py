@@ -33,8 +33,13 @@ def layer_bytes(specs: Sequence[ShardSpec]) -> int:
     return 4 * sum({dense.name: dense.size for spec in specs for dense in spec.dense}.values())
 
 
+def has_large_layers(specs: Sequence[ShardSpec]) -> bool:
+    """Return whether a model has more than about a million dense weights."""
+    return layer_bytes(specs) >= _LEAST_PACED_BYTES
+
+
 def layer_interval_s(specs: Sequence[ShardSpec], setting_s: float | None) -> float | None:
     """Return the time between two syncs of the layers, or None if every model version has them."""
-    if setting_s is None and (size := layer_bytes(specs)) >= _LEAST_PACED_BYTES:
-        return size / _BYTES_PER_S
+    if setting_s is None and has_large_layers(specs):
+        return layer_bytes(specs) / _BYTES_PER_S
     return setting_s

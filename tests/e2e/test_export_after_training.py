@@ -6,9 +6,9 @@ import json
 from unittest.mock import Mock
 
 import pytest
-from trilith.cli.main import app
 from typer.testing import CliRunner
 
+from trilith.cli.app import app
 from trilith.model.models import torch_onnx
 
 pytest.importorskip("torch")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import os
+import sys
 import threading
 import traceback
 from contextlib import ExitStack, contextmanager
@@ -35,6 +36,9 @@ _LEAST_ALIASED = 1 << 16
 
 def import_torch() -> Any:
     """Import and return torch. Raises MissingExtraError if it is not installed."""
+    if "torch" not in sys.modules and Path("/sys/kernel/mm/transparent_hugepage").exists():
+        # Large tensors then get huge pages, which halves the cost of allocating each batch's gradients.
+        os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     return import_extra("torch", "torch", "a model of kind torch")
 
 
