@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from xxhash import xxh3_128
 
-from trilith.model.models.torch_module import import_torch, persistent_buffers
+from trilith.model.models.torch_module import import_torch, intercept_calls, persistent_buffers
 
 if TYPE_CHECKING:
     from trilith.model.models.torch_module import ModuleSpec
@@ -75,23 +75,18 @@ def _operations(spec: ModuleSpec, module: Any) -> list[Any]:
             return True
         return type(value) in (torch.Tensor, torch.nn.Parameter) and not value.is_meta
 
-    base: Any = torch.overrides.TorchFunctionMode
-
-    class Recorder(base):  # type: ignore[misc]
-        def __torch_function__(
-            self, function: Any, types: Any, args: Any = (), kwargs: Any = None
-        ) -> Any:
-            result = function(*args, **kwargs or {})
-            # torch.cond also runs its branches in a compiler, with fake tensors that have no values.
-            if not torch.compiler.is_compiling() and is_real([args, kwargs, result]):
-                name = torch.overrides.resolve_name(function)
-                calls.append(describe([name or function, args, kwargs]))
-                describe(result, is_computed=True)
-            return result
+    def record(function: Any, args: Any, kwargs: Any) -> Any:
+        result = function(*args, **kwargs)
+        # torch.cond also runs its branches in a compiler, with fake tensors that have no values.
+        if not torch.compiler.is_compiling() and is_real([args, kwargs, result]):
+            name = torch.overrides.resolve_name(function)
+            calls.append(describe([name or function, args, kwargs]))
+            describe(result, is_computed=True)
+        return result
 
     tensors = [*map(torch.from_numpy, spec.synthetic_inputs(TRACED_EXAMPLES))]
     state = dict(module.named_parameters()) | persistent_buffers(module)
     calls = describe([tensors, state], is_computed=True)
-    with torch.no_grad(), Recorder():
+    with torch.no_grad(), intercept_calls(record):
         spec.logits(module, tensors)
     return [*calls]

@@ -1,16 +1,21 @@
-"""Estimate the memory that a PyTorch module needs to train on a batch (docs/design/models.md#batch-size)."""
+"""Measure the memory that a PyTorch module needs, which limits its training batches and inference chunks."""
 
 from __future__ import annotations
 
+import math
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.model.errors import ModelOptionsError
 from trilith.model.models.torch_loss import ModuleLoss, Targets
-from trilith.model.models.torch_module import import_torch, seeded_rng
+from trilith.model.models.torch_module import import_torch, intercept_calls, seeded_rng
+from trilith.model.models.torch_weights import has_compiled_code
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.model.models.torch_module import ModuleSpec
 
 
@@ -43,13 +48,7 @@ def _saved_bytes(spec: ModuleSpec, module: Any, examples: int) -> int:
             storages[storage.data_ptr()] = storage
         return tensor.detach()
 
-    arrays = spec.synthetic_inputs(examples, empty=())
-    for name, longest in spec.shapes.histories.items():
-        entries, lengths, *weights = spec.feature_arrays(arrays, name)
-        lengths[:] = longest
-        for values in (entries, *weights):
-            values[:] = values[:, :1]
-    tensors = [*map(torch.from_numpy, arrays)]
+    tensors = [*map(torch.from_numpy, _full_length_inputs(spec, examples))]
     spec.enable_gradients(tensors)
     hooks = torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor)
     with seeded_rng(0), torch.enable_grad(), hooks:
@@ -62,3 +61,46 @@ def _saved_bytes(spec: ModuleSpec, module: Any, examples: int) -> int:
     for parameter in module.parameters():
         storages.pop(parameter.untyped_storage().data_ptr(), None)
     return sum(storage.nbytes() for storage in storages.values())
+
+
+def values_per_example(spec: ModuleSpec, module: Any, to_tensor: Callable[[Any], Any]) -> float:
+    """Return the most values that an example with full sequences adds to any tensor, or infinity if that is unknown."""
+    if any(map(has_compiled_code, module.modules())):
+        return math.inf
+    try:
+        two, three = (_tensor_sizes(spec, module, to_tensor, examples) for examples in (2, 3))
+    except ModelOptionsError:  # the module rejects these synthetic values
+        return math.inf
+    if len(two) != len(three):
+        return math.inf
+    return max(more - fewer for fewer, more in zip(two, three, strict=True))
+
+
+def _tensor_sizes(
+    spec: ModuleSpec, module: Any, to_tensor: Callable[[Any], Any], examples: int
+) -> list[int]:
+    torch, arrays = import_torch(), _full_length_inputs(spec, examples)
+    sizes = [array.size for array in arrays]
+
+    def record(func: Any, args: Any, kwargs: Any) -> Any:
+        if "attention" in func.__name__:  # it scores all pairs, but does not return the scores
+            query, key, *_ = *args, *(kwargs[n] for n in ("query", "key") if n in kwargs)
+            sizes.append(query.shape[:-1].numel() * key.shape[:-1].numel() // examples)
+        result = func(*args, **kwargs)
+        parts = result if isinstance(result, tuple) else [result]
+        sizes.extend(part.numel() for part in parts if torch.is_tensor(part))
+        return result
+
+    with torch.no_grad(), intercept_calls(record):
+        spec.logits(module, [*map(to_tensor, arrays)])
+    return sizes
+
+
+def _full_length_inputs(spec: ModuleSpec, examples: int) -> list[Any]:
+    arrays = spec.synthetic_inputs(examples, empty=())
+    for name, longest in spec.shapes.histories.items():
+        entries, lengths, *weights = spec.feature_arrays(arrays, name)
+        lengths[:] = longest
+        for values in (entries, *weights):
+            values[:] = values[:, :1]
+    return arrays

@@ -20,23 +20,12 @@ from trilith.model.models.embedding import Embedding
 from trilith.model.models.scratch import SavedForward, Scratch
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_checks import validate_spec
-from trilith.model.models.torch_chunks import values_per_example
 from trilith.model.models.torch_device import allowed_threads, current_placement
+from trilith.model.models.torch_export import Runtime, inputs_by_name
 from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
-from trilith.model.models.torch_memory import estimate_activation_bytes
-from trilith.model.models.torch_module import (
-    ModuleSpec,
-    import_torch,
-    persistent_buffers,
-    seeded_rng,
-)
-from trilith.model.models.torch_onnx import (
-    get_runtime,
-    inputs_by_name,
-    onnx_graph,
-    start_runtime,
-    store_graph,
-)
+from trilith.model.models.torch_memory import estimate_activation_bytes, values_per_example
+from trilith.model.models.torch_module import ModuleSpec, import_torch, persistent_buffers, seeded_rng
+from trilith.model.models.torch_onnx import get_runtime, onnx_graph, start_runtime, store_graph
 from trilith.model.models.torch_weights import ModuleWeights
 from trilith.ps.optimizers import RunningMean
 
@@ -47,7 +36,6 @@ if TYPE_CHECKING:
     from trilith.model.features import FidField
     from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
-    from trilith.model.models.torch_onnx import Runtime
 
 # The work (examples * parameters) that justifies one more thread. With less, threads mostly wait.
 _WORK_OF_A_THREAD = 1 << 25
@@ -270,8 +258,7 @@ class ModuleModel:
             inputs, spec, self._chunk_size(len(inputs.numbers), state, spec)
         )
         if runtime := self._runtimes.get(shares):
-            with spec.translate_errors("failed"):
-                return np.concatenate([runtime(arrays + state) for arrays in chunks])
+            return np.concatenate([runtime(arrays + state) for arrays in chunks])
         self._set_thread_count(1)
         self._load_state(state, training=False)
         with self._torch.no_grad(), self._weights.guard():

@@ -24,7 +24,7 @@ from trilith.model.models.torch_context import ContextInputs, Sharing
 from trilith.model.models.torch_inputs import ModuleInputs, ModuleShapes
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
     from trilith.model.features import FeatureLayout, FidField
 
@@ -66,6 +66,24 @@ def seeded_rng(seed: int, device: Any = None) -> Iterator[None]:
             restore.callback(backend.set_rng_state, backend.get_rng_state(device), device)
             backend.manual_seed(seed)
         yield
+
+
+def intercept_calls(call: Callable[[Any, Sequence[Any], dict[str, Any]], Any]) -> Any:
+    """Return a context manager in which call(function, args, kwargs) runs in place of each PyTorch function."""
+    mode = _interceptor_class()()
+    mode.call = call
+    return mode
+
+
+@cache
+def _interceptor_class() -> Any:
+    base: Any = import_torch().overrides.TorchFunctionMode
+
+    class Interceptor(base):  # type: ignore[misc]
+        def __torch_function__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+            return self.call(func, args, kwargs or {})
+
+    return Interceptor
 
 
 @dataclass(frozen=True)

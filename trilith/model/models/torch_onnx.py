@@ -15,12 +15,7 @@ from typing import TYPE_CHECKING
 from trilith.base.clock import SystemClock
 from trilith.base.system import has_memory_files, memory_file
 from trilith.model.errors import ModelError
-from trilith.model.models.torch_export import (
-    Runtime,
-    export_in_subprocess,
-    inputs_by_name,
-    verify_graph,
-)
+from trilith.model.models.torch_export import Runtime, export_in_subprocess, verify_graph
 from trilith.model.models.torch_fingerprint import graph_key
 from trilith.ps.store.graphs import StoredGraphs
 from trilith.ps.store.opening import open_location
@@ -29,17 +24,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from trilith.model.models.torch_module import ModuleSpec
-
-__all__ = [
-    "Runtime",
-    "get_runtime",
-    "inputs_by_name",
-    "load_runtimes",
-    "onnx_graph",
-    "serving_from",
-    "start_runtime",
-    "store_graph",
-]
 
 logger = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from xxhash import xxh3_128_digest
 
 from trilith.base.allocator import keep_freed_memory
 from trilith.base.arrays import as_kernel_input
-from trilith.model.models.torch_module import import_torch
+from trilith.model.models.torch_module import import_torch, intercept_calls
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Iterable, Sequence
 
     from trilith.base.arrays import F32
 
@@ -28,6 +28,7 @@ _LEAST_BORROWED = 1 << 19
 _WRITES = re.compile(
     r".*[^_]_(\..*)?|numpy|data_ptr|.*storage|__(set|array|dlpack).*|__i(add|sub|mul|\w*div|mod|pow)__"
 )
+_may_write = cache(_WRITES.fullmatch)
 _WRITING_OPTIONS = ("out", "inplace", "max_norm")
 # A process creates several models from one job. They share their initial weights, by shape and digest.
 _initial_arrays: WeakValueDictionary[object, F32] = WeakValueDictionary()
@@ -73,7 +74,7 @@ class ModuleWeights:
 
     def guard(self) -> Any:
         """Return a context manager in which PyTorch's functions do not modify the loaded arrays."""
-        return _write_guard_class()(self._copy_borrowed) if self._borrowers else nullcontext()
+        return intercept_calls(self._call_guarded) if self._borrowers else nullcontext()
 
     def gradients(self, objective: Any, leaves: Sequence[Any]) -> tuple[list[F32], dict[str, F32]]:
         """Differentiate a scalar by `leaves` and by the trained parameters. The caller may modify the results."""
@@ -119,6 +120,12 @@ class ModuleWeights:
         viewed = {0, *map(_address, filter(torch.is_tensor, kept))}
         return {n for n, p in self._parameters.items() if p.ndim > 1 and _address(p) not in viewed}
 
+    def _call_guarded(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        options = map(kwargs.get, _WRITING_OPTIONS)
+        if _may_write(func.__name__) or any(o is not None and o is not False for o in options):
+            self._copy_borrowed([*args, *kwargs.values()])
+        return func(*args, **kwargs)
+
     def _copy_borrowed(self, values: Iterable[Any]) -> None:
         """Move any borrowed tensors among `values` to their parameters' own memory, which later loads also use."""
         for value in values:
@@ -150,25 +157,3 @@ def _address(tensor: Any) -> int:
         return int(tensor.untyped_storage().data_ptr())
     except RuntimeError:  # a sparse tensor, for example
         return 0
-
-
-@cache
-def _write_guard_class() -> Any:
-    base: Any = import_torch().overrides.TorchFunctionMode
-    writes = cache(_WRITES.fullmatch)
-
-    class WriteGuard(base):  # type: ignore[misc]
-        def __init__(self, before_write: Callable[[Iterable[Any]], None]) -> None:
-            super().__init__()
-            self._before_write = before_write
-
-        def __torch_function__(
-            self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None
-        ) -> Any:
-            kwargs = kwargs or {}
-            options = map(kwargs.get, _WRITING_OPTIONS)
-            if writes(func.__name__) or any(o is not None and o is not False for o in options):
-                self._before_write([*args, *kwargs.values()])
-            return func(*args, **kwargs)
-
-    return WriteGuard
