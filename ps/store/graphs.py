@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, PsError
@@ -45,11 +45,14 @@ class StoredGraphs:
                     return result
         return None
 
-    def read_or_export(self, key: str, export: Callable[[], bytes | str]) -> bytes | str:
-        """Return a stored result, wait for another server's export, or else export and store the result."""
+    def read_or_export(self, key: str, export: Callable[[], bytes | str], *, claims: bool = True) -> bytes | str:
+        """Return a stored result, wait for another server's export, or else export and store the result.
+
+        claims: If false, neither wait for other servers nor make them wait.
+        """
         if (result := self.read(key)) is not None:
             return result
-        with self._claim(key):
+        with self._claim(key) if claims else nullcontext():
             if (result := self.read(key)) is None:
                 result = export()
                 with _log_store_errors():

@@ -10,16 +10,18 @@ from typer.testing import CliRunner
 
 from trilith.cli.app import app
 from trilith.model.models import torch_onnx
+from trilith.ps.store.graphs import StoredGraphs
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.system
 
+FEED = {"candidates": {"user": "user_id", "item": "item_id"}, "label": {"column": "click"}}
 MODULE = """
 from torch import nn
 
 class Ranker(nn.Linear):
     def __init__(self, shapes):
-        super().__init__(shapes.dim, 1)
+        super().__init__(shapes.dim * len(shapes.ids), 1)
 
     def forward(self, x):
         return super().forward(x.flat)
@@ -27,12 +29,13 @@ class Ranker(nn.Linear):
 
 
 @pytest.mark.parametrize(
-    ("serve", "served_by", "exports"),
-    [({"threads": 2}, "onnx", 1), ({}, "onnx", 0), ({"threads": 2}, "torch", 0)],
+    ("changes", "served_by", "exports"),
+    [({}, "onnx", 1), (FEED, "onnx", 1), ({"serve": {}}, "onnx", 0), ({}, "torch", 0)],
 )
-def test_two_runs_export_at_most_once(tmp_path, monkeypatch, serve, served_by, exports):
+def test_two_runs_export_at_most_once(tmp_path, monkeypatch, changes, served_by, exports):
+    monkeypatch.setattr(StoredGraphs, "_claim", lambda *_: pytest.fail("it may wait for a server"))
     monkeypatch.setattr(torch_onnx, "export_in_subprocess", export := Mock(return_value=b"graph"))
-    name = f"exported_{served_by}_{exports}"
+    name = f"exported_{served_by}_{exports}_{len(changes)}"
     (tmp_path / f"{name}.py").write_text(MODULE)
     keys = {
         "job": "ranker",
@@ -40,11 +43,11 @@ def test_two_runs_export_at_most_once(tmp_path, monkeypatch, serve, served_by, e
         "features": [{"name": "item_id", "kind": "categorical"}],
         "model": {"kind": "torch", "module": f"{name}:Ranker", "served_by": served_by},
         "store": {"url": "store"},
-        "serve": serve,
+        "serve": {"threads": 2},
         "admin": "off",
         "status_page": "off",
     }
-    (job := tmp_path / "job.yaml").write_text(json.dumps(keys))
+    (job := tmp_path / "job.yaml").write_text(json.dumps(keys | changes))
     for _ in range(2):
         result = CliRunner().invoke(app, ["train", str(job), "--quiet", "--no-report"])
         assert result.exit_code == 0, result.output

@@ -128,13 +128,11 @@ def compile_kernels(
 
 def export_for_servers(plan: JobConfig, reporter: Reporter, stop: threading.Event) -> None:
     """Spare the servers of a job with a serve section the export of its model. Setting `stop` abandons this."""
-    from trilith.model.model import ExportedModel
-    from trilith.model.pipeline import Pipeline
+    from trilith.model.pipeline import find_module_core
 
     if stop.is_set() or plan.store is None or not plan.serve.is_configured:
         return
-    core: object = Pipeline.from_model(plan.make_model()).core
-    if isinstance(core, ExportedModel):
+    if core := find_module_core(plan.make_model()):
         reporter.show_step("preparing the model for servers")
         with suppress(CompilingStoppedError):
             run_unless_stopped(partial(core.export_for_servers, plan.store.url), stop)

@@ -109,11 +109,15 @@ class OwnLossModel(Model, Protocol):
 
 
 @runtime_checkable
-class ExportedModel(Protocol):
-    """A core model whose servers are faster with a file that takes seconds to create."""
+class ModuleCore(Protocol):
+    """A core model that runs a PyTorch module."""
+
+    def activation_bytes(self, examples: int) -> float:
+        """Estimate the memory that a batch of this size keeps for its backward pass."""
+        ...
 
     def export_for_servers(self, store: str) -> None:
-        """Write that file to the store at this URL, unless it exists."""
+        """Write the module's ONNX graph to the store at this URL, unless it exists."""
         ...
 
 

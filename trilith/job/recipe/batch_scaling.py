@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.model.models.recommender import RecommenderCore
-from trilith.model.pipeline import Pipeline
+from trilith.model.pipeline import find_module_core
 from trilith.worker.stream.batching import VALUES_AT_ONCE, BatchSizeGrowth
 
 if TYPE_CHECKING:
@@ -17,12 +16,6 @@ _LARGE_WEIGHTS, _LARGE_EXAMPLES = 1 << 22, 128
 # This is a constant instead of a share of the machine's memory, so that all workers and restarts cut the same batches.
 _MOST_ACTIVATION_BYTES = 2 << 30
 _NO_GROWTH = BatchSizeGrowth(0, 0)
-
-
-@runtime_checkable
-class _MeasuredModel(Protocol):
-    def activation_bytes(self, examples: int) -> float:
-        """Estimate the memory that a batch of this size keeps for its backward pass."""
 
 
 class BatchSizes(NamedTuple):
@@ -46,9 +39,7 @@ def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> B
 
     growth = usual.growth or _NO_GROWTH
     largest = max(size, usual.size << growth.most_doublings)
-    scorer = model.scorer if isinstance(model, RecommenderCore) else model
-    core: object = scorer.core if isinstance(scorer, Pipeline) else scorer
-    if isinstance(core, _MeasuredModel):
+    if core := find_module_core(model):
         while largest > 2 and core.activation_bytes(largest) > _MOST_ACTIVATION_BYTES:
             largest //= 2
     if largest < size:

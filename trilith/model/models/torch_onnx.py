@@ -54,7 +54,7 @@ class _ServedModule:
             if self._is_settled:
                 return
             try:
-                result = self.find_graph(store, may_export=may_export)
+                result = self._find_graph(store, may_export=may_export)
                 self._is_settled = result is not None
                 if isinstance(result, bytes):
                     self.runtime = Runtime(self._spec, result)
@@ -64,13 +64,11 @@ class _ServedModule:
             except (ModelError, OSError) as error:
                 logger.warning(_FALLBACK, error)
 
-    def find_graph(self, store: str | None, *, may_export: bool) -> bytes | str | None:
+    def _find_graph(self, store: str | None, *, may_export: bool) -> bytes | str | None:
         """Return the graph, the reason that the module has none, or None if it has not been exported."""
         if store is None:
             return self._export() if may_export else None
-        graphs = StoredGraphs(
-            cache(partial(open_location, store)), SystemClock(), threading.Event().wait
-        )
+        graphs = _stored_graphs(store)
         return (
             graphs.read_or_export(self._key, self._export) if may_export else graphs.read(self._key)
         )
@@ -88,6 +86,10 @@ class _ServedModule:
         finally:
             fcntl.lockf(self._file, fcntl.LOCK_UN)
         return result
+
+
+def _stored_graphs(store: str) -> StoredGraphs:
+    return StoredGraphs(cache(partial(open_location, store)), SystemClock(), threading.Event().wait)
 
 
 @contextmanager
@@ -124,7 +126,10 @@ def get_runtime(spec: ModuleSpec) -> Runtime | None:
 def store_graph(spec: ModuleSpec, store: str) -> None:
     """Export a module into a store, unless that has its graph. Logs a warning on failure."""
     try:
-        result = _ServedModule(spec).find_graph(store, may_export=True)
+        key = graph_key(spec)
+        export = partial(export_in_subprocess, spec, key)
+        # The claim of a server that was stopped would block the command for up to 20 minutes.
+        result = _stored_graphs(store).read_or_export(key, export, claims=False)
     except (ModelError, OSError) as error:
         result = str(error)
     if isinstance(result, str):
