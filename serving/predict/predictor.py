@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.assembly.assemble import select_rows
+from trilith.model.bandit.features import HEADS
 from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.columns.computed import SUBJECT as COMPUTED
 from trilith.model.columns.values import format_scalar
@@ -110,7 +111,9 @@ class Predictor:
         self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
         self._tables = [*spec.tables]
         fields = spec.layout.fields
-        self._shares_histories = any(field.longest for field in fields)
+        # A bandit's heads are too wide to pad other rows to, and it would solve those rows as heads.
+        self._needs_batch = not spec.tables or HEADS in spec.tables
+        self._shares_histories = not self._needs_batch and any(field.longest for field in fields)
         self._poolings = np.array([POOLING_CODES[f.pooling] for f in fields], np.int64)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
         keys = {name for enricher in spec.enrichers for name in enricher.key_features}
@@ -352,7 +355,7 @@ class Predictor:
         self, features: RequestFeatures, wanted: SlateRequest | None = None
     ) -> Prediction:
         """Score the candidates of a request parsed by the fast path. See predict()."""
-        needs_batch = not self._tables
+        needs_batch = self._needs_batch
         if deleted := self.deleted:
             replaced = deleted.replace_in_fields(features.ids, self.spec)
             if replaced is None:

@@ -152,3 +152,18 @@ def test_a_module_encodes_a_shared_context_once_without_a_batch(tmp_path, monkey
         assert model.core._module.sizes[-1] == encoded
         expected = predictor.predict(query(predictor, context, candidates))
         np.testing.assert_allclose(served.probabilities, expected.probabilities, atol=1e-6)
+
+
+def test_a_bandit_solves_only_its_heads(tmp_path):
+    features = [USER, ITEM, {"name": "age", "kind": "numeric"}]
+    train(job := shop_job(tmp_path, features=features, bandit={"item": "item"}))
+    predictor = open_job_store(job).predictor(SystemClock())
+    model, reader = predictor.make_model(), FastPathReader(predictor.spec, 100, None)
+    predictor = predictor.with_model(lambda: model)
+    given = {"user": 1, "age": 3}, [{"item": "i1"}, {"item": "i2"}]
+    expected = predictor.predict(query(predictor, *given))
+    heads = set(model.core._cache._slots)
+    request = reader.decode(row_wise_request(*given).SerializeToString())
+    served = predictor.predict_from_features(reader.extract_features(request, FIRST_S * 10**6))
+    np.testing.assert_allclose(served.probabilities, expected.probabilities, rtol=1e-5)
+    assert set(model.core._cache._slots) == heads
