@@ -45,7 +45,9 @@ class StoredGraphs:
                     return result
         return None
 
-    def read_or_export(self, key: str, export: Callable[[], bytes | str], *, claims: bool = True) -> bytes | str:
+    def read_or_export(
+        self, key: str, export: Callable[[], bytes | str], *, claims: bool = True
+    ) -> bytes | str:
         """Return a stored result, wait for another server's export, or else export and store the result.
 
         claims: If false, neither wait for other servers nor make them wait.

@@ -40,7 +40,7 @@ def test_two_runs_export_at_most_once(tmp_path, monkeypatch, changes, served_by,
     keys = {
         "job": "ranker",
         "source": {"format": "synthetic", "records": 200},
-        "features": [{"name": "item_id", "kind": "categorical"}],
+        "features": [{"name": column, "kind": "categorical"} for column in ("user_id", "item_id")],
         "model": {"kind": "torch", "module": f"{name}:Ranker", "served_by": served_by},
         "store": {"url": "store"},
         "serve": {"threads": 2},

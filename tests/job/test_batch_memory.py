@@ -34,6 +34,11 @@ class InBatchNegatives(Attention):
         return (logits * labels).sum() - scores.log_softmax(1)[:, 0].sum()
 
 
+class Unmeasurable(Attention):
+    def forward(self, x):
+        return torch.func.grad(lambda logits: logits.sin().sum())(super().forward(x))
+
+
 @pytest.mark.parametrize(
     ("module", "arguments", "changes", "expected"),
     [
@@ -46,6 +51,7 @@ class InBatchNegatives(Attention):
             (256, 256),
         ),
         ("Attention", {"queries": 100}, {"train": {"batch_size": 999}}, (999, 999)),
+        ("Unmeasurable", {"queries": 1}, {}, (64, 64)),
         ("InBatchNegatives", {"queries": 1, "weights": 1 << 22}, {}, (64, 64)),
     ],
 )

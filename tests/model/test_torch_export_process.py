@@ -90,6 +90,7 @@ def test_key_follows_imported_code_but_not_the_folder_or_the_weights(tmp_path):
         expressions += [
             f"a, b: a.clamp(max={limit})",
             f"a, b, c=torch.tensor({limit}): a.minimum(c)",
+            f"a, b: torch.vmap(lambda row: row.clamp(max={limit}))(a)",
         ]
     specs, keys = zip(*(import_ranker(*case) for case in enumerate(expressions)), strict=True)
     assert keys[0] == keys[1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from collections import deque
 from dataclasses import replace
 
 import numpy as np
@@ -13,7 +14,7 @@ from tests.model.references import example_batch, random_inputs
 from tests.more import extra_cases
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
-from trilith.model.models import torch_module, torch_weights
+from trilith.model.models import torch_export, torch_module, torch_weights
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
 nn = torch.nn
@@ -58,7 +59,7 @@ class Large(nn.Module):
 
     def forward(self, x):
         self.reach("forward")
-        self.read = [self.second.weight.detach()]
+        self.read = deque([self.second.weight.detach()])  # a view in a list would prevent borrowing
         pooled = x.histories["before"].mul_(2).sum(1) + x.ids.sum(1)
         if pooled.requires_grad:
             pooled.register_hook(lambda _: self.reach("backward"))
@@ -167,6 +168,44 @@ def test_compiled_layers_get_copies(how) -> None:
     weights, pulled = torch_weights.ModuleWeights(layer), np.ones((1_024, 512), np.float32)
     weights.load([pulled])
     assert not np.shares_memory(layer.weight.detach().numpy(), pulled)
+
+
+@pytest.mark.parametrize("keep", [lambda view: [view], lambda view: {0: view}])
+def test_a_view_in_a_container_follows_the_loaded_weights(keep) -> None:
+    layer = nn.Embedding(1_024, 512)
+    layer.views = keep(layer.weight.detach().T)
+    torch_weights.ModuleWeights(layer).load([np.ones((1_024, 512), np.float32)])
+    assert (layer.views[0] == 1).all()
+
+
+class Indexes(nn.Module):
+    def __init__(self, _shapes):
+        super().__init__()
+        self.order = nn.Parameter(torch.tensor([[2, 0]]), requires_grad=False)
+        self.mask = nn.Parameter(torch.tensor([[False, True]]), requires_grad=False)
+        self.large = nn.Parameter(torch.arange(2.0**19)[None])
+
+    def forward(self, x):
+        return 0 * x.linear + self.large.gather(1, self.order).masked_fill(self.mask, 5).sum()
+
+
+@pytest.mark.parametrize("exports", [False, *extra_cases([True])])
+def test_parameters_may_be_indexes_and_masks(tmp_path, exports) -> None:
+    keys = {"kind": "torch", "module": f"{__name__}:Indexes", "device": "cpu"}
+    plan = resolve_plan(load_job(shop_job(tmp_path, records(9), features=[ITEM], model=keys)))
+    model = plan.make_model().core
+    if exports:
+        graph = torch_export.export_in_subprocess(model._spec, None)
+        model._runtimes[False] = torch_export.Runtime(model._spec, graph)
+    dense = {name: shape.initial.astype(np.float32) for name, shape in model.dense_shapes().items()}
+    inputs = replace(inputs_for(plan, model, trains=not exports), dense=dense)
+    assert model.forward(inputs).tolist() == [7] * 9
+
+
+def test_embeddings_are_a_dict_that_pytorch_can_traverse(plan) -> None:
+    spec = plan.make_model().core._spec
+    x = spec.inputs([*map(torch.from_numpy, spec.synthetic_inputs(3))])
+    assert torch.vmap(lambda row: row["item"])(x.embeddings).equal(x.ids[:, 1])
 
 
 class Attends(nn.Module):

@@ -63,7 +63,7 @@ def _run_checks(
         module = spec.create_module()
         for parameter in map(torch.detach, module.parameters()):
             # A layer that starts at zero would hide the layers below it.
-            if not parameter.norm():
+            if parameter.is_floating_point() and not parameter.norm():
                 parameter.uniform_(0, 0.1)
         trial = _ModuleChecker(spec, module)
         if needs_finite and not trial.is_finite:

@@ -87,7 +87,8 @@ def verify_graph(spec: ModuleSpec, graph: bytes) -> None:
     runtime = Runtime(spec, graph)
     weights = [parameter.detach().numpy() for parameter in module.parameters()]
     for array in weights:  # a layer that starts at zero would hide the layers below it
-        array += 0.05 * rng.standard_normal(array.shape, np.float32)
+        if array.dtype.kind == "f":
+            array += 0.05 * rng.standard_normal(array.shape, np.float32)
     weights += [buffer.numpy() for buffer in persistent_buffers(module).values()]
     for arrays in map(spec.synthetic_inputs, (1, 12)):
         found = runtime(arrays + weights)

@@ -60,13 +60,13 @@ def _operations(spec: ModuleSpec, module: Any) -> list[Any]:
             if hasattr(value, "tobytes"):  # NumPy abbreviates a long array
                 return xxh3_128(value.tobytes()).hexdigest()
             return re.sub(r" at 0x\w+", "", repr(value))
-        if is_computed or id(value) in numbered:
-            content = numbered.setdefault(id(value), (len(numbered), value))[0]
-        else:
-            content = describe(
-                value.detach().to_dense().flatten().clone().view(torch.uint8).numpy()
-            )
-        return content, value.dtype, value.shape
+        if not (is_computed or id(value) in numbered):
+            with suppress(RuntimeError):  # the argument of a torch.vmap function has no values
+                dense = value if value.layout == torch.strided else value.to_dense()
+                data = dense.detach().flatten().clone().view(torch.uint8).numpy()
+                return describe(data), value.dtype, value.shape
+        number, _ = numbered.setdefault(id(value), (len(numbered), value))
+        return number, value.dtype, value.shape
 
     def is_real(value: Any) -> bool:
         if isinstance(value, list | tuple | dict):

@@ -5,6 +5,7 @@ Both classes are tuples of six fields, which programs may unpack. Their other me
 
 from __future__ import annotations
 
+import sys
 from collections import UserDict
 from functools import cached_property, partial
 from itertools import accumulate
@@ -79,7 +80,8 @@ class ModuleInputs(_InputFields):
     def embeddings(self) -> Mapping[str, Any]:
         """The embeddings of `flat` by feature, each `[n, size]`."""
         sizes = [self.shapes.dims[name] for name in self.shapes.ids]
-        if self.flat.requires_grad:  # one split has a much cheaper gradient than many slices
+        # Functions such as torch.vmap need a real dict. A split also has a cheaper gradient than slices.
+        if not sys.modules["torch"].compiler.is_exporting():
             return dict(zip(self.shapes.ids, self.flat.split(sizes, 1), strict=True))
         spans = zip(self.shapes.ids, accumulate(sizes), sizes, strict=True)
         return _LazyViews(

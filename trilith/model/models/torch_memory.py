@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.errors import ModelOptionsError
-from trilith.model.models.torch_loss import ModuleLoss, Targets
+from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
 from trilith.model.models.torch_module import import_torch, intercept_calls, seeded_rng
 from trilith.model.models.torch_weights import has_compiled_code
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from trilith.model.models.torch_module import ModuleSpec
 
@@ -31,7 +31,11 @@ def estimate_activation_bytes(spec: ModuleSpec, examples: int) -> float:
 def _measure_growth(spec: ModuleSpec) -> tuple[float, float]:
     """Return the saved bytes for each example, and for each pair of examples, as with in-batch negatives."""
     module = spec.create_module().train()
-    two, four, six = (_saved_bytes(spec, module, examples) for examples in (2, 4, 6))
+    try:
+        two, four, six = (_saved_bytes(spec, module, examples) for examples in (2, 4, 6))
+    except ModelOptionsError:  # torch.func, for example, rejects the hooks
+        warn_once(f"cannot measure the memory use of {spec.path}. Set train.batch_size to limit it")
+        return 0.0, 0.0
     # These are the coefficients of a parabola through the three points.
     per_pair = max(six - 2 * four + two, 0) / 8
     return (six - two) / 4 - 8 * per_pair, per_pair
@@ -82,7 +86,7 @@ def _tensor_sizes(
     torch, arrays = import_torch(), _full_length_inputs(spec, examples)
     sizes = [array.size for array in arrays]
 
-    def record(func: Any, args: Any, kwargs: Any) -> Any:
+    def record(func: Any, args: Sequence[Any], kwargs: Any) -> Any:
         if "attention" in func.__name__:  # it scores all pairs, but does not return the scores
             query, key, *_ = *args, *(kwargs[n] for n in ("query", "key") if n in kwargs)
             sizes.append(query.shape[:-1].numel() * key.shape[:-1].numel() // examples)

@@ -24,7 +24,12 @@ from trilith.model.models.torch_device import allowed_threads, current_placement
 from trilith.model.models.torch_export import Runtime, inputs_by_name
 from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
 from trilith.model.models.torch_memory import estimate_activation_bytes, values_per_example
-from trilith.model.models.torch_module import ModuleSpec, import_torch, persistent_buffers, seeded_rng
+from trilith.model.models.torch_module import (
+    ModuleSpec,
+    import_torch,
+    persistent_buffers,
+    seeded_rng,
+)
 from trilith.model.models.torch_onnx import get_runtime, onnx_graph, start_runtime, store_graph
 from trilith.model.models.torch_weights import ModuleWeights
 from trilith.ps.optimizers import RunningMean
@@ -314,7 +319,10 @@ class ModuleModel:
         """Return the values of all parameters, followed by all buffers."""
         initial = self._weights.initial.items()
         parameters = [
-            dense[name].reshape(array.shape) if array.size else array for name, array in initial
+            dense[name].reshape(array.shape).astype(array.dtype, copy=False)
+            if array.size
+            else array
+            for name, array in initial
         ]
         return parameters + [self._buffer_value(name, dense) for name in self._buffers]
 

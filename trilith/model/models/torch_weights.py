@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+from collections import Counter
 from contextlib import nullcontext
 from functools import cache
 from types import FunctionType
@@ -116,9 +117,12 @@ class ModuleWeights:
         torch, layers = self._torch, [*self._module.modules()]
         if any(map(has_compiled_code, layers)):
             return set()  # the guard does not see its operations
-        kept = [*self._module.buffers(), *(v for layer in layers for v in vars(layer).values())]
-        viewed = {0, *map(_address, filter(torch.is_tensor, kept))}
-        return {n for n, p in self._parameters.items() if p.ndim > 1 and _address(p) not in viewed}
+        kept = [value for layer in layers for value in vars(layer).values()]
+        kept += [item for value in kept if isinstance(value, dict) for item in value.values()]
+        kept += [item for value in kept if isinstance(value, list | tuple) for item in value]
+        users = Counter(map(_address, set(filter(torch.is_tensor, kept))))
+        matrices = {n: p for n, p in self._parameters.items() if p.ndim > 1 and p.numel()}
+        return {name for name, matrix in matrices.items() if users[_address(matrix)] == 1}
 
     def _call_guarded(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         options = map(kwargs.get, _WRITING_OPTIONS)
