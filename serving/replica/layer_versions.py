@@ -23,6 +23,7 @@ class _ShardLayers:
 
     version, positions: The last of those versions and its stream offsets, if they are known.
     is_behind: Whether a later version has arrived without its layers.
+    is_restored: Whether these are a new leader's first layers, which can be much older than their version.
     """
 
     weights: Mapping[str, F32]
@@ -31,6 +32,7 @@ class _ShardLayers:
     version: ShardVersion
     positions: Positions | None
     is_behind: bool = False
+    is_restored: bool = False
 
 
 class LayerVersions:
@@ -60,6 +62,7 @@ class LayerVersions:
         """Record a model update that was just applied to `shards`, and return them with the layers to serve."""
         shard, known = shards.shards[block.shard], self._received.get(block.shard)
         assert shard is not None  # noqa: S101  # the update has loaded it
+        has_new_leader = known is not None and known.version.generation != block.generation
         if known and block.lacks_layers:
             known.is_behind = True
             # Only merged updates still have layers here, and their version is unknown.
@@ -68,15 +71,17 @@ class LayerVersions:
             new = _ShardLayers(
                 shard.dense, block.sealed_us, block.sealed_us, shard.version, block.positions
             )
+            new.is_restored = has_new_leader
             if known and not block.base and block.dense:
                 new.weights = {**known.weights, **{key: shard.dense[key] for key in block.dense}}
             elif known and not block.base:
                 new.weights, new.first_us = known.weights, known.first_us
+                new.is_restored = known.is_restored
             self._received[block.shard] = new
         if len(self._received) == len(shards):
             if self._have_one_version():
                 return self.serve_received(shards)
-            self.requests += block.base
+            self.requests += block.base or (has_new_leader and bool(block.dense))
         # A replica that has no other layers serves these once it has waited too long to become ready.
         if self.sealed_us is None:
             self._served = {number: own.weights for number, own in self._received.items()}
@@ -101,7 +106,8 @@ class LayerVersions:
 
     def _have_one_version(self) -> bool:
         layers = list(self._received.values())
-        if max(own.first_us for own in layers) <= min(own.last_us for own in layers):
+        is_same_time = max(own.first_us for own in layers) <= min(own.last_us for own in layers)
+        if is_same_time and len({own.is_restored for own in layers if own.weights}) <= 1:
             return True
         positions = layers[0].positions
         return positions is not None and all(own.positions == positions for own in layers)

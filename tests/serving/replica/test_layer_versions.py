@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -51,6 +53,17 @@ def test_layers_wait_for_the_slowest_shard_and_have_their_own_age(replica):
 def test_layers_of_two_versions_match_only_at_equal_offsets(replica):
     assert served_after(replica, block(0, 2, 2), block(1, 2, lacks=True), block(1, 3, 3)) == [1, 1]
     assert served_after(replica, block(1, 4, 4, offset=20)) == [2, 4]
+
+
+@pytest.mark.parametrize("offset", [20, 21], ids=["idle", "training again"])
+def test_a_restored_shard_does_not_join_the_unchanged_layers_of_another(replica, offset):
+    def restored(*arguments, **options):
+        return replace(block(0, *arguments, **options), generation=2)
+
+    served_after(replica, block(0, 2, 2), block(1, 2, 2, offset=20), block(1, 3, offset=20))
+    assert served_after(replica, restored(3, 1, base=True, offset=10)) == [2, 2]
+    assert served_after(replica, restored(4, offset=10), block(1, 4, offset=20)) == [2, 2]
+    assert served_after(replica, restored(5, 3, offset=offset), block(1, 5, offset=20)) == [3, 2]
 
 
 def test_a_checkpoint_is_served_whatever_its_shards_versions(replica):
