@@ -154,6 +154,7 @@ class Checkpoints:
         self,
         *,
         whole: bool = False,
+        is_served: bool = False,
         is_wanted: Callable[[bool], bool] = lambda _: True,
         requested: WaitReporter = NO_REPORTER,
     ) -> Manifest | None:
@@ -167,10 +168,10 @@ class Checkpoints:
         A shard without a responsive leader keeps its stored state, or raises ShardUnavailableError if `whole`
         is set. `is_wanted` is called after step 3, with whether the metrics arrived in time. Returns None if it
         is false or if nothing changed. Raises FencedError, StaleTermError, StoreError, OperationCancelledError
-        and, if `whole` is set, the shard servers' errors. With `whole`, replicas get large layers at once.
+        and, if `whole` is set, the shard servers' errors. With `is_served`, replicas get large layers at once.
         """
         with self.block_checkpoints(requested), self._store.timed_call():
-            saved = self._seal_and_save(whole=whole, requested=requested, is_served=whole)
+            saved = self._seal_and_save(whole=whole, requested=requested, is_served=is_served)
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
             counted, has_metrics = self._worker_state_for(saved)
@@ -185,6 +186,7 @@ class Checkpoints:
         *,
         worker: bytes | None = None,
         skips: Skips | None = None,
+        is_served: bool = False,
         requested: WaitReporter = NO_REPORTER,
     ) -> Manifest:
         """Commit a checkpoint of all shards, even if nothing changed. See commit().
@@ -192,7 +194,8 @@ class Checkpoints:
         If given, `worker` replaces the serialized worker state, and `skips` the offset ranges to skip.
         """
         with self.block_checkpoints(requested):
-            saved, job = self._seal_and_save(whole=True, requested=requested), self._job
+            job = self._job
+            saved = self._seal_and_save(whole=True, requested=requested, is_served=is_served)
             worker = self._worker_state_for(saved)[0] if worker is None else worker
             self._drop_replaced_blocks(saved, whole=True)
             return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
@@ -216,7 +219,7 @@ class Checkpoints:
                 self.commit_chains()
 
     def _seal_and_save(
-        self, *, whole: bool, requested: WaitReporter, is_served: bool = False
+        self, *, whole: bool, requested: WaitReporter, is_served: bool
     ) -> _SavedBlocks:
         job = self._job
         with self._sealing_lock():

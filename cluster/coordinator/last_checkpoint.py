@@ -110,7 +110,7 @@ class LastCheckpoint:
         try:
             if job.plan.store is None:
                 checkpoints.seal(layers=Layers.SAVED | Layers.SERVED)
-            elif checkpoints.commit(whole=whole) is None:
+            elif checkpoints.commit(whole=whole, is_served=whole) is None:
                 checkpoints.commit_latest_metrics()
         except (ShardUnavailableError, NotLeadingError, BlockGapError):
             if not whole:

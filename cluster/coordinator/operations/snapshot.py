@@ -72,7 +72,7 @@ def commit_current_state(
     """
     checkpoints = coordinator.checkpoints
     manifest = (
-        checkpoints.commit_all(requested=requested)
+        checkpoints.commit_all(is_served=True, requested=requested)
         if forced
         else checkpoints.commit(whole=True, requested=requested)
     )
