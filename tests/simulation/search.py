@@ -16,6 +16,7 @@ from tests.simulation.invariants import (
     RESTORES,
 )
 from tests.simulation.item_calls import CALLED_ONCE
+from tests.simulation.layers import MATCH_OFFSETS, NO_MIX
 from tests.simulation.planted import BUGS, planted_bug
 from tests.simulation.removals import DELETED, WITHDRAWN
 from tests.simulation.run import run
@@ -45,6 +46,8 @@ INVARIANTS = {
     "item-order": CALLED_ONCE,
     "deletion": DELETED,
     "held-deletion": DELETED,
+    "lost-layers": MATCH_OFFSETS,
+    "mixed-layers": NO_MIX,
     "retired-offsets": ONCE,
     "pruned-target": None,
     "mixed-versions": ONE_VERSION,
