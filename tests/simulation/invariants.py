@@ -320,6 +320,7 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, barrier, "_wait_until_paused", checker.on_barrier)
         _observe(patch, ShardClient, "begin_push", checker.on_send)
         _observe(patch, Shard, "begin_seal", checker.layers.on_seal)
+        _observe(patch, Shard, "snapshot_header", checker.layers.on_seal)
         _observe(patch, Shard, "apply", checker.layers.on_standby_update)
         _observe(patch, Replica, "_publish", checker.layers.on_publish)
         for owner, name, after in (

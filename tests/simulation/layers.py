@@ -63,6 +63,8 @@ class LayerChecker:
         counts = layer_counts(shard.pull_dense())
         first_us = self._first_sealed_us.setdefault(frozenset(counts), sealed_us)
         self._versions[sealed_us] |= counts
+        # A replay skips deleted users, so shards at the same offsets can have different counts.
+        self._versions[frozenset(shard.positions().items())] |= counts
         # Unchanged layers also belong to the versions that their shard has missed.
         for key, sealed in self._versions.items():
             if (
