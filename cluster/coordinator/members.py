@@ -241,6 +241,9 @@ class Members:
         # Ignore a late heartbeat of an ended assignment, whose state is already carried.
         if is_new and before is not None and (before.generation or 0) > report.generation:
             return
+        # An assignment's count never falls, so later heartbeats have overtaken this one.
+        if not is_new and before is not None and report.examples < before.examples:
+            return
         if is_new and report.continues:
             # This worker's state includes everything that was counted before.
             counting.carried, counting.since = None, report.generation

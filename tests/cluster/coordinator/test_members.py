@@ -325,3 +325,11 @@ def test_merged_worker_state_is_cached_until_the_next_heartbeat():
         members.record(worker(number, examples=2))
         assert members.merged_state() is members.merged_state()
         assert members.merged_state().examples == 2 * (number + 1)
+
+
+def test_a_delayed_heartbeat_does_not_lower_the_count_of_examples():
+    members = Members(ManualClock())
+    for examples in (25, 0):
+        state = WorkerState(METRICS, examples=examples)
+        members.record(heartbeat(generation=3, examples=examples, state=state))
+    assert members.merged_state().examples == 25
