@@ -241,8 +241,7 @@ class Members:
         # Ignore a late heartbeat of an ended assignment, whose state is already carried.
         if is_new and before is not None and (before.generation or 0) > report.generation:
             return
-        # An assignment's count never falls, so later heartbeats have overtaken this one.
-        if not is_new and before is not None and report.examples < before.examples:
+        if not is_new and before is not None and _is_overtaken(report, before):
             return
         if is_new and report.continues:
             # This worker's state includes everything that was counted before.
@@ -258,6 +257,11 @@ class Members:
         counting.last[report.worker] = report
         counted = counting.counted
         counted |= {name: at for name, at in report.counted.items() if at > counted.get(name, -1)}
+
+
+def _is_overtaken(report: WorkerHeartbeat, known: WorkerHeartbeat) -> bool:
+    """Return whether a heartbeat was sent before the `known` one of the same assignment."""
+    return report.examples < known.examples and report.counted != known.counted
 
 
 def _assignment_key(report: WorkerHeartbeat) -> tuple[str, int | None]:

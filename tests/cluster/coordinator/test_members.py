@@ -331,5 +331,7 @@ def test_a_delayed_heartbeat_does_not_lower_the_count_of_examples():
     members = Members(ManualClock())
     for examples in (25, 0):
         state = WorkerState(METRICS, examples=examples)
-        members.record(heartbeat(generation=3, examples=examples, state=state))
+        members.record(
+            heartbeat(generation=3, examples=examples, state=state, counted={"p": examples})
+        )
     assert members.merged_state().examples == 25
