@@ -181,7 +181,7 @@ def _shards_table(shards: Sequence[ShardStatus]) -> Table:
 
 def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
     table = screen.make_table(
-        "replica", "state", "rows", "epochs", "age", "layers", "newest event", "staleness p50", "p99",
+        "replica", "state", "rows", "epochs", "age", "newest event", "staleness p50", "p99",
         text=("replica", "state", "epochs"), times=("newest event",),
     )  # fmt: skip
     for replica in replicas:
@@ -191,13 +191,20 @@ def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
             state if replica.last_error is None else f"{state}: {replica.last_error}",
             formatting.format_number(replica.rows),
             " ".join(map(str, replica.epochs)) or formatting.UNKNOWN,
-            formatting.format_seconds(replica.age_s),
-            formatting.format_seconds(replica.layers_age_s),
+            _format_ages(replica),
             formatting.format_timestamp(replica.newest_event_ts_us),
             formatting.format_seconds(replica.staleness_p50_s),
             formatting.format_seconds(replica.staleness_p99_s),
         )
     return table
+
+
+def _format_ages(replica: ReplicaStatus) -> str:
+    """Return the age of the embeddings, with that of the layers below it if they are over a second older."""
+    lines = [formatting.format_seconds(replica.age_s)]
+    if (replica.layers_age_s or 0) > (replica.age_s or 0) + 1:
+        lines += "layers", formatting.format_seconds(replica.layers_age_s)
+    return "\n".join(lines)
 
 
 def _serving_notes(replicas: Sequence[ReplicaStatus]) -> list[Text]:
