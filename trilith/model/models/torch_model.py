@@ -31,8 +31,8 @@ from trilith.model.models.torch_module import (
     seeded_rng,
 )
 from trilith.model.models.torch_onnx import get_runtime, onnx_graph, start_runtime, store_graph
+from trilith.model.models.torch_variables import ModuleVariables
 from trilith.model.models.torch_weights import ModuleWeights
-from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -83,6 +83,7 @@ class ModuleModel:
         self._buffers = {
             n: _to_numpy(buffer).copy() for n, buffer in persistent_buffers(self._module).items()
         }
+        self.variables = ModuleVariables(self._spec, self._weights.initial, self._buffers)
         self._cpu_count = available_cpus()
         self._placement = current_placement()
         # The first training batch chooses the device, so a model that only predicts uses no GPU.
@@ -105,15 +106,7 @@ class ModuleModel:
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         """Return the dense variable shapes for the PyTorch module's parameters and buffers."""
-        shapes = {
-            name: DenseShape(array.shape or (1,), initial=array)
-            for name, array in self._weights.initial.items()
-            if array.size
-        }
-        for name, buffer in self._buffers.items():
-            latest = RunningMean(group=1 + buffer.size, horizon=1.0)
-            shapes[BUFFER + name] = DenseShape((1 + buffer.size,), optimizer=latest)
-        return shapes
+        return self.variables.shapes()
 
     def prepare_to_serve(self) -> None:
         if self._options.served_by == "onnx":
@@ -133,11 +126,11 @@ class ModuleModel:
     def forward(self, inputs: Inputs) -> F32:
         """Return the logits. Any exception from the module is raised as ModelOptionsError."""
         run = self._forward_training if inputs.has_labels else self._forward_inference
-        logits = run(inputs, self._state_arrays(inputs.dense))
+        logits = run(inputs, self.variables.state_arrays(inputs.dense))
         return logits if self._has_heads else logits.reshape(-1)
 
     def forward_candidates(self, candidates: Candidates) -> F32:
-        logits = self._forward_inference(candidates, self._state_arrays(candidates.dense))
+        logits = self._forward_inference(candidates, self.variables.state_arrays(candidates.dense))
         return logits if self._has_heads else logits.reshape(-1)
 
     def loss_gradients(self, logits: F32, labels: F32, weights: F32, slates: I64 | None) -> F32:
@@ -185,7 +178,7 @@ class ModuleModel:
             grads *= np.float32(len(dlogits))
         for name in self._buffers:
             now = _to_numpy(self._module.get_buffer(name))
-            if not np.array_equal(now, self._buffer_value(name, inputs.dense)):
+            if not np.array_equal(now, self.variables.buffer_value(name, inputs.dense)):
                 dense[BUFFER + name] = np.append(_REPLACES, now.astype(np.float32))
         return Gradients(rows, dense)
 
@@ -203,7 +196,7 @@ class ModuleModel:
         for name in spec.shapes.histories:
             values += [given.lists[name].rows.columns(1, 1 + dims[name]), given.lists[name].lengths]
         weights = [given.lists[name].weights for name in spec.weighted]
-        inputs = inputs_by_name([*values, *weights, *self._state_arrays(given.dense)])
+        inputs = inputs_by_name([*values, *weights, *self.variables.state_arrays(given.dense)])
         return given.numbers.graph.inline_model(onnx_graph(spec), inputs)
 
     def _forward_training(self, inputs: Inputs, state: list[Any]) -> F32:
@@ -314,21 +307,6 @@ class ModuleModel:
                 if field.weighted:
                     weights.append(_pad_lists(column.weights, column, field, 0))
             yield arrays + weights
-
-    def _state_arrays(self, dense: Mapping[str, F32]) -> list[Any]:
-        """Return the values of all parameters, followed by all buffers."""
-        initial = self._weights.initial.items()
-        parameters = [
-            dense[name].reshape(array.shape).astype(array.dtype, copy=False)
-            if array.size
-            else array
-            for name, array in initial
-        ]
-        return parameters + [self._buffer_value(name, dense) for name in self._buffers]
-
-    def _buffer_value(self, name: str, dense: Mapping[str, F32]) -> Any:
-        kept, initial = dense[BUFFER + name], self._buffers[name]
-        return kept[1:].reshape(initial.shape).astype(initial.dtype) if kept[0] else initial
 
     def _load_state(self, state: Sequence[Any], *, training: bool) -> None:
         if any(layer.training != training for layer in (self._module, *self._recurrent)):
