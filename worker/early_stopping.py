@@ -85,7 +85,7 @@ class EarlyStopping:
             if loss < now.best_loss:
                 now = now._replace(best_loss=loss, best_at=made)
             helped = min(1, now.best_at - 1)
-            is_worse = loss > now.best_loss * (1 + _TOLERANCE * (1 + helped))
+            is_worse = loss - now.best_loss > abs(now.best_loss) * _TOLERANCE * (1 + helped)
             is_worse |= made - now.best_at >= _PATIENCE + helped
             now = now._replace(made=made, has_stopped=is_worse and made < self._passes)
             self._stream.ledger.passes = now

@@ -21,7 +21,7 @@ from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, su
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import trains_per_example
 from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
-from trilith.worker.learning.step import Compensation, predict_batch, require_labels
+from trilith.worker.learning.step import Compensation, compute_step, predict_batch, require_labels
 from trilith.worker.learning.step_runner import StepContext, StepRunner
 from trilith.worker.stream.pacing import ALONE
 
@@ -102,10 +102,14 @@ class LearnerFactory:
         """Return the current model's total log loss or squared error on the batches, without training on them.
 
         For a model with several labels, the result is the geometric mean of the labels' totals.
+        A module whose loss() is not calibrated is measured by that loss instead.
         """
         spec, lookups = self._settings.metrics, LookupBuilder(self._layout.tables)
         of_numbers, total = [head for _, head in spec.heads] or spec.of_numbers, np.zeros(1)
         held = [part for part in batches if part.batch.size]
+        if spec.ranked:
+            # A training step costs about three predictions.
+            return self._compute_own_loss(client, held[::-3])
         limited = np.concatenate(
             [require_labels(part.batch) for part in held] or [np.zeros(1, np.float32)]
         )
@@ -124,6 +128,20 @@ class LearnerFactory:
             counts = part.batch.example_counts(labels)
             total = total + (losses.sum(axis=0) if counts is None else counts @ losses)
         return float(np.exp(np.log(total.clip(1e-30)).mean()))
+
+    def _compute_own_loss(self, client: RoutingClient, held: Sequence[PreparedBatch]) -> float:
+        from trilith.model.models.torch_loss import LATEST_LOSS
+
+        total, builder = 0.0, LookupBuilder(self._layout.tables)
+        for part in held:
+            examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=builder)
+            Enrichment(self._parts.enrichers).run(examples, client.pull)
+            lookups = builder.build(batch := replace(examples.to_batch(), spans=part.records.spans))
+            fids = {table: lookup.fids for table, lookup in lookups.items()}
+            pulled = client.begin_pull(fids, dense=self._dense).result()
+            step = compute_step(self._model, batch, lookups, pulled.rows, pulled.dense, part.slates)
+            total += np.inf if step.dropped else float(LATEST_LOSS.get())
+        return total
 
     def predict_slates(
         self, client: RoutingClient, prepared: PreparedBatch, slates: I64, now_us: int

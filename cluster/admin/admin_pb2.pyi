@@ -1850,13 +1850,18 @@ class ModelScore(google.protobuf.message.Message):
     CALIBRATION_FIELD_NUMBER: builtins.int
     DIFFERENCE_FIELD_NUMBER: builtins.int
     MARGIN_FIELD_NUMBER: builtins.int
+    LOSS_NAME_FIELD_NUMBER: builtins.int
+    LOSS_FIELD_NUMBER: builtins.int
     examples: builtins.int
     log_loss: builtins.float
     auc: builtins.float
     calibration: builtins.float
     difference: builtins.float
-    """The model's log loss minus the live model's, and the half-width of its 95 % confidence interval."""
+    """The model's loss minus the live model's, and the half-width of its 95 % confidence interval."""
     margin: builtins.float
+    loss_name: builtins.str
+    """The name and value of the compared loss if it is not the log loss, such as "1 - GAUC"."""
+    loss: builtins.float
     def __init__(
         self,
         *,
@@ -1866,9 +1871,11 @@ class ModelScore(google.protobuf.message.Message):
         calibration: builtins.float | None = ...,
         difference: builtins.float | None = ...,
         margin: builtins.float | None = ...,
+        loss_name: builtins.str | None = ...,
+        loss: builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "log_loss", b"log_loss", "margin", b"margin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "examples", b"examples", "log_loss", b"log_loss", "margin", b"margin"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "examples", b"examples", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_auc", b"_auc"]) -> typing.Literal["auc"] | None: ...
     @typing.overload
@@ -1877,6 +1884,10 @@ class ModelScore(google.protobuf.message.Message):
     def WhichOneof(self, oneof_group: typing.Literal["_difference", b"_difference"]) -> typing.Literal["difference"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_log_loss", b"_log_loss"]) -> typing.Literal["log_loss"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_loss", b"_loss"]) -> typing.Literal["loss"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_loss_name", b"_loss_name"]) -> typing.Literal["loss_name"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_margin", b"_margin"]) -> typing.Literal["margin"] | None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -22,6 +23,7 @@ from trilith.worker.metrics.summary import combine_summaries
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F64
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.serving.server.served_models import FollowedModel
     from trilith.worker.metrics.summary import WindowSummary
@@ -37,21 +39,25 @@ def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
     """Compare each served model with the live model over their common time windows. Reads other jobs' stores."""
     choice, job = coordinator.models, coordinator.job
     own = restore_metrics(job.members.merged_state(), job.plan.train.metrics)
-    windows: dict[str, Windows] = {job.plan.name: _closed_windows(own)}
+    models = {job.plan.name: own}
     for name in choice.names:
         followed = choice.followed_model(name)
         if followed is not None:
-            windows[name] = (
-                windows[job.plan.name]
-                if followed.shares_replica
-                else _read_stored_windows(followed)
-            )
-    live = windows.get(choice.live_model, {})
-    return {
-        name: score
-        for name, found in windows.items()
-        if (score := compare_with_live(found, live)) is not None
-    }
+            models[name] = own if followed.shares_replica else _read_stored_metrics(followed)
+    return score_models(models, models.get(choice.live_model) or ProgressiveMetrics())
+
+
+def score_models(
+    models: Mapping[str, ProgressiveMetrics], live: ProgressiveMetrics
+) -> dict[str, ModelScore]:
+    """Compare each model with the live one: by their ranking if either optimizes only that, or else by log loss."""
+    scores = {}
+    for name, own in models.items():
+        if own.spec.is_ranked or live.spec.is_ranked:
+            scores[name] = _compare_rankings(own, live)
+        else:
+            scores[name] = compare_with_live(_closed_windows(own), _closed_windows(live))
+    return {name: score for name, score in scores.items() if score is not None}
 
 
 def model_values(coordinator: Coordinator) -> tuple[dict[str, ModelValue], dict[str, int]]:
@@ -96,13 +102,49 @@ def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:
         return None
     weights = np.array([mine.metrics.weight for mine, _ in common])
     apart = [(mine.metrics.log_loss or 0.0) - (its.metrics.log_loss or 0.0) for mine, its in common]
-    difference, margin = float(np.average(apart, weights=weights)), None
-    if len(common) >= _LEAST_WINDOWS:
-        found = leave_one_out_sums(np.array(apart) * weights) / leave_one_out_sums(weights)
-        margin = jackknife_margin(found[1:], level=_LEVEL)
-    return ModelScore(
-        total.examples, total.log_loss, total.auc, total.calibration, difference, margin
+    difference = _mean_and_margin(np.array(apart), weights)
+    return ModelScore(total.examples, total.log_loss, total.auc, total.calibration, *difference)
+
+
+def _compare_rankings(own: ProgressiveMetrics, live: ProgressiveMetrics) -> ModelScore | None:
+    spec = replace(
+        own.spec,
+        ranked=(0,),
+        has_labels=own.spec.has_labels and live.spec.has_labels,
+        impressions=own.ranking() is not None and live.ranking() is not None,
     )
+    mine, its = _ranking_by_window(own, spec), _ranking_by_window(live, spec)
+    common = [(*mine[key], its[key][1]) for key in sorted(mine.keys() & its.keys())]
+    if not (common := [row for row in common if None not in row]):
+        return None
+    sizes, values, of_live = np.array(common).T
+    loss = 1 - float(np.average(values, weights=sizes))
+    difference = _mean_and_margin(of_live - values, sizes)
+    return ModelScore(int(sizes.sum()), None, None, None, *difference, spec.loss_name, loss)
+
+
+def _ranking_by_window(
+    metrics: ProgressiveMetrics, spec: MetricsSpec
+) -> dict[tuple[int, ...], tuple[int, float | None]]:
+    """Return each closed window's size and its hit rate, GAUC or AUC. Comparable windows have equal keys."""
+    if not spec.has_labels:
+        sampled = metrics.retrieval.windows()[:-1] if metrics.retrieval else []
+        return {(*span, top.k): (top.requests, top.hit_rate) for *span, top in sampled}
+    return {
+        (*span, window.metrics.examples): (
+            window.metrics.examples,
+            window.ranking.gauc if spec.impressions and window.ranking else window.metrics.auc,
+        )
+        for span, window in _closed_windows(metrics).items()
+    }
+
+
+def _mean_and_margin(differences: F64, weights: F64) -> tuple[float, float | None]:
+    margin = None
+    if len(weights) >= _LEAST_WINDOWS:
+        means = leave_one_out_sums(differences * weights) / leave_one_out_sums(weights)
+        margin = jackknife_margin(means[1:], level=_LEVEL)
+    return float(np.average(differences, weights=weights)), margin
 
 
 def _closed_windows(metrics: ProgressiveMetrics) -> Windows:
@@ -114,14 +156,14 @@ def _closed_windows(metrics: ProgressiveMetrics) -> Windows:
     }
 
 
-def _read_stored_windows(model: FollowedModel) -> Windows:
-    """Return the per-window metrics in another job's newest checkpoint, or an empty dict if it is unreadable."""
+def _read_stored_metrics(model: FollowedModel) -> ProgressiveMetrics:
+    """Return the metrics in another job's newest checkpoint, or empty metrics if it is unreadable."""
     try:
         manifest = CheckpointCatalog(open_location(model.store)).newest_intact()
         state = None if manifest is None else read_worker_state(manifest)
         if state is None:
-            return {}
+            return ProgressiveMetrics()
         spec = MetricsSpec.from_dict(state.metrics["spec"])
-        return _closed_windows(ProgressiveMetrics.from_dict(state.metrics, spec))
+        return ProgressiveMetrics.from_dict(state.metrics, spec)
     except (PsError, MetricsError, KeyError, TypeError):
-        return {}
+        return ProgressiveMetrics()

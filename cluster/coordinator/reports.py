@@ -266,8 +266,9 @@ class FailoverReport:
 class ModelScore:
     """Progressive validation over the event-time windows that a model shares with the live model.
 
-    difference: The model's log loss minus the live model's. Negative is better.
+    difference: The model's loss minus the live model's. Negative is better.
     margin: Half the width of its 95 % confidence interval, or None if there are too few windows.
+    loss_name, loss: The compared loss if it is not the log loss, such as "1 - GAUC".
     """
 
     examples: int
@@ -276,6 +277,8 @@ class ModelScore:
     calibration: float | None
     difference: float | None = None
     margin: float | None = None
+    loss_name: str | None = None
+    loss: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -188,6 +188,7 @@ class RunningJob:
         absent, joining = unusable_processes(job), self._joining()
         # Decoding the window takes milliseconds, so check its noise only if it looks miscalibrated.
         is_off = abs((status.metrics.get("window_calibration") or 1.0) - 1.0) > MISCALIBRATED
+        is_off &= not plan.train.metrics.is_ranked
         window = restore_metrics(stream, plan.train.metrics).latest_window() if is_off else None
         return JobSnapshot(
             status=status,

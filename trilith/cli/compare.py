@@ -238,5 +238,10 @@ def _write_json(
                 "alone": run_results(run.plan.name, run.progress, run.metrics, run.digest),
             }
         )
-    whole = {"verdict": found.verdict, "level": found.level, "settings": settings}
+    whole = {
+        "verdict": found.verdict,
+        "level": found.level,
+        "loss_name": found.loss_name,
+        "settings": settings,
+    }
     write_output(file, json.dumps(whole, indent=2) + "\n")

@@ -50,7 +50,7 @@ def list_(session: Session) -> None:
     """List the served models with their traffic shares, freshness and metrics.
 
     Metrics come from progressive validation, over the time windows in which a model saw the same examples as
-    the live model. The column "difference" is the model's log loss minus the live model's, with a 95 %
+    the live model. The column "difference" is the model's loss minus the live model's, with a 95 %
     confidence interval. Negative values are better. In a closed loop, "gain" is the same difference for the
     realized value per request, and positive values are better. Both omit the "pending" requests, whose
     label windows are still open.
@@ -208,7 +208,8 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
     columns = ["share", "ready", "behind", "answers"]
     has_scores = any(model.score is not None for model in models)
     if has_scores:
-        columns += ["log loss", "difference", "AUC", "calibration"]
+        is_ranked = any(model.score and model.score.loss_name for model in models)
+        columns += ["loss" if is_ranked else "log loss", "difference", "AUC", "calibration"]
     has_pending = any(model.pending_requests for model in models)
     has_values = has_pending or any(model.value is not None for model in models)
     if has_values:
@@ -263,7 +264,9 @@ def _score_cells(model: ServedModel) -> list[str]:
         margin = "" if score.margin is None else f" ± {score.margin:.4f}"
         difference = f"{score.difference:+.4f}{margin}"
     return [
-        format_metric(score.log_loss),
+        f"{score.loss_name}: {score.loss:.4f}"
+        if score.loss_name
+        else format_metric(score.log_loss),
         difference,
         format_metric(score.auc),
         format_metric(score.calibration),

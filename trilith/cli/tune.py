@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from trilith.cli.reporter import Reporter
     from trilith.job.schema.document import KeyPath
-    from trilith.tools.compare.comparison import TrialResult
+    from trilith.tools.compare.comparison import TrialConfig, TrialResult
     from trilith.tools.compare.configurations import JobVariant
     from trilith.tools.compare.tuning import SearchTrial
 
@@ -86,6 +86,7 @@ def tune(
         from trilith.base.section import to_seconds
         from trilith.cli.reporter import open_reporter
         from trilith.cli.signals import StopOnSignal
+        from trilith.tools.compare.comparison import with_common_loss
         from trilith.tools.compare.configurations import trial_configs
         from trilith.tools.compare.search_space import parse_dimension
         from trilith.tools.compare.tuning import Budget
@@ -99,10 +100,13 @@ def tune(
         dimensions = [parse_dimension(option) for option in search]
         budget = Budget(trials, None if time is None else to_seconds(time), together)
         fixed = {searched.path for searched in dimensions if len(searched.choices) == 1}
+        first_round: list[TrialConfig] = []
 
         def compare(tried: Sequence[Mapping[KeyPath, Any]]) -> Sequence[TrialResult] | None:
             variants = [_make_job_variant(job_file, changes, fixed) for changes in tried]
             settings = trial_configs(variants, max_examples=max_examples, keep_going=keep_going)
+            first_round[:] = first_round or settings
+            settings = with_common_loss(settings, first_round)
             results = run_comparison(settings, reporter, signals.stop, server, keep_all=False)
             if signals.stop.is_set():
                 return None
@@ -179,7 +183,8 @@ def _write_tuned_job(job_file: Path, target: Path, found: Sequence[SearchTrial])
     if not best.changes:
         typer.echo("no trial beat the original settings; no job file was written")
         return
-    heading = f"{job_file.name} as tuned by trilith tune: log loss {best.loss:.4f}"
+    loss_name = best.trial.plan.train.metrics.loss_name
+    heading = f"{job_file.name} as tuned by trilith tune: {loss_name} {best.loss:.4f}"
     text = apply_changes_to_text(job_file.read_text(encoding="utf-8"), best.changes, heading)
     write_output(target, text)
     load_job(target)

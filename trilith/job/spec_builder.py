@@ -25,6 +25,7 @@ from trilith.job.recipe.examples import (
 )
 from trilith.job.recipe.feature_slots import assign_slots
 from trilith.job.recipe.negatives import resolve_negative_sampling
+from trilith.job.recipe.objective import with_objectives
 from trilith.job.recipe.recommender import (
     with_item_attributes,
     with_task_tables,
@@ -122,7 +123,8 @@ class JobSpecBuilder:
 
     def new_spec(self, sample: DataSample | None) -> ModelSpec:
         """Return the spec of a new model, and choose the item feature for the popularity baseline in its metrics."""
-        spec, metrics = self.build(None, sample), self.train.metrics
+        spec = self.build(None, sample)
+        metrics = spec.train.metrics
         slate = None if self.job.settings.explode else metrics.impression_column
         shown = slate_item_feature(self.job, spec.examples.features, slate, sample)
         return replace(spec, train=replace(spec.train, metrics=replace(metrics, shown=shown)))
@@ -160,6 +162,9 @@ class JobSpecBuilder:
             layout = with_item_attributes(features, recipe)
             make_model = defaults.model_factory(layout, features.statistics, stages)
             model = make_model()
+            metrics = self.train.metrics
+            if not task.plans_pushes:  # a feed's click model calibrates the logits of its scorer
+                metrics = with_objectives(metrics, model)
         weight, checks = job.settings.weight, column_checks(job)
         wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
         wanted += [] if weight is None else [weight.column]
@@ -189,7 +194,7 @@ class JobSpecBuilder:
             examples=examples,
             make_model=make_model,
             shards=shards,
-            train=mode.apply_to(self.train),
+            train=mode.apply_to(replace(self.train, metrics=metrics)),
             recommend=job.settings.serve.recommend,
             recipe=recipe,
             mode=mode,

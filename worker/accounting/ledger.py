@@ -77,7 +77,7 @@ class Ledger:
     ) -> None:
         self._metrics = metrics
         self._unscored: list[tuple[F32, F32, I64, I64, F32 | None, U64 | None]] = []
-        self._unscored_served: list[tuple[F32, F32, F32, I64, F32 | None]] = []
+        self._unscored_served: list[tuple[F32, F32, F32, I64, F32 | None, I64]] = []
         self._hashes: list[tuple[U64, F32]] = []
         self._uncounted: list[pa.RecordBatch] = []
         self._uncounted_rows = 0
@@ -262,12 +262,15 @@ class Ledger:
             scored = probabilities
         if self.validating and not self._metrics.spec.has_labels:
             self._send_events_to_guard(batch, labels)
+            if observer is not None and learned.retrieval is not None:
+                observer.record_hits(learned.retrieval)
+            if self._on_scored is not None and batch.size:
+                self._on_scored(records, scored)
         elif self.validating and (batch.size or not size):
             if batch.served is not None:
                 weights = batch.example_counts(labels)
-                self._unscored_served.append(
-                    (batch.served, at_training, labels, batch.event_ts_us, weights)
-                )
+                examples = labels, batch.event_ts_us, weights, records.slate_starts
+                self._unscored_served.append((batch.served, at_training, *examples))
             self._record_predictions(scored, batch, labels, groups, records.slate_starts)
             # The frozen model predicts now, so compare it with the live model's current predictions. The served
             # predictions are older.
@@ -279,7 +282,7 @@ class Ledger:
             if prepared.frozen or self._metrics.frozen_sums.pending:
                 self._record_frozen_check(prepared, labels, at_training)
             if observer is not None:
-                observer.observe(batch, unshrunk, learned.gradients)
+                observer.observe(batch, unshrunk, learned.gradients, records.slate_starts)
             if self._on_scored is not None and batch.size:
                 self._on_scored(records, scored)
         self._record_event_times(times_us)
@@ -356,13 +359,14 @@ class Ledger:
             self._metrics.repeats.add(*map(np.concatenate, zip(*hashes, strict=True)))
         pending, self._unscored_served = self._unscored_served, []
         if pending:
-            served, at_training, labels, event_ts_us, weights = zip(*pending, strict=True)
+            served, at_training, labels, event_ts_us, weights, slates = zip(*pending, strict=True)
             self._metrics.record_served(
                 np.concatenate(served),
                 np.concatenate(at_training),
                 np.concatenate(labels),
                 np.concatenate(event_ts_us),
                 None if weights[0] is None else np.concatenate(weights),
+                np.concatenate(slates),
             )
         unscored, self._unscored = self._unscored, []
         if unscored:
@@ -405,6 +409,8 @@ class Ledger:
             score = partial(
                 sums.score, keys, live[:, at], labels[:, at], weights, of_numbers=of_numbers
             )
+            if metrics.spec.is_ranked:
+                score = partial(score, slates=prepared.records.slate_starts)
             score()
             if prepared.frozen:  # a new check discards the previous check's unscored predictions
                 self._flush_predictions()

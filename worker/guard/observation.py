@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 import numpy as np
@@ -26,6 +26,7 @@ class ObservedColumns:
     inputs: Each numeric column's first index among the dense inputs, or None without vector features.
     counted: How many of the last numeric columns are statistics or pair counts.
     unchecked: The columns that raise no alarm, because their presence depends on which model serves.
+    order_metric: The metric that replaces the loss and calibration if the model optimizes only an order.
     """
 
     ids: tuple[str, ...]
@@ -34,6 +35,7 @@ class ObservedColumns:
     inputs: tuple[int, ...] | None = None
     counted: int = 0
     unchecked: tuple[str, ...] = ()
+    order_metric: str | None = None
 
     @classmethod
     def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
@@ -42,6 +44,7 @@ class ObservedColumns:
         inputs = (
             tuple(span.start for span in layout.dense_slices.values()) if layout.vectors else None
         )
+        order_metric = "rank correlation" if metrics.has_labels else "hit rate"
         return cls(
             tuple(field.name for field in layout.fields),
             (*layout.dense_slices,),
@@ -49,6 +52,7 @@ class ObservedColumns:
             inputs,
             layout.counted + layout.paired,
             () if metrics.loop is None else metrics.loop.unlogged,
+            order_metric if metrics.is_ranked else None,
         )
 
     @property
@@ -88,6 +92,7 @@ class Observation:
     moments: [numeric columns, 3], the count, and the sums of asinh(value) and of its square.
     served: The fields of Sums from `sample` to `losses_squared`, for the predictions that were served.
     unscored: The part of `sample`, `labels` and `labels_squared` that comes from examples without a prediction.
+    hits: The number of sampled recommendations that had the event's item, and the number of all.
     """
 
     sums: F64
@@ -96,6 +101,7 @@ class Observation:
     moments: F64
     served: F64 = field(default_factory=lambda: np.zeros(8))
     unscored: F64 = field(default_factory=lambda: np.zeros(3))
+    hits: F64 = field(default_factory=lambda: np.zeros(2))
 
     @classmethod
     def empty(cls, columns: ObservedColumns) -> Self:
@@ -130,6 +136,7 @@ class Observation:
             self.moments.copy(),
             self.served.copy(),
             self.unscored.copy(),
+            self.hits.copy(),
         )
 
     def merged_with(self, other: Observation) -> Observation:
@@ -140,12 +147,11 @@ class Observation:
             self.moments + other.moments,
             self.served + other.served,
             self.unscored + other.unscored,
+            self.hits + other.hits,
         )
 
     def without_served_stats(self) -> Observation:
-        return Observation(
-            self.sums, self.values, self.unseen, self.moments, unscored=self.unscored
-        )
+        return replace(self, served=np.zeros_like(self.served))
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from trilith.worker.guard.observation import (
     ObservedColumns,
     ObservedWindows,
 )
+from trilith.worker.metrics.slate_ranks import slate_ranks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I32, I64, U64, Bool
     from trilith.model.batch import Batch, FidColumn
     from trilith.worker.guard.settings import GuardSection
+    from trilith.worker.metrics.retrieval import RetrievalSample
 
 # Sampling stays under 1 % of the time: a budget in examples per second, the fixed cost of a batch in
 # examples, and the usual sample per batch. A batch may also use half of the unspent budget.
@@ -91,7 +93,18 @@ class StreamObserver:
         if records and number in self._windows:
             self._get_or_create_window(number).sums[1] += records
 
-    def observe(self, batch: Batch, predictions: F32, gradients: Mapping[str, F32] | None) -> None:
+    def record_hits(self, sample: RetrievalSample) -> None:
+        if (number := self._clock_us // self._window_us) in self._windows:
+            hits = int(np.count_nonzero(sample.top == sample.wanted[:, None]))
+            self._get_or_create_window(number).hits[:] += hits, len(sample.rows)
+
+    def observe(
+        self,
+        batch: Batch,
+        predictions: F32,
+        gradients: Mapping[str, F32] | None,
+        slates: I64 | None = None,
+    ) -> None:
         """Observe a trained batch and its predictions from before training, float32[size] or [size, labels]."""
         if not batch.size or batch.labels is None:
             return
@@ -117,7 +130,7 @@ class StreamObserver:
                 value = float(np.log(norm))
                 sums[-3:] += (1.0, value, value * value)
         self._waiting.append(
-            _sample_batch(batch, size, self._columns, predictions, window, windows)
+            _sample_batch(batch, size, self._columns, predictions, window, windows, slates)
         )
         self._n_waiting += len(self._waiting[-1].labels)
         if self._n_waiting >= _TOGETHER:
@@ -283,6 +296,7 @@ def _sample_batch(
     predictions: F32,
     window: int,
     windows: I64 | None,
+    slates: I64 | None,
 ) -> _Sample:
     """Return an evenly spread sample of a batch. `window` applies to all examples if `windows` is None."""
     stride = -(-batch.size // most)
@@ -294,6 +308,8 @@ def _sample_batch(
     served = np.full(labels.shape, np.nan, np.float32) if batch.served is None else batch.served
     if labels.ndim > 1:  # only the first label is observed
         labels, predictions, served = labels[:, 0], predictions[:, 0], served[:, 0]
+    if columns.order_metric and slates is not None:
+        predictions, served = slate_ranks(predictions, slates), slate_ranks(served, slates)
     labels = labels[step]
     fids = [_first_fids(column, step) for column in batch.columns.values()]
     n = len(labels)

@@ -20,6 +20,7 @@ STREAM = (
     *OF_SERVED,
 )
 LABEL, ENTROPY, CALIBRATION, RANKING, ASSOCIATION, GRADIENT, REJECTED = range(7)
+_OF_ORDER = ("rank correlation", "hit rate")
 OF_IDS = ("missing", "heaviest", "distribution", "unseen")
 OF_NUMBERS = ("missing", "heaviest", "distribution", "mean")
 
@@ -57,13 +58,16 @@ class MetricSet:
 
     def __init__(self, columns: ObservedColumns) -> None:
         self.columns = columns
+        stream = [*STREAM]
         kinds = [name.removeprefix("served ") for name in STREAM]
+        if columns.order_metric:
+            stream[RANKING] = kinds[RANKING] = kinds[-1] = columns.order_metric
         kinds += [kind for kind in OF_IDS for _ in columns.ids]
         kinds += [kind for kind in OF_NUMBERS for _ in columns.numbers]
         named = [name for _ in OF_IDS for name in columns.ids]
         named += [name for _ in OF_NUMBERS for name in columns.numbers]
         self.names = (
-            *STREAM,
+            *stream,
             *(f"{k} of {n}" for k, n in zip(kinds[len(STREAM) :], named, strict=True)),
         )
         self.least: F64 = np.array([_LEAST[kind] for kind in kinds])
@@ -159,6 +163,8 @@ class MetricSet:
         served = WindowTotals(0.0, 0.0, *seen.served.tolist())
         if served.sample >= _LEAST_SERVED:
             values[-len(OF_SERVED) :], noise[-len(OF_SERVED) :] = self._prediction_metrics(served)
+        if self.columns.order_metric == "hit rate" and seen.hits[1]:
+            values[RANKING], noise[RANKING] = arcsine_transform(*seen.hits), seen.hits[1] ** -0.5
         return values, noise
 
     def _prediction_metrics(self, sums: WindowTotals) -> tuple[F64, F64]:
@@ -178,6 +184,14 @@ class MetricSet:
             calibration = np.log((sums.predictions + 1) / (sums.labels + 1))
             calibration_noise = 1 / np.sqrt(min(sums.labels, sums.predictions) + 1)
         few = min(sums.labels, n - sums.labels) if not self.columns.of_numbers else n
+        if self.columns.order_metric:
+            if few >= _LEAST_LABELS and spread > 0:
+                # The predictions are ranks, with a variance of at most 1/12. For a binary label, the result is about
+                # 2 * GAUC - 1 (Somers' D), which does not depend on the positive rate.
+                unit = np.sqrt(spread / 12) if self.columns.of_numbers else spread / 2
+                ranking = (sums.products / n - rate * predicted) / unit
+                chance *= np.sqrt(spread / 12) / unit
+            return np.array([np.nan, np.nan, ranking]), np.full(3, chance)
         if few >= _LEAST_LABELS and usual > 0:
             entropy = sums.losses / n / usual
             own = _standard_deviation(n, sums.losses, sums.losses_squared) * chance / usual
@@ -269,12 +283,14 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
     return f"{what} {value:{form}}, usually {usual:{form}}"
 
 
-_SHARES = frozenset({"label", "rejected", "missing", "heaviest", "unseen"})
+_SHARES = frozenset({"label", "rejected", "missing", "heaviest", "unseen", "hit rate"})
 _REPORTED = {
     "label": "positive labels:",
     "entropy": "normalized entropy of the predictions:",
     "calibration": "ratio of predicted to observed positives:",
     "ranking": "correlation of predictions and labels:",
+    "rank correlation": "rank correlation of scores and labels:",
+    "hit rate": "hit rate of the recommendations:",
     "served entropy": "normalized entropy of the served predictions:",
     "served calibration": "ratio of served predictions to observed positives:",
     "served ranking": "correlation of served predictions and labels:",
@@ -289,7 +305,7 @@ _REPORTED = {
     "examples": "examples in a window:",
 }
 # These metrics also depend on the model, so they may stay anomalous after the data has recovered.
-OF_MODEL = frozenset({"entropy", "calibration", "ranking", "gradient", *OF_SERVED})
+OF_MODEL = frozenset({"entropy", "calibration", "ranking", "gradient", *OF_SERVED, *_OF_ORDER})
 
 # The smallest change that can raise an alarm: in angles for fractions, bits for distributions, standard
 # deviations for means, and logarithms for ratios.
@@ -298,6 +314,8 @@ _LEAST = {
     "entropy": 0.15,
     "calibration": 0.7,
     "ranking": 0.05,
+    "rank correlation": 0.15,
+    "hit rate": 0.2,
     "association": 0.02,
     "gradient": 1.6,
     "rejected": 0.5,
@@ -316,6 +334,6 @@ _OVERDISPERSION = {
     "mean": 2.0,
 }
 _VARYING = frozenset({"heaviest", "distribution", "unseen", "mean"})
-_FALLS = frozenset({"label", "calibration", "ranking", "association", "mean"})
+_FALLS = frozenset({"label", "calibration", "ranking", "association", "mean", *_OF_ORDER})
 _SHOWS_DAMAGE = ("label", "ranking", "association", "rejected", "missing")
-_NEVER_RISES = frozenset({"ranking", "association"})
+_NEVER_RISES = frozenset({"ranking", "association", *_OF_ORDER})

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
 from trilith.worker.metrics.summary import combine_summaries
+from trilith.worker.metrics.verdict import judge_vs_random_order
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -44,6 +45,11 @@ def diagnose_underperformance(
 ) -> Underperformance | None:
     """Return a report if the model's loss has stayed above the base-rate baseline, else None."""
     total, recent = metrics.totals(), []
+    if metrics.spec.is_ranked:
+        if total.examples < _LEAST_EXAMPLES or judge_vs_random_order(metrics).good is not False:
+            return None
+        cause = "the features carry little signal, or loss() is wrong; check its sign and its pairs"
+        return Underperformance("The model's ranking is no better than a random order", cause)
     for window in reversed(metrics.latest_windows(_MOST_WINDOWS)):
         recent.append(window)
         if (

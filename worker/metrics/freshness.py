@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.worker.metrics.slate_ranks import ranking_errors, renumber_slates
 from trilith.worker.metrics.sums import ScoreSums, clipped_logits, to_fixed_point_weights
 from trilith.worker.metrics.windows import EventTimeWindows
 
@@ -113,7 +114,7 @@ class FreshnessMetrics:
 
 
 class FrozenCheck(NamedTuple):
-    """Mean log losses or squared errors on one sample, and the 95 % margins of their differences from `frozen_loss`."""
+    """Mean losses (MetricsSpec.loss_name) on one sample, and the 95 % margins of their differences from `frozen_loss`."""
 
     examples: int
     frozen_loss: float
@@ -137,17 +138,35 @@ class FrozenSums:
         self.pending = dict(zip(keys.view(np.int64).tolist(), predictions.tolist(), strict=True))
 
     def score(
-        self, keys: Sequence[int], live: F32, labels: F32, weights: F64, *, of_numbers: bool
+        self,
+        keys: Sequence[int],
+        live: F32,
+        labels: F32,
+        weights: F64,
+        *,
+        of_numbers: bool,
+        slates: I64 | None = None,
     ) -> None:
-        """Add the examples that have a pending prediction and a known label. All arrays have shape [n]."""
+        """Add the examples that have a pending prediction and a known label. All arrays have shape [n].
+
+        With `slates`, the losses are ranking errors.
+        """
         if self.pending.keys().isdisjoint(keys):
             return
         frozen = [self.pending.pop(key, np.nan) for key in keys]
-        errors = np.abs(np.array([frozen, live, np.full(len(keys), self.constant)]) - labels)
+        scores = np.array([frozen, live, np.full(len(keys), self.constant)])
+        errors, copies = np.abs(scores - labels), 1.0
+        if slates is not None:
+            labels = np.where(np.isnan(frozen), np.nan, labels)
+            errors = np.array([ranking_errors(row, labels, slates) for row in scores])
         is_known = np.isfinite(errors).all(axis=0) & (weights > 0)
         errors, weights = errors[:, is_known], weights[is_known]
-        losses = weights * (errors**2 if of_numbers else -np.log((1 - errors).clip(1e-7)))
-        squares = np.square(losses[1:] - losses[0])
+        if slates is None:
+            errors = errors**2 if of_numbers else -np.log((1 - errors).clip(1e-7))
+        else:  # the examples of a slate share one error, which widens the margins
+            copies = len(weights) / max(len(np.unique(renumber_slates(slates)[is_known])), 1)
+        losses = weights * errors
+        squares = copies * np.square(losses[1:] - losses[0])
         self._sums += [len(weights), *losses.sum(axis=1), *squares.sum(axis=1), weights.sum()]
 
     def summary(self) -> FrozenCheck | None:

@@ -26,11 +26,12 @@ class HeadMetrics(ProgressiveMetrics):
     """
 
     def __init__(self, spec: MetricsSpec) -> None:
+        single = replace(spec, heads=(), top_k=None, loop=None)
         self.others = {
             name: ProgressiveMetrics(
-                replace(spec, of_numbers=of_numbers, heads=(), top_k=None, loop=None)
+                replace(single, of_numbers=of_numbers, ranked=(0,) if at in spec.ranked else ())
             )
-            for name, of_numbers in spec.heads[1:]
+            for at, (name, of_numbers) in enumerate(spec.heads[1:], start=1)
         }
         super().__init__(spec)
 
@@ -57,14 +58,22 @@ class HeadMetrics(ProgressiveMetrics):
         return super().update(probabilities[:, 0], own, event_ts_us, groups, records, counts, shown)
 
     def record_served(
-        self, served: F32, at_training: F32, labels: F32, event_ts_us: I64, weights: F32 | None
+        self,
+        served: F32,
+        at_training: F32,
+        labels: F32,
+        event_ts_us: I64,
+        weights: F32 | None,
+        slates: I64 | None = None,
     ) -> None:
         for head, other in enumerate(self.others.values(), start=1):
             if not np.isnan(served[:, head]).all():
                 other.record_served(
                     served[:, head], at_training[:, head], labels[:, head], event_ts_us, weights
                 )
-        super().record_served(served[:, 0], at_training[:, 0], labels[:, 0], event_ts_us, weights)
+        super().record_served(
+            served[:, 0], at_training[:, 0], labels[:, 0], event_ts_us, weights, slates
+        )
 
     def add_frozen_predictions(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None

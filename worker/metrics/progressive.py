@@ -17,6 +17,7 @@ from trilith.worker.metrics.popularity import RULES, Popularity
 from trilith.worker.metrics.ranking import NO_IMPRESSION, NO_WINDOW, RankingMetrics, impression_keys
 from trilith.worker.metrics.repeats import DuplicateRowSketch
 from trilith.worker.metrics.running_rate import RunningRate
+from trilith.worker.metrics.slate_ranks import is_relevant, slate_ranks
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import PopularityBaseline
 from trilith.worker.metrics.sums import ScoreSums, clipped_logits, to_fixed_point_weights
@@ -66,6 +67,7 @@ class ProgressiveMetrics:
         self._windows = self._new_windows()
         self._groups = {name: self._new_group() for name in self.spec.group_by}
         self._ranking = self._new_ranking()
+        self._training_ranking = RankingMetrics(1, 0, self.spec.keep_windows)
         is_compared = self._ranking is not None and self.spec.shown is not None
         self._popularity = Popularity() if is_compared else None
         self._freshness = self._new_freshness()
@@ -95,7 +97,8 @@ class ProgressiveMetrics:
         return FreshnessMetrics(self.spec.frozen_s, self._window_us, self._lateness_us)
 
     def _new_ranking(self) -> RankingMetrics | None:
-        if not self.spec.impressions or self.spec.of_numbers or not self.spec.has_labels:
+        is_regression = self.spec.of_numbers and not self.spec.is_ranked
+        if not self.spec.impressions or is_regression or not self.spec.has_labels:
             return None
         whole = self.spec.impression_column is None
         reach = 0 if whole else SLATE_REACH
@@ -179,21 +182,29 @@ class ProgressiveMetrics:
             column = self.spec.impression_column
             keys = slates.astype(np.uint64) if column is None else impression_keys(*encoded[column])
             plain = None
+            scores, clicked = probabilities[good], positive
+            if self.spec.of_numbers:
+                scores = np.nan_to_num(slate_ranks(scores, slates))
+                clicked = is_relevant(positive, slates)
             if self._popularity is not None and shown is not None:
-                plain = self._popularity.update(shown[good], keys, positive, event_ts_us, units).T
+                plain = self._popularity.update(shown[good], keys, clicked, event_ts_us, units).T
             if column is None and self.spec.loop is not None:
                 # A history without request IDs would count as perfectly ranked slates of one.
                 _, slate, sizes = np.unique(keys, return_inverse=True, return_counts=True)
                 keys[sizes[slate] == 1] = NO_IMPRESSION
-            self._ranking.update(
-                keys, probabilities[good], positive, self._open_windows(event_ts_us), plain
-            )
+            self._ranking.update(keys, scores, clicked, self._open_windows(event_ts_us), plain)
         if self._windows is None:
             return []
         return self._windows.update(logits, positive, event_ts_us, units)
 
     def record_served(
-        self, served: F32, at_training: F32, labels: F32, event_ts_us: I64, weights: F32 | None
+        self,
+        served: F32,
+        at_training: F32,
+        labels: F32,
+        event_ts_us: I64,
+        weights: F32 | None,
+        slates: I64 | None = None,
     ) -> None:
         """Count the examples whose `served` prediction is not NaN. They were already passed to update().
 
@@ -210,6 +221,12 @@ class ProgressiveMetrics:
             good &= ~np.isnan(logits)
             units = None if units is None else units[good]
             windows.update(logits[good], labels[good] == 1.0, event_ts_us[good], units)
+            if self._ranking is not None and slates is not None:
+                keys, numbers = (
+                    slates[good].astype(np.uint64),
+                    event_ts_us[good] // windows.window_us,
+                )
+                self._training_ranking.update(keys, at_training[good], labels[good] == 1.0, numbers)
 
     def _ensure_training_windows(self) -> EventTimeWindows | None:
         """Return the windows of the predictions at training time, and create them on first use."""
@@ -220,6 +237,8 @@ class ProgressiveMetrics:
     def windows_at_training(self) -> list[WindowSummary]:
         """Return the windows as scored just before training, which is comparable between served and other models."""
         own = [] if self._at_training is None else self._at_training.summaries()
+        ranking_of = self._training_ranking.window
+        own = [replace(w, ranking=ranking_of(w.begin_us // (w.end_us - w.begin_us))) for w in own]
         return list({window.begin_us: window for window in (*self.windows(), *own)}.values())
 
     @property
@@ -252,6 +271,10 @@ class ProgressiveMetrics:
     def ranking(self) -> RankingSummary | None:
         """Return the metrics of how well the items of each slate are ranked, or None if not measured."""
         return None if self._ranking is None else self._ranking.total()
+
+    def recent_ranking(self) -> RankingSummary | None:
+        """Return ranking() for about the latest half of the stream, or None if it is too short."""
+        return None if self._ranking is None else self._ranking.second_half_summary()
 
     def plain_order(self) -> PopularityBaseline | None:
         """Return the metrics of the better popularity baseline (clicks or CTR), or None if not measured."""
@@ -329,6 +352,7 @@ class ProgressiveMetrics:
         self.frozen_sums.merge(other.frozen_sums)
         if other._at_training is not None and (own := self._ensure_training_windows()) is not None:
             own.merge(other._at_training)
+            self._training_ranking.merge(other._training_ranking)
         self._total.add_rows(other._total, _FIRST, _FIRST)
         if self._windows is not None and other._windows is not None:
             self._windows.merge(other._windows)
@@ -366,6 +390,7 @@ class ProgressiveMetrics:
             **({"shrunk": self.shrunk} if self.shrunk else {}),
             **({"unchecked": self.unchecked} if self.unchecked else {}),
             **({} if self._at_training is None else {"at_training": self._at_training.to_dict()}),
+            **({"training_ranking": self._training_ranking.to_dict()} if self._at_training else {}),
         }
 
     @classmethod
@@ -418,7 +443,8 @@ class ProgressiveMetrics:
             self.unchecked = int(state.get("unchecked", 0))
             self.running = RunningRate(state.get("running"))
             self.repeats = DuplicateRowSketch(state.get("repeats"))
-            self.frozen_sums = FrozenSums(state.get("frozen_sums"))
+            if (0 in old.get("ranked", ())) == self.spec.is_ranked:
+                self.frozen_sums = FrozenSums(state.get("frozen_sums"))
         if self._windows is not None:
             if difference := describe_changes("window_s", "lateness_s", "window_bins"):
                 resets.append(f"metrics by window ({difference})")
@@ -426,6 +452,8 @@ class ProgressiveMetrics:
                 self._windows.load(state["windows"])
                 if "at_training" in state and (own := self._ensure_training_windows()) is not None:
                     own.load(state["at_training"])
+                if "training_ranking" in state:
+                    self._training_ranking.load(state["training_ranking"])
         difference = describe_changes("group_capacity", "group_bins")
         for name, group in self._groups.items():
             if name not in state["groups"]:

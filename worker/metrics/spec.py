@@ -1,7 +1,7 @@
 """The `train.metrics` section of a job file, and the settings that are derived from it."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple, Self
 
 from trilith.base.section import Duration, Text, key, section
@@ -161,8 +161,10 @@ class MetricsSpec(MetricsSection):
     heads: tuple[tuple[str, bool], ...] = ()
     # The cutoff of the top-k metrics (worker.metrics.retrieval), or None if the job does not recommend.
     top_k: int | None = None
-    # Whether the model predicts labels. A recommender does not, so it has only top-k metrics.
+    # Whether the model predicts labels. A recommender or retrieval loss does not, so it has only top-k metrics.
     has_labels: bool = True
+    # The indices of the labels for which the model's own loss optimizes only the order (job.recipe.objective).
+    ranked: tuple[int, ...] = ()
     # Set if the job reads the examples of its own joiner.
     loop: LoopSpec | None = None
     # Whether identical examples are normal, so that they cause no warning. A bandit without event times produces them,
@@ -193,7 +195,7 @@ class MetricsSpec(MetricsSection):
         # Leave out defaults that older releases do not know.
         for name, default in (
             *(("of_numbers", False), ("heads", ()), ("shown", None)),
-            *(("top_k", None), ("has_labels", True), ("loop", None)),
+            *(("top_k", None), ("has_labels", True), ("loop", None), ("ranked", ())),
         ):
             if found[name] == default:
                 del found[name]
@@ -208,7 +210,28 @@ class MetricsSpec(MetricsSection):
         """Create the settings from to_dict() output. Raises TypeError, KeyError or MetricsError if invalid."""
         heads = tuple((str(name), bool(numbers)) for name, numbers in found.get("heads", ()))
         loop = LoopSpec(*found["loop"]) if "loop" in found else None
-        return cls(**{**found, "group_by": tuple(found["group_by"]), "heads": heads, "loop": loop})
+        tuples = {name: tuple(found.get(name, ())) for name in ("group_by", "ranked")}
+        return cls(**{**found, **tuples, "heads": heads, "loop": loop})
+
+    def without_labels(self) -> Self:
+        """Return the settings of a model that has only top-k metrics."""
+        return replace(
+            self, impressions=False, frozen_s=None, checks_frozen=False, has_labels=False
+        )
+
+    @property
+    def is_ranked(self) -> bool:
+        """Whether the first label is judged by the order of its scores, and not by their values."""
+        return 0 in self.ranked
+
+    @property
+    def loss_name(self) -> str:
+        """The name of the loss by which the model is compared with others."""
+        if not self.has_labels:
+            return f"1 - HR@{self.top_k}"
+        if self.is_ranked:
+            return "1 - GAUC" if self.impressions else "1 - AUC"
+        return "squared error" if self.of_numbers else "log loss"
 
     @property
     def columns(self) -> tuple[str, ...]:

@@ -36,6 +36,8 @@ _OFTEN_REPEATED = 0.25  # a deep model can overfit within a fraction of its seco
 _FRESH_SHARE = 0.5
 # The rows right after a freeze still have known neighbors, so even a pure leak may keep this share of its gain.
 _LEAST_KEPT = 0.1
+# A model is bad if the whole interval of its AUC is below this value, and includes that of a random order.
+_USEFUL_AUC = 0.6
 _NEIGHBORS = (
     "Likely cause: neighboring rows reveal each other's labels, or the data drifts quickly. Name the "
     "request ID (train.metrics.impression), shuffle grouped rows (source.shuffle), or state when labels "
@@ -130,6 +132,29 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     return Verdict(False, text + notes)
 
 
+def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
+    """Judge a model whose scores are not calibrated by its GAUC, or by its AUC if it has no slates."""
+    total, ranking = metrics.totals(), metrics.ranking()
+    name, auc, count = "AUC", total.auc, min(total.positives, total.examples - total.positives)
+    if ranking is not None and ranking.mixed:
+        name, auc, count = "GAUC", ranking.gauc, ranking.mixed
+        if (half := metrics.recent_ranking()) is not None:
+            name, auc, count = "over the latest half, GAUC", half.gauc, half.mixed
+    elif (latest := recent_metrics(metrics.windows())) is not None and latest.auc is not None:
+        name, auc = "over the latest half, AUC", latest.auc
+        count = min(latest.positives, latest.examples - latest.positives)
+    note = "The module's loss() does not calibrate its scores, so only their order is judged."
+    if auc is None:
+        return Verdict(None, f"{note} That needs slates with different labels, or serve.recommend.")
+    margin = 1.96 * 0.5 / math.sqrt(count)  # an AUC's standard deviation is at most 0.5
+    compared = f"{name} {auc:.4f} ± {margin:.2g} against 0.5. {note}"
+    if auc - margin > 0.5:
+        return _check_frozen(metrics, auc - 0.5, f"a random order: {compared}")
+    if auc + margin < _USEFUL_AUC:
+        return Verdict(False, f"RANKS NO BETTER THAN A RANDOM ORDER: {compared}")
+    return Verdict(None, f"No clear gain over a random order: {compared}")
+
+
 def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> Verdict:
     """Confirm a progressive gain, unless the frozen model loses it. `comparison` describes that gain."""
     total, better = metrics.totals(), f"Better than {comparison}"
@@ -144,6 +169,8 @@ def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> 
     if not (disagrees or is_worse):
         return Verdict(True, better)
     losses = _loss_comparison(total, (check.frozen_loss, check.constant_loss))
+    if metrics.spec.is_ranked:
+        losses = f"{metrics.spec.loss_name} = {check.frozen_loss:.4f} against 0.5"
     evidence = f"{losses} for a constant, on {check.examples:,} later examples. {_NEIGHBORS}"
     if kept > check.constant_margin + _LEAST_KEPT * gain:
         return Verdict(True, f"{better} A frozen model loses most of that gain: {evidence}")
@@ -165,6 +192,8 @@ def unreliable_reason(metrics: ProgressiveMetrics) -> str | None:
         return None  # a joiner emits positives and negatives in bursts
     (_, own, other, margin), share = metrics.running.losses(), metrics.running.explained_variance()
     is_beaten = other - own > margin
+    if metrics.spec.is_ranked and metrics.spec.impressions:
+        is_beaten = bool(judge_vs_random_order(metrics).good)
     is_sorted = share > _SORTED and not (metrics.spec.of_numbers and is_beaten)
     if is_sorted or (share > _IN_BLOCKS and not is_beaten and not metrics.served):
         return (
@@ -205,8 +234,10 @@ def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
     """Assess model quality. A good model must beat the base-rate baseline and each popularity baseline."""
     if cause := unreliable_reason(metrics):
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: {cause}.")
-    if metrics.unchecked > _OFTEN_REPEATED * metrics.totals().examples:
-        first = _judge_predictions(metrics)
+    top_k = None if metrics.spec.has_labels else metrics.retrieval
+    examples = top_k.total().events if top_k else metrics.totals().examples
+    if metrics.unchecked > _OFTEN_REPEATED * examples:
+        first = _judge_recommendations(top_k) if top_k else _judge_predictions(metrics)
         text = f"The model may be overfitted: {OVERFITTED}. In the first pass: {first.text}"
         return Verdict(False if first.good is False else None, text)
     if metrics.retrieval is None:
@@ -248,11 +279,9 @@ def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
 
 
 def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
-    total, verdict, plain = (
-        metrics.totals(),
-        judge_vs_base_rate(metrics),
-        metrics.plain_order(),
-    )
+    is_ranked = metrics.spec.is_ranked
+    verdict = judge_vs_random_order(metrics) if is_ranked else judge_vs_base_rate(metrics)
+    total, plain = metrics.totals(), metrics.plain_order()
     ranking = metrics.ranking()
     if plain is None or ranking is None or ranking.gauc is None or plain.gauc is None:
         return verdict
@@ -262,7 +291,7 @@ def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
     if own <= other:
         text = f"RANKS SLATES NO BETTER THAN THE {plain.rule.upper()}: {compared}. {verdict.text}"
         return Verdict(False, text)
-    if total.auc is not None and plain.auc is not None and total.auc <= plain.auc:
+    if not is_ranked and total.auc is not None and plain.auc is not None and total.auc <= plain.auc:
         text = f"Across slates it is no better: AUC {total.auc:.4f} against {plain.auc:.4f}."
         good = None if verdict.good else verdict.good
         return Verdict(

@@ -219,8 +219,8 @@ def test_challenger_with_unreadable_metrics_has_no_metric_windows_to_compare(loc
     made = replace(make_manifest(1, [chain(0, None, ())]), worker=worker or b"")
     if worker is not None:
         location.write(manifest_name(made.at), [encode_manifest(made)])
-    assert model_scores._read_stored_windows(SimpleNamespace(store=location.url)) == {}
-    assert model_scores._read_stored_windows(SimpleNamespace(store="a::b://unsupported")) == {}
+    assert model_scores._read_stored_metrics(SimpleNamespace(store=location.url)).is_empty
+    assert model_scores._read_stored_metrics(SimpleNamespace(store="a::b://unsupported")).is_empty
 
 
 def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location):

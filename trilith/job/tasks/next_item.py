@@ -205,6 +205,4 @@ class NextItem(Task):
         return recommender_steps
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
-        return replace(
-            spec, impressions=False, frozen_s=None, checks_frozen=False, has_labels=False
-        )
+        return spec.without_labels()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -20,6 +21,8 @@ logger = logging.getLogger(__name__)
 OPTIONAL_ARGUMENTS = frozenset({"weights", "slates", "extras"})
 # A live stream may begin with some examples that are alone in their slates.
 _MOST_SINGLES = 1_000
+# The value of the latest loss in this thread, as a scalar tensor.
+LATEST_LOSS: ContextVar[Any] = ContextVar("latest_loss")
 
 
 class Targets(NamedTuple):
@@ -73,8 +76,10 @@ class ModuleLoss:
         with self._spec.translate_errors("failed in loss()", advice):
             arguments = {name: offered[name] for name in self.arguments}
             loss = torch.as_tensor(self._module.loss(logits, labels, **arguments)).sum()
+        loss = loss * (n if self._spec.averages_loss else n / len(rows))
+        LATEST_LOSS.set(loss.detach())
         # The second term gives a constant loss, as for a batch without pairs, a gradient of zero.
-        return loss * (n if self._spec.averages_loss else n / len(rows)) + 0 * logits.sum()
+        return loss + 0 * logits.sum()
 
     def _check_targets(self, targets: Targets) -> None:
         self._examples += len(targets.labels)

@@ -92,6 +92,8 @@ def backtest_plan(
     if own_loss and "slates" in own_loss.loss_arguments:
         problem = "a backtest retrains on shuffled examples; use a loss() without `slates`"
         job.reject(("model", "module"), problem)
+    if plan.train.metrics.is_ranked:
+        notes.append("the module's loss() does not calibrate its scores, so compare the AUCs only")
     return training_only_plan(plan), notes
 
 

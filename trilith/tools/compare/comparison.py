@@ -53,6 +53,11 @@ class TrialResult(TrialOutcome):
 
 def training_only_plan(plan: Plan) -> Plan:
     """Return a copy of a job configuration with no checkpoint store, services or freshness metrics."""
+    if not plan.train.metrics.has_labels:
+        problem = (
+            "a retrieval loss scores no given rows; run `trilith train`, which reports its metrics"
+        )
+        plan.task.job.reject(("model", "module"), problem)
     train = replace(
         plan.train,
         workers=1,
@@ -64,6 +69,19 @@ def training_only_plan(plan: Plan) -> Plan:
     return replace(
         plan, train=train, store=None, admin=None, guard=None, events=None, open_join=None
     )
+
+
+def with_common_loss(
+    settings: Sequence[TrialConfig], deciding: Sequence[TrialConfig]
+) -> list[TrialConfig]:
+    """Judge all trials by their ranking if any of `deciding` is judged so."""
+    ranked = (0,) if any(trial.plan.train.metrics.is_ranked for trial in deciding) else ()
+    trials = []
+    for trial in settings:
+        train = trial.plan.train
+        train = replace(train, metrics=replace(train.metrics, ranked=ranked))
+        trials.append(replace(trial, plan=replace(trial.plan, train=train)))
+    return trials
 
 
 def compare_trials(
@@ -82,6 +100,7 @@ def compare_trials(
     on_progress: Receives progress twice a second. processes: Child processes to train in, if any.
     A trial's own failure goes to TrialResult.error. Raises startup errors, and RunError if a process dies.
     """
+    settings = with_common_loss(settings, settings)
     trials: list[Trial] = []
     streams: dict[int, SharedTrialStream] = {}
     for stream, same in enumerate(

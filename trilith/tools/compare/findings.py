@@ -46,7 +46,7 @@ class TrialFinding:
     """One trial's metrics.
 
     against_best: Differences from the best trial, over the records that both trained on.
-    loss: Log loss, or mean squared error for numeric labels.
+    loss: The mean of the loss that Findings.loss_name names.
     processor_s: CPU seconds per example to predict, train and validate.
     stopped: Whether the trial was stopped early, after `examples` examples.
     """
@@ -71,7 +71,7 @@ class TrialFinding:
 class Findings:
     """The metrics of all trials, with the best first and early-stopped trials last.
 
-    `verdict` is a short recommendation, and `of_numbers` is True for numeric labels. `reading_s` is the CPU
+    `verdict` is a short recommendation, and `of_numbers` is True if the trials have no AUC. `reading_s` is the CPU
     time per example to read the data. `level` is the joint confidence level of one metric's intervals.
     """
 
@@ -79,6 +79,7 @@ class Findings:
     verdict: str
     of_numbers: bool
     reading_s: float
+    loss_name: str
     level: float = LEVEL
 
     @property
@@ -114,8 +115,10 @@ def rank_trials(contenders: Sequence[TrialResult]) -> Findings | None:
     found.sort(key=lambda trial: (trial.stopped, trial.number != best, trial.loss))
     of_numbers = contenders[best].blocks.histograms is None
     reading_s = contenders[best].reading_s / max(1, contenders[best].progress.examples)
-    verdict = _decide_verdict(found, of_numbers=of_numbers)
-    return Findings(tuple(found), verdict, of_numbers, reading_s)
+    loss_name = contenders[best].metrics.spec.loss_name
+    return Findings(
+        tuple(found), _decide_verdict(found, loss_name), of_numbers, reading_s, loss_name
+    )
 
 
 def _build_finding(
@@ -162,10 +165,9 @@ def _period_losses(mine: LossBlocks, best: LossBlocks, level: float) -> tuple[Pe
     )
 
 
-def _decide_verdict(found: Sequence[TrialFinding], *, of_numbers: bool) -> str:
+def _decide_verdict(found: Sequence[TrialFinding], loss: str) -> str:
     """Recommend a trial. `found` has the best trial first."""
     best, *others = found
-    loss = "squared error" if of_numbers else "log loss"
     if not others:
         return f"Only {best.name} has trained on any examples."
     if all(

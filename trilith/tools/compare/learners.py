@@ -18,6 +18,7 @@ from trilith.model.models.torch_device import Placement
 from trilith.tools.compare.blocks import BlockSums
 from trilith.tools.compare.shared_batches import SharedBatches
 from trilith.tools.compare.trials import TrialOutcome, TrialProgress
+from trilith.worker.metrics.slate_ranks import ranking_errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -121,7 +122,7 @@ class _Learner:
         self._shared, self._follower = shared, follower
         number, plan = trial.number, trial.plan
         self._sums = BlockSums(
-            of_numbers=plan.train.metrics.of_numbers,
+            of_numbers=plan.train.metrics.of_numbers or plan.train.metrics.is_ranked,
             on_full=lambda blocks: judge.record(number, blocks),
         )
         self._uncounted: list[tuple[I64, F32, F32, I64, F32 | None]] = []
@@ -160,6 +161,8 @@ class _Learner:
     def poll(self) -> TrialProgress:
         metrics = self._run.metrics.totals()
         loss = metrics.log_loss if metrics.errors is None else metrics.errors.mean_square
+        if self._trial.plan.train.metrics.is_ranked:
+            loss = None
         return TrialProgress(self._trial.name, self._examples, self.is_training, loss)
 
     def result(self, *, hashed: bool) -> TrialOutcome:
@@ -194,6 +197,10 @@ class _Learner:
         labels, weights = batch.labels, batch.example_counts(batch.labels)
         if labels.ndim > 1:
             labels, predictions = labels[:, 0], predictions[:, 0]
+        if self._trial.plan.train.metrics.is_ranked:
+            # The blocks sum squared errors, which these values turn into the ranking errors.
+            errors = ranking_errors(predictions, labels, records.slate_starts)
+            predictions, labels = np.sqrt(errors, dtype=np.float32), np.zeros_like(labels)
         self._uncounted.append((records.places, predictions, labels, batch.event_ts_us, weights))
         self._waiting += batch.size
         if self._waiting >= _COUNTED_TOGETHER:

@@ -29,14 +29,14 @@ _BLOCKS_A_POINT = 4
 
 def comparison_page(title: str, contenders: Sequence[TrialResult], found: Findings) -> Page:
     """Build the report page. `title` describes the trials and the data."""
-    best, loss = found.best, loss_name(found)
+    best, loss = found.best, found.loss_name
     return Page(
         title="Comparison",
         subtitle=title,
         verdict=Verdict(None, found.verdict),
         tiles=(
             Tile("Best", best.name),
-            Tile(loss.capitalize(), formatting.format_metric(best.loss)),
+            Tile(loss[0].upper() + loss[1:], formatting.format_metric(best.loss)),
             Tile("AUC", formatting.format_metric(best.auc)),
             Tile("Examples", f"{best.examples:,}"),
         ),
@@ -46,12 +46,8 @@ def comparison_page(title: str, contenders: Sequence[TrialResult], found: Findin
     )
 
 
-def loss_name(found: Findings) -> str:
-    return "squared error" if found.of_numbers else "log loss"
-
-
 def comparison_table(found: Findings) -> DataTable:
-    headings = ["trial", loss_name(found)]
+    headings = ["trial", found.loss_name]
     headings += [] if found.of_numbers else ["AUC"]
     headings += ["calibration", "µs to train", "memory"]
     rows = []
@@ -114,7 +110,7 @@ def period_table(contenders: Sequence[TrialResult], found: Findings) -> DataTabl
         if trial.periods
     )
     return DataTable(
-        f"{loss_name(found).capitalize()} over time",
+        f"{found.loss_name[0].upper() + found.loss_name[1:]} over time",
         "The best trial's loss, and how far the other trials are above it.",
         ("trial", *headings),
         rows,
@@ -140,11 +136,11 @@ def _interval_plot(found: Findings) -> Plot:
         for trial in found.contenders
         if trial is not found.best and trial.against_best.loss is not None
     ]
-    loss = loss_name(found)
+    loss = found.loss_name
     left_out = len(rows) - MOST_INTERVALS
     more = f" The {left_out} worst trials appear only in the table." if left_out > 0 else ""
     return Plot(
-        f"{loss.capitalize()} above the best",
+        f"{loss[0].upper() + loss[1:]} above the best",
         f"Compared with {found.best.name}. A difference is not significant if its interval reaches the "
         f"dashed line.{more}",
         interval_chart(rows, f"{loss} above the best", f"{loss} above the best"),
@@ -170,7 +166,7 @@ def _loss_over_time_plot(contenders: Sequence[TrialResult], found: Findings) -> 
         Series(trial.name, xs.tolist(), (own - losses[0]).tolist(), color)
         for color, (trial, own) in enumerate(zip(shown[1:], losses[1:], strict=True))
     )
-    loss = loss_name(found)
+    loss = found.loss_name
     chart = LineChart(
         f"{loss} above the best over time",
         "records of the stream",

@@ -261,7 +261,7 @@ def _group_tables(run: Run) -> list[DataTable]:
         worse = frozenset(
             number
             for number, metrics in enumerate(groups.values())
-            if metrics.share_of_baseline is not None and metrics.share_of_baseline >= 1
+            if (metrics.share_of_baseline or 0) >= 1 and not run.metrics.spec.is_ranked
         )
         guess = "rate" if run.metrics.totals().errors is None else "mean"
         headings = _GROUP_HEADINGS if guess == "rate" else _NUMBER_HEADINGS

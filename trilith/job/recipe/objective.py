@@ -1,0 +1,36 @@
+"""Decide by which metrics a model is judged (docs/design/models.md#objective)."""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+
+from trilith.model.model import Model
+from trilith.model.pipeline import Pipeline
+from trilith.worker.metrics.spec import MetricsSpec
+
+if TYPE_CHECKING:
+    from trilith.model.models.torch_model import ModuleModel
+
+
+def with_objectives(metrics: MetricsSpec, model: Model) -> MetricsSpec:
+    """Return the metrics settings that suit the model's own loss, if it has one. Raises ModelOptionsError."""
+    if (core := Pipeline.from_model(model).own_loss) is None:
+        return metrics
+    from trilith.model.models.torch_loss import warn_once
+    from trilith.model.models.torch_objective import find_objective
+
+    spec = cast("ModuleModel", core).variables.spec
+    labels = enumerate(metrics.heads or [("", metrics.of_numbers)])
+    objectives = [find_objective(spec, at, of_numbers=numeric) for at, (_, numeric) in labels]
+    if objectives == ["retrieval"] and metrics.top_k and not metrics.heads:
+        if metrics.group_by:
+            warn_once("train.metrics.group_by is ignored: a retrieval loss has only top-k metrics")
+        metrics = metrics.without_labels()
+    if objectives[0] != "prediction":
+        if metrics.frozen_s not in (None, MetricsSpec().frozen_s):
+            warn_once(
+                "the age in train.metrics.frozen is ignored, because loss() is not calibrated"
+            )
+        metrics = replace(metrics, frozen_s=None)  # the value of freshness is a log loss
+    return replace(
+        metrics, ranked=tuple(at for at, name in enumerate(objectives) if name != "prediction")
+    )
