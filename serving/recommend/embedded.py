@@ -28,7 +28,7 @@ from trilith.serving.predict.given_histories import (
 )
 from trilith.serving.prediction import Prediction, ServedFeatures
 from trilith.serving.recommend.context_features import ContextReader
-from trilith.serving.recommend.factors import Factoriser, build_item_batch, extract_item_attributes
+from trilith.serving.recommend.factors import build_item_batch, extract_item_attributes
 from trilith.serving.recommend.filters import filter_mask
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
 from trilith.serving.recommend.messages import TopItems
@@ -41,6 +41,7 @@ from trilith.serving.recommend.similarity import (
     similarity_reasons,
     sum_unit_vectors,
 )
+from trilith.serving.recommend.towers import build_factoriser
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -81,7 +82,7 @@ class EmbeddingRetriever(Retriever):
         self._spec = spec = predictor.spec
         self._shortlist_size = shortlist_size(settings, spec)
         self._reader = ContextReader(predictor)
-        self._factoriser = Factoriser(predictor)
+        self._factoriser = build_factoriser(predictor)
         self.keeper = CatalogKeeper(predictor, settings.exact_up_to)
         [self._item] = (
             feature for feature in spec.fid_features if feature.name == spec.recommended
@@ -143,11 +144,11 @@ class EmbeddingRetriever(Retriever):
             excluded = np.append(excluded, history)
         batch = add_query_histories(self._spec, batch, context, self._predictor.pull)
         with self._lock:
-            user_vector = self._factoriser.user_vector(batch)
+            user_vector, baseline = self._factoriser.query_and_baseline(batch)
 
         def explain_items(shown: U64) -> list[str]:
             return personalized_reasons(
-                self.keeper.catalog, shown, user_vector, history, self._item_names
+                self.keeper.catalog, shown, user_vector - baseline, history, self._item_names
             )
 
         find = partial(self.keeper.search, user_vector, only=search.only)
@@ -185,7 +186,10 @@ class EmbeddingRetriever(Retriever):
         catalog = self.keeper.catalog
         direction = sum_unit_vectors(item_embeddings(catalog, given))
         if not direction.any():
-            find_best = partial(self.keeper.search, direction, only=only)
+            nobody = build_item_batch(self._predictor, given[:1], self._spec.neutral_inputs)
+            with self._lock:
+                _, baseline = self._factoriser.query_and_baseline(nobody)
+            find_best = partial(self.keeper.search, baseline, only=only)
             return find_best, lambda shown: [POPULAR] * len(shown)
 
         def find_nearest(count: int, filters: Sequence[AttributeFilter]) -> U64:

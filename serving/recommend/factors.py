@@ -101,19 +101,23 @@ def _id_attribute_values(column: FidColumn) -> F64:
     return found
 
 
+def unknown_columns(spec: FeatureSpec, n: int) -> dict[str, FidColumn]:
+    """Return the ID features of n examples without any values."""
+    return {
+        field.name: FidColumn.empty(n, weighted=field.weighted)
+        if field.pooling
+        else FidColumn(np.full(n, missing_fid(slot_prefix(field.name, field.slot))))
+        for field in spec.layout.fields
+    }
+
+
 def build_item_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
     """Return one example per item, without context but with the item's attributes and statistics.
 
     dense: One example's numeric inputs, with NaN for the attributes.
     """
     n, spec = len(fids), predictor.spec
-    columns = {
-        field.name: FidColumn.empty(n, weighted=field.weighted)
-        if field.pooling
-        else FidColumn(np.full(n, missing_fid(slot_prefix(field.name, field.slot))))
-        for field in spec.layout.fields
-    }
-    columns[spec.recommended or ""] = FidColumn(fids)
+    columns = unknown_columns(spec, n) | {spec.recommended or "": FidColumn(fids)}
     return predictor.enrich_batch(Batch(n, columns, np.tile(dense, (n, 1)), np.zeros(n, np.int64)))
 
 
@@ -129,8 +133,8 @@ class DescribesItems(Protocol):
 class Factoriser:
     """Computes item and user vectors of size `dim` for retrieval. Not thread-safe."""
 
-    def __init__(self, predictor: Predictor) -> None:
-        model, spec = Pipeline.from_model(predictor.make_model()), predictor.spec
+    def __init__(self, predictor: Predictor, model: Pipeline | None = None) -> None:
+        model, spec = model or Pipeline.from_model(predictor.make_model()), predictor.spec
         if spec.value is None:
             # Skip calibration and the floor: they keep the order, but would scale bias and user vector differently.
             model.outputs = [stage for stage in model.corrections if stage.name != SCALING]
@@ -162,15 +166,19 @@ class Factoriser:
         """Return the retrieval factors and attributes of the given items. Raises NotReadyError."""
         dense = np.where(self._own_inputs, np.float32(np.nan), self._unknown_inputs)
         batch = build_item_batch(self._predictor, fids, dense)
+        factors = self._factors(batch)
+        if self.shares is not None:
+            factors[:, 0] += self.shares.logit_offsets(fids, self._predictor.pull)
+        return ItemFactors(factors, extract_item_attributes(self._predictor, batch))
+
+    def _factors(self, batch: Batch) -> F32:
         # Add a no-item example as the baseline, because the shared part of the logit drifts between calls.
-        is_item = np.arange(len(fids) + 1) < len(fids)
+        is_item = np.arange(batch.size + 1) < batch.size
         more = select_rows(batch, np.arange(len(is_item)) * is_item)
         inputs = self._masked_inputs(more, item=is_item, context=np.zeros_like(is_item))
         logits = self._scores(self._model.forward(inputs), np.full(more.size, -1))
         factors = np.zeros((len(is_item), 1 + self.dim), np.float32)
         factors[:, 0] = logits - logits[-1]
-        if self.shares is not None:
-            factors[:-1, 0] += self.shares.logit_offsets(fids, self._predictor.pull)
         for field in self._layout.fields:
             # An attribute of another size is not in the item's vector space, so it counts only in the bias.
             has_item_size = inputs.rows[field.table].shape[1] == self._lead + self.dim
@@ -190,7 +198,11 @@ class Factoriser:
                 factors[:, 1:] += (
                     inputs.batch.dense[:, self._layout.dense_slices[name]] @ projection
                 )
-        return ItemFactors(factors[:-1], extract_item_attributes(self._predictor, batch))
+        return factors[:-1]
+
+    def query_and_baseline(self, context: Batch) -> tuple[F32, F32]:
+        """Return the user vector of a context, and that of an unknown user."""
+        return self.user_vector(context), np.zeros(self.dim, np.float32)
 
     def user_vector(self, context: Batch) -> F32:
         """Return the user vector for retrieval (float32[dim]), given one example with only context features."""

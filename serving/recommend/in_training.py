@@ -15,9 +15,9 @@ from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.recommender.retrieval_logs import UserItemLog
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.embedded import shortlist_size
-from trilith.serving.recommend.factors import Factoriser
 from trilith.serving.recommend.filters import availability_filters, filter_mask
 from trilith.serving.recommend.keeper import recommendable_mask
+from trilith.serving.recommend.towers import build_factoriser
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.replica.weights import ModelWeights
@@ -61,6 +61,8 @@ class TrainingRecommender:
         shards: Sequence[ShardSpec],
         settings: RecommendSettings,
         clock: Clock,
+        *,
+        is_strict: bool = False,
     ) -> None:
         self._spec, self._weights = spec, _PulledWeights()
         self.shortlist = shortlist_size(settings, spec)
@@ -70,7 +72,7 @@ class TrainingRecommender:
         )
         replica = build_replica(shards, clock)  # stays empty
         self._predictor = Predictor(spec, make_model, replica, clock, weights=self._weights)
-        self._factoriser = Factoriser(self._predictor)
+        self._factoriser = build_factoriser(self._predictor, is_strict=is_strict)
         self.item = self._factoriser.item.name
         self._attributes = {
             feature.name for feature in spec.features if feature.attribute_of == self.item

@@ -24,8 +24,9 @@ from trilith.ps.state.names import (
 )
 from trilith.serving.recommend.approximate import IvfIndex
 from trilith.serving.recommend.catalog import ItemCatalog
-from trilith.serving.recommend.factors import Factoriser, attribute_names
+from trilith.serving.recommend.factors import attribute_names
 from trilith.serving.recommend.filters import RESTOCKED, filter_mask
+from trilith.serving.recommend.towers import build_factoriser
 from trilith.serving.replica.row_store import RowChanges
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ class CatalogKeeper:
     ) -> None:
         """Create the keeper. By default, the model's factors describe the items."""
         self.replica, self._weights = predictor.replica, predictor.weights
-        self._factoriser = items or Factoriser(predictor)
+        self._factoriser = items or build_factoriser(predictor)
         self._state_tables = [enricher.table for enricher in predictor.spec.enrichers]
         self._exact_up_to = exact_up_to
         self.catalog = ItemCatalog(self._factoriser.dim, attribute_names(predictor.spec))

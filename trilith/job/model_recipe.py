@@ -101,6 +101,7 @@ class ModelRecipe(Struct, frozen=True):
     settling_layers: Whether those narrow layers use AdaGrad instead of Adam, because the labels are delayed.
     batches_if_wide: Whether a DeepFM with `fast_layers` trains per batch by default if its examples have many IDs.
     scales_batches: Whether the default batch size depends on the number of dense weights and on a module's memory use.
+    checks_towers: Whether a module's invalid query_vectors() or item_vectors() is an error instead of a warning.
     """
 
     version: int = VERSION
@@ -121,6 +122,7 @@ class ModelRecipe(Struct, frozen=True):
     compresses_numbers: bool = False
     item: str | None = None
     scales_batches: bool = False
+    checks_towers: bool = False
 
 
 @dataclass(frozen=True, slots=True)

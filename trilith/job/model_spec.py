@@ -148,8 +148,8 @@ class ModelSpec:
         """Return the recommender for the top-k metrics of a model that retrieves by its embeddings."""
         from trilith.serving.recommend.in_training import TrainingRecommender
 
-        features = self.examples.features
-        return TrainingRecommender(features, self.make_model, self.shards, settings, SystemClock())
+        given = self.examples.features, self.make_model, self.shards, settings, SystemClock()
+        return TrainingRecommender(*given, is_strict=self.recipe.checks_towers)
 
     def predictor(
         self, replica: Replica, clock: Clock, weights: WeightSource | None = None

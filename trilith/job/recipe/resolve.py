@@ -72,6 +72,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
         compresses_numbers=stored is None or stored.compresses_numbers,
         batches_if_wide=stored is None or stored.batches_if_wide,
         scales_batches=stored is None or stored.scales_batches,
+        checks_towers=stored is None or stored.checks_towers,
         settling_layers=defaults.has_settling_layers(stored),
         fast_layers=defaults.has_fast_layers(stored),
         item=item,

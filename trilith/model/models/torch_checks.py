@@ -123,13 +123,13 @@ class _ModuleChecker:
         """Check that an example's logit is deterministic and independent of the other examples in its batch."""
         arrays = self.spec.synthetic_inputs(_EXAMPLES)
         together = self._predict_logits(arrays)
-        if not _are_close(together, self._predict_logits(arrays)):
+        if not are_close(together, self._predict_logits(arrays)):
             raise self.spec.make_error(
                 "returns different logits for the same batch in eval() mode. Use nn.Dropout or pass training=self.training to "
                 "dropout, and keep no state between calls"
             )
         for rows in ([0], [1], [3, 2], [*range(_EXAMPLES)][:0:-1]):
-            if not _are_close(
+            if not are_close(
                 together[rows], self._predict_logits([array[rows] for array in arrays])
             ):
                 raise self.spec.make_error(
@@ -237,7 +237,7 @@ class _ModuleChecker:
             marked = zip(arrays, spec.shared_inputs, strict=True)
             tensors = self._to_tensors([array[:1] if shared else array for array, shared in marked])
             with suppress(ModelOptionsError), self._torch.no_grad():
-                if _are_close(expected, spec.logits(self._module, tensors)):
+                if are_close(expected, spec.logits(self._module, tensors)):
                     return spec
         raise self.spec.make_error(
             "cannot share the result of encode_context() among candidates. Return a tensor, or a tuple or dict of "
@@ -292,7 +292,7 @@ def _ends_with_sigmoid(node: Any) -> bool:
     return bool(node.name().startswith("SigmoidBackward"))
 
 
-def _are_close(first: Any, second: Any) -> bool:
+def are_close(first: Any, second: Any) -> bool:
     left, other = first.numpy(force=True), second.numpy(force=True)
     largest = np.abs(left[np.isfinite(left)]).max(initial=0)
     return np.allclose(left, other, rtol=0, atol=_TOLERANCE * (1 + largest), equal_nan=True)

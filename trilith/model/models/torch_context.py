@@ -49,17 +49,17 @@ class _RecordingDict(UserDict[str, Any]):
 
 
 class ContextInputs:
-    """The argument of encode_context(). It offers features only by name, so `read` lists all that the result depends on."""
+    """The argument of encode_context() and the towers. It offers features only by name, so `read` lists all that the result depends on."""
 
-    def __init__(self, x: ModuleInputs) -> None:
+    def __init__(self, x: ModuleInputs, method: str = "encode_context") -> None:
         self.read: set[str] = set()
-        self._x = x
+        self._x, self._method = x, method
 
     def __getattr__(self, name: str) -> Mapping[str, Any]:
         if name in _BY_NAME:  # on demand, because splitting hundreds of features is slow
             setattr(self, name, tensors := _RecordingDict(getattr(self._x, name), self.read))
             return tensors
         raise AttributeError(
-            f"encode_context() has no x.{name}, because it must not see the candidate; "
+            f"{self._method}() has no x.{name}, which mixes the context with the candidate; "
             f"read features by name from x.{', x.'.join(_BY_NAME)}"
         )

@@ -31,14 +31,15 @@ from trilith.model.models.torch_module import (
     seeded_rng,
 )
 from trilith.model.models.torch_onnx import get_runtime, onnx_graph, start_runtime, store_graph
+from trilith.model.models.torch_towers import Tower, build_towers
 from trilith.model.models.torch_variables import ModuleVariables
 from trilith.model.models.torch_weights import ModuleWeights
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.features import FidField
+    from trilith.model.features import FeatureSpec, FidField
     from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
 
@@ -182,6 +183,17 @@ class ModuleModel:
                 dense[BUFFER + name] = np.append(_REPLACES, now.astype(np.float32))
         return Gradients(rows, dense)
 
+    def towers(self, features: FeatureSpec) -> tuple[Tower, Tower] | None:
+        """Return the result of build_towers(), for a model that has not trained."""
+        with self._weights.guard():
+            return build_towers(self._spec, self._module, features)
+
+    def vectors(self, tower: Tower, inputs: Inputs) -> F32:
+        """Return the vectors of one of towers(). Raises ModelOptionsError."""
+        state = self.variables.state_arrays(inputs.dense)
+        size = self._chunk_size(inputs.batch.size, state, tower.spec)
+        return self._evaluate(tower, self._input_chunks(inputs, tower.spec, size, tower), state)
+
     def to_onnx(self, given: GraphInputs) -> Value:
         spec, dims = self._spec, self._spec.shapes.dims
         # A module may have no IDs apart from its histories.
@@ -257,10 +269,13 @@ class ModuleModel:
         )
         if runtime := self._runtimes.get(shares):
             return np.concatenate([runtime(arrays + state) for arrays in chunks])
+        return self._evaluate(lambda tensors: spec.logits(self._module, tensors), chunks, state)
+
+    def _evaluate(self, run: Callable[..., Any], chunks: Iterator[Any], state: list[Any]) -> F32:
         self._set_thread_count(1)
         self._load_state(state, training=False)
         with self._torch.no_grad(), self._weights.guard():
-            parts = [spec.logits(self._module, [*map(self._to_tensor, own)]) for own in chunks]
+            parts = [run([*map(self._to_tensor, own)]) for own in chunks]
         self._weights.release()
         return np.ascontiguousarray(np.concatenate([*map(_to_numpy, parts)]))
 
@@ -280,17 +295,18 @@ class ModuleModel:
         return max(size, int(_MOST_PAIRS / self._example_values))
 
     def _input_chunks(
-        self, inputs: Inputs | Candidates, spec: ModuleSpec, size: int
+        self, inputs: Inputs | Candidates, spec: ModuleSpec, size: int, tower: Tower | None = None
     ) -> Iterator[list[Any]]:
         """Yield the inputs of `size` examples at a time as a flat list (see ModuleSpec), which the module may modify."""
         n = len(inputs.numbers)
-        ids, linear = self._scratch.matrix("ids", n, self._embedding.width), np.zeros(n, np.float32)
+        embedding = tower.embedding if tower else self._embedding
+        ids, linear = self._scratch.matrix("ids", n, embedding.width), np.zeros(n, np.float32)
         if isinstance(inputs, Inputs):
-            self._embedding.forward(inputs, linear, ids)
+            embedding.forward(inputs, linear, ids)
             tables = inputs.rows
         else:
             places = inputs.place_matrix()[self._is_id_field]
-            self._embedding.forward_pooled(inputs.rows, places, linear, ids)
+            embedding.forward_pooled(inputs.rows, places, linear, ids)
             tables = {f.table: (inputs.lists or inputs).rows for f in spec.history_fields}
         dims = {field.table: spec.shapes.dims[field.name] for field in spec.history_fields}
         vectors = {name: _with_zero_row(tables[name][:, 1 : 1 + dim]) for name, dim in dims.items()}
