@@ -9,6 +9,8 @@ from trilith.job.model_spec import TrainedModel
 from trilith.job.plan import AnyConfig
 from trilith.ps.features import describe_changes
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.description import describe_model
+from trilith.ps.store.module_change import module_change
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
@@ -87,6 +89,7 @@ def adapt_plan_to_checkpoint(
         return FittedPlan(fitted, (*notes, _BY_PLACE), rows=stored.rows)
     in_file = [feature.name for feature in listed]
     changes = (*notes, *describe_changes(before, now, in_file, wanted.reset))
+    changes += module_change(stored.description, describe_model(fitted.shards), wanted.reset).notes
     return FittedPlan(fitted, changes, rows=stored.rows)
 
 

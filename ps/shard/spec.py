@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.features import Features
     from trilith.ps.table import TableSpec
@@ -22,6 +24,7 @@ class ShardSpec:
     features: Optional descriptions of the features and dense variables, which are saved in checkpoints.
     recipe: The model recipe as JSON, which is also saved in checkpoints. Shards never read it.
     memory_bytes: The limit for all rows. evicts: Whether all tables evict at that limit (ps.table.budget).
+    trace, revision, plan_change: Set for a PyTorch module; see ModelDescription.
     """
 
     model: str
@@ -33,6 +36,9 @@ class ShardSpec:
     recipe: str | None = None
     memory_bytes: int | None = None
     evicts: bool = False
+    trace: bytes = field(default=b"", repr=False)
+    revision: int = 0
+    plan_change: Callable[..., Any] | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         names = [table.name for table in self.tables]

@@ -8,6 +8,7 @@ from trilith.ps.features import feature_differences
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.store.dense_fit import PartNames, can_adapt_dense
 from trilith.ps.store.migration import migrate_dense_description, migrate_table
+from trilith.ps.store.module_change import module_change
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -70,8 +71,14 @@ def find_incompatibilities(
     outdated = dropped_regressions(
         stored, {name: variable.parts for name, variable in job.dense.items()}
     )
+    change = module_change(stored, job, without_changed)
+    found += change.problems()
+    for name, move in change.moves.items():
+        if move.source:
+            rules = "optimizer", job.dense[name].optimizer, stored.dense[move.source].optimizer
+            found += [f"dense variable {name}: {how}" for how in _describe_mismatches(rules)]
     for name, variable in sorted(stored.dense.items()):
-        if name in reset or name in outdated:
+        if name in reset or name in outdated or name in change.replaced:
             continue
         if name not in job.dense:
             found.append(f"dense variable {name} is in the store, not in the job")

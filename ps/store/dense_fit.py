@@ -16,6 +16,7 @@ import numpy as np
 
 from trilith.ps.features import renamed_features
 from trilith.ps.store.migration import migrate_dense_description
+from trilith.ps.store.module_change import ModuleChange, Move
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
     from trilith.ps.features import Features
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import DenseDescription, ModelDescription
+
+# This factor changes no prediction. Unlike zero, it lets gradients pass through a ReLU that follows.
+_NEARLY_ZERO = 1e-8
 
 
 class PartNames:
@@ -63,33 +67,55 @@ class DenseFit:
     """
 
     def __init__(
-        self, stored: ModelDescription, specs: Sequence[ShardSpec], names: PartNames
+        self,
+        stored: ModelDescription,
+        specs: Sequence[ShardSpec],
+        names: PartNames,
+        change: ModuleChange | None = None,
     ) -> None:
+        change = change or ModuleChange()
+        self._replaced, self._shifts = change.replaced, change.shifts
         self._names = names
         self._seed = specs[0].seed if specs else 0
-        self._fits: dict[str, tuple[DenseSpec, list[_Axis]]] = {}
+        self._fits: dict[str, tuple[DenseSpec, Move]] = {}
         for spec in (variable for shard in specs for variable in shard.dense):
-            before = stored.dense.get(spec.name)
+            if move := change.moves.get(spec.name):
+                self._fits[spec.name] = replace(spec, held=None), move
+            before = None if spec.name in change.replaced else stored.dense.get(spec.name)
             axes = None if before is None else _axis_mappings(before, spec, names)
             if before is None or axes is None:
                 continue
             extents = zip(before.shape, spec.shape, axes, strict=True)
             is_current = migrate_dense_description(spec.name, before) is before
             if not is_current or not all(_is_identity_mapping(*along) for along in extents):
-                self._fits[spec.name] = replace(spec, held=None), axes
+                self._fits[spec.name] = replace(spec, held=None), Move(spec.name, axes, [])
 
     @property
     def changed_variables(self) -> frozenset[str]:
         """The names of the variables that need to be adapted."""
         return frozenset(self._fits)
 
+    def convert(self, stored: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
+        """Return stored variables in the job's layout. A changed module needs all of its variables at once."""
+        stored, weights = dict(stored), {name: value.weights for name, value in stored.items()}
+        shifts = self._shifts(weights) if self._shifts else {}
+        for name in shifts.keys() & stored.keys():
+            stored[name] = replace(stored[name], weights=weights[name] + shifts[name])
+        dense = {name: value for name, value in stored.items() if name not in self._replaced}
+        for name, (spec, move) in self._fits.items():
+            if move.source is None:
+                dense[name] = self._initial_value(spec, move)
+            elif move.source in stored:
+                dense[name] = self(name, stored[move.source])
+        return dense
+
     def __call__(self, name: str, stored: DenseDelta) -> DenseDelta:
         """Return a stored variable in the job's layout, or `stored` itself if nothing changed."""
         if name not in self._fits:
             return stored
-        spec, axes = self._fits[name]
-        into, out_of = (np.ix_(*(axis[side] for axis in axes)) for side in (0, 1))
-        begun = self._initial_value(spec)
+        spec, move = self._fits[name]
+        into, out_of = (np.ix_(*(axis[side] for axis in move.axes)) for side in (0, 1))
+        begun = self._initial_value(spec, move)
         if not stored.state.size:  # migrated quantiles keep their empty sketches
             begun.weights[into] = stored.weights[out_of]
             return begun
@@ -106,11 +132,15 @@ class DenseFit:
         ]
         return begun
 
-    def _initial_value(self, spec: DenseSpec) -> DenseDelta:
+    def _initial_value(self, spec: DenseSpec, move: Move) -> DenseDelta:
         """Return the variable's initial value, with zeros for the parts that read numeric inputs."""
         # Imported lazily, because loading its kernels is too slow for offline commands.
         from trilith.ps.dense.store import DenseStore
 
+        if (initial := spec.initial if move.initial is None else move.initial) is not None:
+            spec = replace(spec, initial=(initial := initial.reshape(spec.shape).copy()))
+            for axis, indexes in move.zeroed:
+                initial.swapaxes(0, axis)[indexes] *= _NEARLY_ZERO
         begun, at_zero = (
             DenseStore([variant], self._seed).export()[spec.name]
             for variant in (spec, replace(spec, init_scale=None))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.ps.dense.spec import Parts
     from trilith.ps.features import Features
@@ -62,6 +62,8 @@ class ModelDescription:
     seed: Determines the initial values of fids without a row.
     features: The model's features in order, then removed ones. None in stores that predate this field.
     recipe: The model recipe (job.model_recipe) as JSON. None in stores that predate this field.
+    trace: The operations of a PyTorch module. revision: The number of edits to its code that moved weights.
+    plan_change: Compares a stored module with this one. Only a job's own description has it.
     """
 
     seed: int
@@ -69,6 +71,12 @@ class ModelDescription:
     dense: Mapping[str, DenseDescription]
     features: Features | None = None
     recipe: str | None = None
+    trace: bytes = field(default=b"", repr=False)
+    revision: int = 0
+    plan_change: Callable[..., Any] | None = field(default=None, compare=False, repr=False)
+
+    def __getstate__(self) -> list[Any]:
+        return [getattr(self, member.name) for member in fields(self) if member.compare]
 
     def __setstate__(self, state: Sequence[Any]) -> None:
         ModelDescription.__init__(self, *state)  # the pickles of earlier releases have fewer fields
@@ -109,6 +117,9 @@ def describe_model(specs: Sequence[ShardSpec]) -> ModelDescription:
         },
         features=specs[0].features,
         recipe=specs[0].recipe,
+        trace=specs[0].trace,
+        revision=specs[0].revision,
+        plan_change=specs[0].plan_change,
     )
 
 

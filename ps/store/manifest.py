@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 Skips = dict[str, tuple[tuple[int, int], ...]]
 
 # Early descriptions have only the seed, the tables and the dense variables. Readers ignore later fields.
-_FIELDS_BEFORE_FEATURES, _FIELDS_BEFORE_RECIPE = 3, 4
+_FIELDS_BEFORE_FEATURES, _FIELDS_BEFORE_RECIPE, _FIELDS_BEFORE_TRACE = 3, 4, 5
 # Longer than any real chain, and small enough that a corrupt file cannot exhaust memory.
 _MOST_BLOCKS = 1 << 20
 
@@ -215,6 +215,7 @@ def _description_fields(description: ModelDescription) -> list[object]:
             for feature in description.features
         ],
         *([] if description.recipe is None else [description.recipe]),
+        *([description.trace, description.revision] if description.trace else []),
     ]
 
 
@@ -258,6 +259,8 @@ def _read_description(fields: FieldReader) -> ModelDescription:
         },
         features=_read_features(fields.read_optional_nested("features")) if is_named else None,
         recipe=fields.read_str() if fields.length > _FIELDS_BEFORE_RECIPE else None,
+        trace=fields.read_bytes() if fields.length > _FIELDS_BEFORE_TRACE else b"",
+        revision=fields.read_int() if fields.length > _FIELDS_BEFORE_TRACE else 0,
     )
 
 

@@ -24,6 +24,7 @@ from trilith.ps.store.compatibility import (
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.migration import migrate_table, pad_rows
+from trilith.ps.store.module_change import module_change
 from trilith.ps.store.rows import select_rows
 
 if TYPE_CHECKING:
@@ -117,14 +118,11 @@ class ResetFilter:
         """Return checkpoint data without the tables, features and dense variables that are being reset."""
         if not self.changes_anything:
             return block
+        dense = {n: value for n, value in block.dense.items() if variable_name(n) not in self}
         return replace(
             block,
             tables=dict(self.filter_pieces(block.tables.items())),
-            dense={
-                n: value if self._fit is None else self._fit(n, value)
-                for n, value in block.dense.items()
-                if variable_name(n) not in self
-            },
+            dense=self._fit.convert(dense) if self._fit and dense else dense,
             filters={n: lines for n, lines in block.filters.items() if n not in self},
             counters={n: counter for n, counter in block.counters.items() if n not in self},
         )
@@ -186,11 +184,12 @@ def build_reset_filter(
     if not kept:
         dropped |= {*filter_name_tables(stored.tables)}
     dropped |= dropped_regressions(stored, {d.name: d.parts for spec in specs for d in spec.dense})
-    fit = DenseFit(stored, specs, names)
+    change = module_change(stored, describe_model(specs[:1]), reset)
+    fit = DenseFit(stored, specs, names, change)
     before = _sliced_variables(stored)
     now = {variable.name for spec in specs for variable in spec.dense if variable.held is not None}
     moved = ((before ^ now) | (before & fit.changed_variables)) & (stored.dense.keys() - dropped)
-    reslices = len(manifest.shards) > 1 and bool(moved)
+    reslices = bool((len(manifest.shards) > 1 and moved) or change.moves or change.replaced)
     widths = {
         name: new.width
         for name, table in stored.tables.items()

@@ -21,6 +21,7 @@ from trilith.ps.store.compatibility import dropped_regressions, expand_reset_nam
 from trilith.ps.store.dense_fit import PartNames, can_adapt_dense
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.migration import migrate_dense_description
+from trilith.ps.store.module_change import module_change
 from trilith.ps.store.reset_filter import ResetFilter, build_reset_filter
 
 if TYPE_CHECKING:
@@ -108,7 +109,11 @@ def transfer_differences(
                 if f"{name}.{slot}" not in gone
             ]
     names = PartNames(stored.features, job.features, {*reset, *left_out, *restarted})
+    change = module_change(stored, job, {*reset, *restarted})
+    restarted |= change.unfit
     for name, variable in stored.dense.items():
+        if name in change.replaced:
+            continue
         if name not in job.dense:
             left_out.append(name)
         elif not can_adapt_dense(variable, job.dense[name], names):
@@ -122,7 +127,7 @@ def transfer_differences(
         tuple(name for name in dict.fromkeys(left_out) if name not in reset),
         {name: how for name, how in restarted.items() if name not in reset},
         _optimizer_changes(stored, job, done),
-        _changed_slots(stored, job, expand_reset_names(stored, done)) + notes,
+        _changed_slots(stored, job, expand_reset_names(stored, done)) + notes + change.notes,
     )
 
 

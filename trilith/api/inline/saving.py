@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.errors import SpecError
 from trilith.engine.checkpoint_store import without_deleted_groups
 from trilith.engine.engine import Engine
 from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.module_change import module_change
 from trilith.worker.accounting.state import WorkerState
 
 if TYPE_CHECKING:
@@ -42,6 +44,12 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
     """Return an engine with a copy's state. `spec` must come from the definition of the same model."""
     spec = spec.with_stored_model(TrainedModel(copy.description, is_loaded=True))
     spec = replace(spec, shards=spec.shard_specs(len(copy.shards)))
+    change = module_change(copy.description, describe_model(spec.shards))
+    if change.moves or change.replaced or change.is_rejected:
+        raise SpecError(
+            "the PyTorch module's layers or inputs have changed since the model was pickled; restore its "
+            "code, and use save() and load() to carry the weights over"
+        )
     shards = [Shard(shard) for shard in spec.shards]
     for shard, data in zip(shards, copy.shards, strict=True):
         block = replace(decode_block(data), model=shard.spec.model)

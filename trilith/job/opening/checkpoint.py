@@ -24,6 +24,7 @@ from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.module_change import module_change
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reset_filter import build_reset_filter
@@ -98,6 +99,8 @@ class Checkpoint:
         # A replica that holds only some buckets serves rows and makes no predictions.
         make_model = self.spec.make_model if buckets in (None, NO_BUCKETS) else None
         specs = self.shard_specs()
+        for note in module_change(self.manifest.description, describe_model(specs)).notes:
+            self.notify(note)
         replica = build_replica(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
         self.load_into(replica, buckets or ALL_BUCKETS)
         return replica

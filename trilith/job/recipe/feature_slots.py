@@ -50,8 +50,14 @@ def assign_slots(sections: Sequence[FeatureSection], stored: Features | None) ->
         return FeatureSlots(tuple(range(len(sections))), (*listed, *added))
     places = {section.name: place for place, section in enumerate(sections)}
     known = {feature.name: feature for feature in stored}
-    order = [places[feature.name] for feature in stored if feature.name in places]
-    order += [place for name, place in places.items() if name not in known]
+    # A renamed feature has the slot of its old name, and keeps its position too.
+    heirs = {
+        section.slot: place
+        for place, section in enumerate(sections)
+        if isinstance(section, FidFeatureSection) and section.slot and section.name not in known
+    }
+    kept = (places.get(feature.name, heirs.get(feature.slot or 0)) for feature in stored)
+    order = dict.fromkeys(place for place in (*kept, *places.values()) if place is not None)
     slots = [0] * len(sections)
     taken = {feature.slot for feature in stored}
     taken |= {section.slot for section in sections if isinstance(section, FidFeatureSection)}
