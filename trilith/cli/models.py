@@ -207,9 +207,11 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
 
     columns = ["share", "ready", "behind", "answers"]
     has_scores = any(model.score is not None for model in models)
-    if has_scores:
-        is_ranked = any(model.score and model.score.loss_name for model in models)
-        columns += ["loss" if is_ranked else "log loss", "difference", "AUC", "calibration"]
+    is_ranked = any(model.score and model.score.loss_name for model in models)
+    if is_ranked:
+        columns += ["metric", "loss", "difference"]
+    elif has_scores:
+        columns += ["log loss", "difference", "AUC", "calibration"]
     has_pending = any(model.pending_requests for model in models)
     has_values = has_pending or any(model.value is not None for model in models)
     if has_values:
@@ -230,7 +232,7 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
             f"{model.answers:,}",
         ]
         if has_scores:
-            row += _score_cells(model)
+            row += _score_cells(model, is_ranked=is_ranked)
         if has_values:
             row += _value_cells(model)
         table.add_row(
@@ -253,21 +255,17 @@ def _value_cells(model: ServedModel) -> list[str]:
     return [f"{value.per_request:,.4g}", gain]
 
 
-def _score_cells(model: ServedModel) -> list[str]:
+def _score_cells(model: ServedModel, *, is_ranked: bool) -> list[str]:
     from trilith.base.formatting import UNKNOWN, format_metric
 
     score = model.score
     if score is None:
-        return [UNKNOWN] * 4
+        return [UNKNOWN] * (3 if is_ranked else 4)
     difference = UNKNOWN
     if model.label != "live" and score.difference is not None:
         margin = "" if score.margin is None else f" ± {score.margin:.4f}"
         difference = f"{score.difference:+.4f}{margin}"
-    return [
-        f"{score.loss_name}: {score.loss:.4f}"
-        if score.loss_name
-        else format_metric(score.log_loss),
-        difference,
-        format_metric(score.auc),
-        format_metric(score.calibration),
-    ]
+    loss = format_metric(score.loss if score.loss_name else score.log_loss)
+    if is_ranked:
+        return [score.loss_name or "log loss", loss, difference]
+    return [loss, difference, format_metric(score.auc), format_metric(score.calibration)]
