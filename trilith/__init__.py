@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from trilith.model.errors import FeatureError as FeatureError
     from trilith.model.errors import MissingExtraError as MissingExtraError
     from trilith.model.models.torch_inputs import ModuleInputs as ModuleInputs
+    from trilith.model.models.torch_inputs import ModuleItems as ModuleItems
     from trilith.model.models.torch_inputs import ModuleShapes as ModuleShapes
     from trilith.serving.client import PredictClient as PredictClient
     from trilith.serving.errors import BadRequestError as BadRequestError

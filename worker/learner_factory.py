@@ -20,8 +20,13 @@ from trilith.ps.shard.shard import Shard
 from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, supervised_steps
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import trains_per_example
-from trilith.worker.learning.learners import BatchLearner, batches_with_lookups
-from trilith.worker.learning.step import Compensation, compute_step, predict_batch, require_labels
+from trilith.worker.learning.learners import BatchLearner, Ready, batches_with_lookups
+from trilith.worker.learning.step import (
+    Compensation,
+    compute_checked_step,
+    predict_batch,
+    require_labels,
+)
 from trilith.worker.learning.step_runner import StepContext, StepRunner
 from trilith.worker.stream.pacing import ALONE
 
@@ -34,9 +39,9 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.messages import DensePull
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.learning.learners import Learner
     from trilith.worker.learning.retrieval_sampler import Recommends, RetrievalSampler
-    from trilith.worker.learning.step_runner import MakeSteps
+    from trilith.worker.learning.step_runner import BatchStep, MakeSteps
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.pacing import Pacing
@@ -73,6 +78,7 @@ class LearnerFactory:
         self._is_by_example = False
         self._dense: DensePull = True
         self.has_large_layers = has_large_layers(parts.shards)
+        self._item_sampling: BatchStep | None = None
         self._sampler: RetrievalSampler | None = None
         if parts.make_recommender is not None:
             from trilith.worker.learning import retrieval_sampler
@@ -137,9 +143,14 @@ class LearnerFactory:
             examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=builder)
             Enrichment(self._parts.enrichers).run(examples, client.pull)
             lookups = builder.build(batch := replace(examples.to_batch(), spans=part.records.spans))
-            fids = {table: lookup.fids for table, lookup in lookups.items()}
+            ready = Ready(replace(part, batch=batch), lookups)
+            if self._item_sampling is not None:
+                ready = self._item_sampling(ready)
+            if not ready.prepared.batch.size:
+                continue
+            fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
             pulled = client.begin_pull(fids, dense=self._dense).result()
-            step = compute_step(self._model, batch, lookups, pulled.rows, pulled.dense, part.slates)
+            step = compute_checked_step(self._model, ready.inputs(pulled))
             total += np.inf if step.dropped else float(LATEST_LOSS.get())
         return total
 
@@ -209,7 +220,11 @@ class LearnerFactory:
             sampler=self._sampler,
             partition_share=1.0 if pacing.shares_partitions else pacing.share,
         )
-        return StepRunner(make_steps(context), learner, in_flight, pacing)
+        steps = make_steps(context)
+        own_loss = Pipeline.from_model(self._model).own_loss
+        if own_loss and "items" in own_loss.loss_arguments:
+            self._item_sampling = steps[-1]
+        return StepRunner(steps, learner, in_flight, pacing)
 
     def _choose_learner(self, client: RoutingClient, generation: int, pacing: Pacing) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model

@@ -9,6 +9,7 @@ from trilith.model.recommender.exposure import Exposure
 from trilith.model.recommender.retrieval_logs import retrieval_logs, retrieval_updates
 from trilith.ps.client import RoutingClient
 from trilith.worker.learning.enrichment import EnrichmentStep, supervised_steps
+from trilith.worker.learning.item_sampling import ItemSamplingStep
 from trilith.worker.pacing.item_arrivals import ItemArrivals
 
 if TYPE_CHECKING:
@@ -22,10 +23,12 @@ if TYPE_CHECKING:
 def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchStep]:
     """Return the steps of a supervised job with serve.recommend, which retrieves items by their embeddings.
 
-    The steps fill in stateful features, record the positive examples, count views for the selection rules, and
-    compute recommendations for the top-k metrics.
+    The steps fill in stateful features, record the positive examples, count views for the selection rules,
+    compute recommendations for the top-k metrics, and sample items for a retrieval loss.
     """
     client = RoutingClient(context.client.shards)
+    if features.stride is not None:  # the last step builds the lookups
+        context = context._replace(needs_lookups=False)
     # Even a model without state needs the enrichment, which gives the items of catalog updates their embeddings.
     steps: list[BatchStep] = [EnrichmentStep(context)]
     if logs := retrieval_logs(features):
@@ -41,6 +44,8 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
         steps.append(step)
     if context.sampler is not None:
         steps.append(partial(context.sampler.attach_sample, client))
+    if features.stride is not None:
+        steps.append(ItemSamplingStep(features, features.stride, client.pull))
     return steps
 
 

@@ -164,6 +164,11 @@ frozen baseline: {train: {metrics: {frozen: 2h}}}
 reserved GPUs: {cluster: {resources: {worker: {num_gpus: 1}}}}
 device index above 0: {model: {kind: torch, module: "tests.model.modules:Does", arguments: {what: branch}, device: "cuda:1"}}
 "model.device: cpu": {model: {kind: torch, module: "tests.model.modules:Does", arguments: {what: branch}, device: cpu}}
+loss with items: {model: {kind: torch, module: "tests.model.retrieval_modules:Dot"}}
+loss without items: {}
+model.stride > 1: {model: {kind: torch, module: "tests.model.modules:Does", arguments: {what: branch}, stride: 2}}
+stride: {model: {kind: torch, module: "tests.model.retrieval_modules:Dot", stride: 2}, serve: {recommend: {item: item}}}
+zero negatives: {negatives: {draw: {per_record: 0, columns: [item]}}}
 several servers: {serve: {replicas: 2}}
 file settings: {source: {order_by: z}}
 followed source: {source: {follow: true}}

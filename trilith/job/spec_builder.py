@@ -31,6 +31,7 @@ from trilith.job.recipe.recommender import (
     with_task_tables,
 )
 from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
+from trilith.job.recipe.retrieval_loss import with_item_sampling
 from trilith.job.recipe.shards import build_shard_specs
 from trilith.job.recipe.slate_roles import slate_item_feature
 from trilith.job.recipe.state import with_enrichers, with_state_tables
@@ -169,6 +170,7 @@ class JobSpecBuilder:
         wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
         wanted += [] if weight is None else [weight.column]
         wanted += [*checks, *features.averaged_columns]
+        features = with_item_sampling(job, features, model)
         explode = resolve_explode(job, wanted, features)
         examples = ExampleSpec(
             features,

@@ -246,6 +246,29 @@ class Lookup:
         indices = np.array(self.inverse_index(names), np.uint64)
         return batch.packed_columns(names).compact().with_fids(indices)
 
+    def take(self, batch: Batch, rows: I64) -> Lookup:
+        """Return a lookup with the same `fids` for some rows of its batch."""
+        indices = self.packed_inverse(batch, tuple(self.inverse)).take(rows)
+        return Lookup(self.fids, self.counts, PackedIndices(indices))
+
+
+class SampledItems(NamedTuple):
+    """The items against which a retrieval loss ranks the items of a training batch.
+
+    feature: The name of the item feature.
+    batch, lookups: One example for each sampled item. The lookups have the same `fids` as the training batch's.
+    log_q: The logarithm of each item's sampling probability, aligned with the `fids` of the item's table.
+    """
+
+    feature: str
+    batch: Batch
+    lookups: Mapping[str, Lookup]
+    log_q: F32
+
+    def inputs(self, training: Inputs) -> Inputs:
+        """Return the inputs of the sampled items, with the weights that the training batch has pulled."""
+        return Inputs(self.batch, self.lookups, training.rows, training.dense)
+
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
@@ -255,6 +278,7 @@ class Inputs:
     dense: The dense variables, by name.
     products: The layers' implementation of matrix multiplication. Only training may use one that is not float32.
     slates: In training, each example's slate number, or None if each example is its own slate.
+    items: In training, the sampled items of a retrieval loss.
     """
 
     batch: Batch
@@ -263,6 +287,7 @@ class Inputs:
     dense: Mapping[str, F32]
     products: LayerProducts = FLOAT32
     slates: I64 | None = None
+    items: SampledItems | None = None
 
     @property
     def numbers(self) -> F32:

@@ -112,6 +112,8 @@ class OwnLossModel(Model, Protocol):
 class ModuleCore(Protocol):
     """A core model that runs a PyTorch module."""
 
+    loss_arguments: frozenset[str]
+
     def activation_bytes(self, examples: int) -> float:
         """Estimate the memory that a batch of this size keeps for its backward pass."""
         ...

@@ -310,7 +310,10 @@ class Pipeline:
         numbers = self.prepare(batch.dense, inputs.dense, None if batch.labels is None else updates)
         if numbers is not batch.dense:
             batch = replace(batch, dense=numbers)
-        return Inputs(batch, inputs.lookups, inputs.rows, inputs.dense, products)
+        if (items := inputs.items) is not None:
+            numbers = self.prepare(items.batch.dense, inputs.dense)
+            items = items._replace(batch=replace(items.batch, dense=numbers))
+        return Inputs(batch, inputs.lookups, inputs.rows, inputs.dense, products, items=items)
 
     def _linear_inputs(self, numbers: F32) -> F32:
         """Zero the prepared inputs that have no linear weight, in place."""

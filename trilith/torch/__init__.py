@@ -1,6 +1,6 @@
-"""Collisionless embeddings for your own PyTorch training loop. They need the `torch` extra.
+"""Collisionless embeddings for your own PyTorch training loop, and functions for a job's module. They need the `torch` extra.
 
-Interface: `Embedding` and `EmbeddingBag`.
+Interface: `Embedding`, `EmbeddingBag`, and the masks and losses of `functional`.
 """
 
 try:
@@ -10,6 +10,21 @@ except ModuleNotFoundError as error:
         "trilith.torch needs PyTorch; install Trilith with the 'torch' extra", name=error.name
     ) from error
 
+from trilith.torch.functional import (
+    causal_mask,
+    oldest_first,
+    padding_mask,
+    pairwise_loss,
+    sampled_softmax,
+)
 from trilith.torch.modules import Embedding, EmbeddingBag
 
-__all__ = ["Embedding", "EmbeddingBag"]
+__all__ = [
+    "Embedding",
+    "EmbeddingBag",
+    "causal_mask",
+    "oldest_first",
+    "padding_mask",
+    "pairwise_loss",
+    "sampled_softmax",
+]

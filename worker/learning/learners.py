@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64
-    from trilith.model.batch import Lookup
+    from trilith.model.batch import Lookup, SampledItems
     from trilith.model.features import FeatureLayout
     from trilith.model.features.flatten import Flat
     from trilith.model.model import Model
@@ -73,6 +73,7 @@ class Ready(NamedTuple):
     pending: The state updates that later batches must see until the shards have acknowledged this batch.
     sample: The recommendations for some of the examples, which the top-k metrics score.
     plan: A recommender's push, which a step computes in advance.
+    items: The sampled items of a retrieval loss.
     """
 
     prepared: PreparedBatch
@@ -82,6 +83,14 @@ class Ready(NamedTuple):
     pending: Sequence[PendingUpdate] = ()
     sample: RetrievalSample | None = None
     plan: PlannedPush | None = None
+    items: SampledItems | None = None
+
+    def inputs(self, pulled: PulledWeights) -> Inputs:
+        """Return the model's inputs, given the weights that were pulled for `lookups`."""
+        batch, slates = self.prepared.batch, self.prepared.slates
+        return Inputs(
+            batch, self.lookups, pulled.rows, pulled.dense, slates=slates, items=self.items
+        )
 
     def with_updates(self, updates: Mapping[str, StateUpdate]) -> Ready:
         """Return a copy that also pushes these updates, which replace earlier ones for the same tables."""
@@ -239,7 +248,7 @@ class BatchLearner(SynchronousLearner):
             pulled = self._client.begin_pull(fids, dense=self._dense).result()
             pulled_s, self._stages.at = clock.monotonic_s(), "compute"
             step = compute_step(
-                self._model, batch, ready.lookups, pulled.rows, pulled.dense, slates
+                self._model, batch, ready.lookups, pulled.rows, pulled.dense, slates, ready.items
             )
             computed_s = clock.monotonic_s()
         self._stages.at = "push"
@@ -247,7 +256,7 @@ class BatchLearner(SynchronousLearner):
             receipt = self._push(ready, step, pulled)
         except NonFiniteGradientError as error:
             assert pulled is not None  # noqa: S101  # an empty batch has no gradients
-            inputs = Inputs(batch, ready.lookups, pulled.rows, pulled.dense, slates=slates)
+            inputs = ready.inputs(pulled)
             step = step_without_outliers(self._model, inputs, non_finite_reason(error))
             receipt = self._push(ready, step, pulled)
         self._stages.add("pull", pulled_s - began_s)

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.base.contexts import CloseOnExit
-from trilith.model.batch import Inputs
 from trilith.worker.learning.learners import BatchOutcome
 from trilith.worker.learning.step import compute_checked_step, empty_step
 
@@ -164,10 +163,8 @@ class PipelinedLearner(CloseOnExit):
     def _compute_step(self, ready: Ready, pulled: PulledWeights | None) -> TrainingStep:
         if pulled is None:
             return empty_step(ready.prepared.batch)
-        batch, slates, lookups = ready.prepared.batch, ready.prepared.slates, ready.lookups
         # Check the gradients here, because a rejected push also fails the pushes sent after it.
-        inputs = Inputs(batch, lookups, pulled.rows, pulled.dense, slates=slates)
-        step = compute_checked_step(self._model, inputs)
+        step = compute_checked_step(self._model, ready.inputs(pulled))
         if self._compensation is None:
             return step
         return self._compensation.apply_to(step, ready.prepared, pulled)

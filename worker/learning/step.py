@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.batch import Batch, Lookup
+    from trilith.model.batch import Batch, Lookup, SampledItems
     from trilith.model.features.lookup import LookupBuilder
     from trilith.model.loss import Loss
     from trilith.model.model import Model
@@ -199,13 +199,14 @@ def compute_step(
     rows: Mapping[str, F32],
     dense: Mapping[str, F32],
     slates: I64 | None = None,
+    items: SampledItems | None = None,
 ) -> TrainingStep:
     """Predict a non-empty batch and compute its gradients.
 
     The model runs forward and backward, and retains no part of the batch. Raises WorkerError if the batch
     does not come from a stream.
     """
-    inputs = Inputs(batch, lookups, rows, dense, slates=slates)
+    inputs = Inputs(batch, lookups, rows, dense, slates=slates, items=items)
     step = _step_excluding_rows(Pipeline.from_model(model), inputs)
     return step or step_without_outliers(model, inputs, "the model's output is not finite")
 
@@ -213,7 +214,7 @@ def compute_step(
 def compute_checked_step(model: Model, inputs: Inputs) -> TrainingStep:
     """Compute a step whose gradients every shard accepts, leaving out examples that cause invalid gradients."""
     step = compute_step(
-        model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense, inputs.slates
+        model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense, inputs.slates, inputs.items
     )
     try:
         step.check()
@@ -267,7 +268,7 @@ def _step_excluding_rows(
     loss, slates = model.loss, inputs.slates
     batch, extremes = neutralize_outliers(inputs.batch, loss, inputs.dense)
     batch, histogram, metrics_unit = scale_sample_weights(batch, loss, inputs.dense)
-    inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense)
+    inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense, items=inputs.items)
     logits = model.uncorrected_logits(inputs)
     if not np.isfinite(logits).all():
         return None

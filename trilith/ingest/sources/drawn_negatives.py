@@ -28,7 +28,7 @@ from trilith.ingest.stream.source import BEYOND, WrappedSource, read_with_contex
 from trilith.model.assembly.catalog_updates import MARK, read_marks
 from trilith.model.assembly.explode import LABEL
 from trilith.model.columns.values import to_identifiers
-from trilith.model.features.slates import DRAWN_SLATE
+from trilith.model.features.slates import DEFAULT_POOL, DRAWN_SLATE
 from trilith.model.fids import column_fids
 from trilith.ps.stream import Span
 
@@ -55,7 +55,12 @@ class DrawSection:
     """Negative sampling for click-only logs. A negative is a copy of a record with another recent item."""
 
     per_record: int = key(
-        "The number of negatives to add per record.", 8, ge=1, le=1_000, default=4, kw_only=True
+        "The number of negatives to add per record. It may be 0 for a PyTorch module with an in-batch softmax.",
+        8,
+        ge=0,
+        le=1_000,
+        default=4,
+        kw_only=True,
     )
     columns: tuple[Text, ...] = key(
         "The columns that describe the item, starting with the item ID. A negative replaces these "
@@ -69,7 +74,7 @@ class DrawSection:
         100_000,
         ge=1,
         le=10_000_000,
-        default=20_000,
+        default=DEFAULT_POOL,
     )
 
 

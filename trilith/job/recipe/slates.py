@@ -62,7 +62,8 @@ def configured_slates(job: LoadedJob) -> Decision[Slates | None]:
     column = named or (
         REQUEST if settings.join and not settings.explode else task_of(job).presets.slate_column
     )
-    keys = tuple(filter(None, [column, DRAWN_SLATE if settings.drawn_negatives else None]))
+    draw = settings.drawn_negatives
+    keys = tuple(filter(None, [column, DRAWN_SLATE if draw and draw.per_record else None]))
     if settings.explode:
         return Decision(Slates(None, keys), "each record lists its items", "explode")
     slates = Slates(column, keys)

@@ -101,6 +101,9 @@ def decide_training_mode(
     if recipe.scales_batches and settings.model.has_layers and not settings.train.batch_size:
         usual = BatchSizes(first, growth, reason)
         first, growth, reason = scale_batches(usual, model, features.layout.values_per_example)
+    if features.stride and not settings.train.batch_size:
+        # The size counts records, and a retrieval loss leaves most of them out.
+        first, growth = first * features.stride * (1 + (features.drawn or [0])[0]), None
     if growth and growth.most_doublings:
         reason += f", which grows in long{', dense' if growth.density else ''} streams"
     size = Decision(first, reason, "train.batch_size")

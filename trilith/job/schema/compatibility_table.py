@@ -56,6 +56,8 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "empty slates": ("slates", lambda slates: slates == {}),
     "retrieval": "serve.recommend, recommender",
     "downsampling": ("negatives.keep", lambda keep: keep < 1),
+    "stride": "model.stride > 1",
+    "zero negatives": ("negatives.draw", lambda draw: draw.get("per_record") == 0),
     "history feature": ("features.*", lambda feature: feature.get("kind") == "history"),
     "stored attribute": ("features.*", lambda feature: feature.get("attribute_of")),
     "attribute with ttl": (
@@ -97,6 +99,7 @@ USES = (
     *("shards without Kalman", "cluster without Kalman"),
     *("optimizer other than Kalman", "optimizer without confidence"),
     *("challenger", "host with Predict", "host with Recommend"),
+    *("loss with items", "loss without items"),
 )
 
 _ADD_TIME = "add event_time: {column: ..., unit: s}"
@@ -226,6 +229,15 @@ REJECTED = {
         "statistics, pair counts": "statistics count real impressions, not drawn negatives; leave negatives.draw out",
         "Model.learn_one": "negatives.draw takes negatives from a whole table; use partial_fit",
     },
+    "loss with items": {
+        "candidates": "a feed's ranker gets no sampled items; remove the argument `items` from the module's loss()",
+        "no serve.recommend": "the module's loss() takes items; name them with serve: {recommend: {item: FEATURE}}",
+    },
+    "loss without items": {
+        "model.stride > 1": "a stride needs a module whose loss() takes `items`",
+        "zero negatives": "per_record: 0 needs a PyTorch module whose loss() takes `items`; set it to at least 1",
+    },
+    "--predictions": {"stride": "examples that are left out would have no prediction"},
     "explode": {"negatives.draw": "explode already yields negatives; keep one of them"},
     "negatives.draw, explode.positive_in|positive_at|label_after": {
         "own label column": "negatives.draw or explode gives the column label; leave label out",

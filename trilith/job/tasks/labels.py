@@ -68,7 +68,8 @@ def resolve_label(job: LoadedJob) -> LabelSpec | HeadLabels:
         job.reject(
             ("label",),
             "is missing; name a column that holds 0 and 1 (label: {column: clicked}), or a numeric "
-            'column and a rule (label: {column: rating, positive_if: ">= 4"})',
+            'column and a rule (label: {column: rating, positive_if: ">= 4"}). If every record is '
+            "a positive, set negatives: {draw: {columns: [ITEM]}} instead",
         )
     return LabelSpec(column)
 

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 SLATE_REACH = 4_096
 # The column that links each click to the negatives that the source sampled for it.
 DRAWN_SLATE = "@slate"
+# The number of latest records from which those negatives are drawn by default.
+DEFAULT_POOL = 20_000
 # Below this mean size, slates count as single records. It is low because overlooking real slates costs more.
 LEAST_MEAN_SIZE = 1.25
 _ALONE = np.uint64(1 << 63)

@@ -82,6 +82,8 @@ class FeatureSpec:
     item: str | None = None
     # If negatives are drawn among those items, the settings `per_record` and `pool` of negatives.draw.
     drawn: tuple[int, int] | None = None
+    # If the model has a retrieval loss, which takes sampled items, the setting model.stride.
+    stride: int | None = None
     # The columns that identify a record's slate; the first with a value counts. Empty: each record is a slate.
     slate_columns: tuple[str, ...] = ()
     # The selection rules of the recommendations, if any, with their `user` and `repeats` resolved.

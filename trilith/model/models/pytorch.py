@@ -67,6 +67,14 @@ class PyTorchModel(ModelOptions):
         True,
         default=None,
     )
+    stride: int = key(
+        "Trains on one in this many examples, for a retrieval loss that trains on every position of a history. "
+        "All examples still update the histories.",
+        10,
+        ge=1,
+        le=1_000,
+        default=1,
+    )
 
     @property
     def dependencies(self) -> tuple[str, ...]:

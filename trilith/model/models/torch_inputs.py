@@ -1,18 +1,19 @@
 """The arguments of a user's PyTorch module.
 
-Both classes are tuples of six fields, which programs may unpack. Their other members are plain attributes.
+ModuleShapes and ModuleInputs are tuples of six fields, which programs may unpack. Their other members are plain attributes.
 """
 
 from __future__ import annotations
 
 import sys
 from collections import UserDict
+from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
 
 class _ShapeFields(NamedTuple):
@@ -92,3 +93,26 @@ class ModuleInputs(_InputFields):
     def scalars(self) -> Mapping[str, Any]:
         """The columns of `numbers` by feature, each `[n, 1]`."""
         return {name: self.numbers[:, at : at + 1] for at, name in enumerate(self.shapes.numbers)}
+
+
+@dataclass
+class ModuleItems:
+    """The argument `items` of a module's loss(). Items are numbered from 0 within each batch.
+
+    Attributes:
+        ids: int64[n], the item of each example.
+        histories: The items of each history or sequence of the item, int64[n, longest], padded with -1.
+        sampled_ids: int64[m], the items of the positive examples and of their drawn negatives.
+        log_q: The logarithm of each item's share of recent positives. Index it with any of the above.
+    """
+
+    ids: Any
+    histories: Mapping[str, Any]
+    sampled_ids: Any
+    log_q: Any
+    _load_sampled: Callable[[], ModuleInputs]
+
+    @cached_property
+    def sampled(self) -> ModuleInputs:
+        """The features of the m sampled items, for the module's item_vectors()."""
+        return self._load_sampled()

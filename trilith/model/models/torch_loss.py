@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.model.models.torch_inputs import ModuleItems
 from trilith.model.models.torch_module import import_torch
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-OPTIONAL_ARGUMENTS = frozenset({"weights", "slates", "extras"})
+OPTIONAL_ARGUMENTS = frozenset({"weights", "slates", "extras", "items"})
 # A live stream may begin with some examples that are alone in their slates.
 _MOST_SINGLES = 1_000
 # The value of the latest loss in this thread, as a scalar tensor.
@@ -26,11 +27,12 @@ LATEST_LOSS: ContextVar[Any] = ContextVar("latest_loss")
 
 
 class Targets(NamedTuple):
-    """A batch's labels and their weights, both float32[n, labels], and each example's slate if there are any."""
+    """A batch's labels and their weights, both float32[n, labels], each example's slate, and the sampled items."""
 
     labels: F32
     weights: F32
     slates: I64 | None = None
+    items: ModuleItems | None = None
 
 
 def loss_arguments(module_class: Any) -> frozenset[str] | None:
@@ -45,6 +47,17 @@ def loss_arguments(module_class: Any) -> frozenset[str] | None:
     except TypeError:
         return None
     return names
+
+
+def synthetic_items(spec: ModuleSpec, n: int) -> ModuleItems:
+    """Return the argument `items` for n synthetic examples, each with an item of its own."""
+    torch, sampled = import_torch(), 7
+    ids = torch.arange(n + sampled)
+    histories = {
+        name: ids[:n, None].repeat(1, size) for name, size in spec.shapes.histories.items()
+    }
+    x = spec.inputs([*map(torch.from_numpy, spec.synthetic_inputs(sampled))])
+    return ModuleItems(ids[:n], histories, ids[n:], torch.zeros(len(ids)).log_softmax(0), lambda: x)
 
 
 class ModuleLoss:
@@ -71,7 +84,7 @@ class ModuleLoss:
         logits = logits.repeat(len(rows) // n, 1)
         if "weights" not in self.arguments:
             logits.register_hook(lambda gradient: gradient * weights)
-        offered = {"weights": weights, "slates": slates, "extras": extras}
+        offered = {"weights": weights, "slates": slates, "extras": extras, "items": targets.items}
         advice = ". It gets logits and labels, both [n, labels]; rename it to use the label's loss"
         with self._spec.translate_errors("failed in loss()", advice):
             arguments = {name: offered[name] for name in self.arguments}

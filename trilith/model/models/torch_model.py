@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -11,17 +10,17 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.base.arrays import as_kernel_input
 from trilith.base.machine import available_cpus
-from trilith.model.batch import FidColumn, Gradients, Inputs
+from trilith.model.batch import Gradients, Inputs
 from trilith.model.errors import ModelOptionsError
 from trilith.model.graph import concat_tensors
-from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
-from trilith.model.models.embedding import Embedding
-from trilith.model.models.scratch import SavedForward, Scratch
+from trilith.model.models.scratch import SavedForward
+from trilith.model.models.torch_arrays import InputArrays, examples_agree, history_rows
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_checks import validate_spec
 from trilith.model.models.torch_device import allowed_threads, current_placement
 from trilith.model.models.torch_export import Runtime, inputs_by_name
+from trilith.model.models.torch_inputs import ModuleInputs, ModuleItems
 from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
 from trilith.model.models.torch_memory import estimate_activation_bytes, values_per_example
 from trilith.model.models.torch_module import (
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.features import FeatureSpec, FidField
+    from trilith.model.features import FeatureSpec
     from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
 
@@ -97,12 +96,9 @@ class ModuleModel:
         self._loss, self.has_own_loss = ModuleLoss(self._spec, self._module), self._spec.has_loss
         self.loss_arguments = self._loss.arguments
         self.row_width, self.leading_zeros = 1 + spec.dim, 1
-        self._embedding = Embedding(
-            replace(spec.layout, fields=spec.id_fields), spec.dim, lead=True
-        )
+        self._arrays = InputArrays(self._spec)
+        self._sampled_arrays: InputArrays | None = None
         self._example_values: float | None = None
-        self._is_id_field = np.array([f.longest is None for f in spec.layout.fields], np.bool_)
-        self._scratch = Scratch()
         self._pending: SavedForward[_Trace] = SavedForward()
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
@@ -139,11 +135,14 @@ class ModuleModel:
         inputs, trace = self._pending.take()
         shape = trace.logits.shape
         leaf = self._to_tensor(logits.reshape(shape)).requires_grad_()
-        targets = Targets(labels.reshape(shape), weights.reshape(shape), slates)
+        items = self._loss_items(inputs, trace.leaves) if "items" in self.loss_arguments else None
+        norms = inputs.items and self._buffers and streaming_batch_norm(inputs.items.batch.size)
+        targets = Targets(labels.reshape(shape), weights.reshape(shape), slates, items)
         with (
             seeded_rng(self._batch_seed(inputs) + 1, self._device),
             self._torch.enable_grad(),
             self._weights.guard(),
+            norms or nullcontext(),
         ):
             loss = self._loss(leaf, trace.extras, targets)
         with self._spec.translate_errors("has no gradient"):
@@ -161,18 +160,14 @@ class ModuleModel:
             # The layers need the mean's gradient. Only the smaller embedding gradients are scaled back.
             objective = objective / len(dlogits)
         with self._spec.translate_errors("has no gradient"):
-            (dids, dlinear, *dhistories), dense = self._weights.gradients(objective, leaves)
+            gradients, dense = self._weights.gradients(objective, leaves)
         self._weights.release()
-        rows = self._embedding.backward(inputs, dlinear, dids)
-        for field, padded in zip(self._spec.history_fields, dhistories, strict=True):
-            places = _padded_places(
-                _row_indices(inputs, field), field, len(rows[field.table])
-            ).reshape(-1)
-            grads = _with_zero_row(rows[field.table])
-            none, first = np.zeros(len(places), np.float32), np.zeros(1, np.int64)
-            out = grads.shape[1], 1, grads.reshape(-1)
-            scatter(none, padded.reshape(-1), np.float32(1), first, places, *out)
-            rows[field.table] = grads[:-1]
+        count = 2 + len(self._spec.history_fields)
+        rows = self._arrays.row_gradients(inputs, gradients[:count])
+        if self._sampled_arrays and inputs.items and (of_sampled := gradients[count:]):
+            sampled = inputs.items.inputs(inputs)
+            for table, grads in self._sampled_arrays.row_gradients(sampled, of_sampled).items():
+                rows[table] += grads
         for gradient in dense.values():
             gradient.flags.writeable = False  # lets a push to a remote shard skip its copy
         for grads in rows.values():
@@ -192,7 +187,7 @@ class ModuleModel:
         """Return the vectors of one of towers(). Raises ModelOptionsError."""
         state = self.variables.state_arrays(inputs.dense)
         size = self._chunk_size(inputs.batch.size, state, tower.spec)
-        return self._evaluate(tower, self._input_chunks(inputs, tower.spec, size, tower), state)
+        return self._evaluate(tower, tower.arrays.chunks(inputs, size), state)
 
     def to_onnx(self, given: GraphInputs) -> Value:
         spec, dims = self._spec, self._spec.shapes.dims
@@ -226,7 +221,7 @@ class ModuleModel:
         if self._device.type != "cpu" and not self._module.training:
             for layer in self._recurrent:  # cuDNN has no backward pass for them in eval() mode
                 layer.train()
-        [arrays] = self._input_chunks(inputs, self._spec, max(batch.size, 1))
+        [arrays] = self._arrays.chunks(inputs, max(batch.size, 1))
         tensors = [*map(self._to_tensor, arrays)]
         leaves = self._spec.enable_gradients(tensors)
         # The context slows every operation down, and a module without buffers does not need it.
@@ -244,6 +239,32 @@ class ModuleModel:
         self._pending.put(inputs, _Trace(leaves, logits, extras))
         return np.array(_to_numpy(logits), order="C")
 
+    def _loss_items(self, inputs: Inputs, leaves: list[Any]) -> ModuleItems:
+        """Return the loss's argument `items`. Reading its sampled items appends their embeddings to `leaves`."""
+        if (items := inputs.items) is None:
+            raise self._spec.make_error("has a loss() that takes items; set serve.recommend.item")
+        [item] = (field for field in self._spec.id_fields if field.name == items.feature)
+        sampled = items.inputs(inputs)
+        rows = np.arange(max(inputs.batch.size, 2)) % inputs.batch.size
+        histories = {
+            field.name: self._to_tensor(history_rows(inputs, field, -1)[rows])
+            for field in self._spec.history_fields
+            if (field.table, field.slot) == (item.table, item.slot)
+        }
+
+        def load_sampled() -> ModuleInputs:
+            if self._sampled_arrays is None:  # a history of items describes the user, not the item
+                names = {*self._spec.layout.field_names} - histories.keys()
+                self._sampled_arrays = self._arrays.restricted_to(names)
+            [arrays] = self._sampled_arrays.chunks(sampled, sampled.batch.size)
+            spec, tensors = self._sampled_arrays.spec, [*map(self._to_tensor, arrays)]
+            leaves.extend(spec.enable_gradients(tensors))
+            return spec.inputs([tensor.clone() for tensor in tensors])
+
+        ids, sampled_ids = (of.lookups[item.table].inverse[item.name] for of in (inputs, sampled))
+        ids, sampled_ids, log_q = map(self._to_tensor, (ids[rows], sampled_ids.copy(), items.log_q))
+        return ModuleItems(ids, histories, sampled_ids, log_q, load_sampled)
+
     def _batch_seed(self, inputs: Inputs) -> int:
         """Derive a seed from the stream position, so that a replayed batch gets the same dropout masks."""
         spans = ((int(span.begin), int(span.end)) for span in inputs.batch.spans)
@@ -252,7 +273,7 @@ class ModuleModel:
     def _forward_inference(self, inputs: Inputs | Candidates, state: list[Any]) -> F32:
         if not len(inputs.numbers):
             return np.empty((0, self._spec.labels), np.float32)
-        if self._shared_spec and _examples_agree(inputs, self._shared_spec):
+        if self._shared_spec and examples_agree(inputs, self._shared_spec):
             try:
                 return self._predict(inputs, state, self._shared_spec)
             except ModelOptionsError as error:  # in a branch that the startup checks did not reach
@@ -264,9 +285,8 @@ class ModuleModel:
         shares = spec.sharing is not None
         if self._runtimes.get(shares) is None and self._options.served_by == "onnx":
             self._runtimes[shares] = get_runtime(spec)
-        chunks = self._input_chunks(
-            inputs, spec, self._chunk_size(len(inputs.numbers), state, spec)
-        )
+        size = self._chunk_size(len(inputs.numbers), state, spec)
+        chunks = self._arrays.chunks(inputs, size, spec.context)
         if runtime := self._runtimes.get(shares):
             return np.concatenate([runtime(arrays + state) for arrays in chunks])
         return self._evaluate(lambda tensors: spec.logits(self._module, tensors), chunks, state)
@@ -294,36 +314,6 @@ class ModuleModel:
             self._weights.release()
         return max(size, int(_MOST_PAIRS / self._example_values))
 
-    def _input_chunks(
-        self, inputs: Inputs | Candidates, spec: ModuleSpec, size: int, tower: Tower | None = None
-    ) -> Iterator[list[Any]]:
-        """Yield the inputs of `size` examples at a time as a flat list (see ModuleSpec), which the module may modify."""
-        n = len(inputs.numbers)
-        embedding = tower.embedding if tower else self._embedding
-        ids, linear = self._scratch.matrix("ids", n, embedding.width), np.zeros(n, np.float32)
-        if isinstance(inputs, Inputs):
-            embedding.forward(inputs, linear, ids)
-            tables = inputs.rows
-        else:
-            places = inputs.place_matrix()[self._is_id_field]
-            embedding.forward_pooled(inputs.rows, places, linear, ids)
-            tables = {f.table: (inputs.lists or inputs).rows for f in spec.history_fields}
-        dims = {field.table: spec.shapes.dims[field.name] for field in spec.history_fields}
-        vectors = {name: _with_zero_row(tables[name][:, 1 : 1 + dim]) for name, dim in dims.items()}
-        columns = [
-            _row_indices(inputs, f, repeat=f.name not in spec.context) for f in spec.history_fields
-        ]
-        for begin in range(0, max(n, 1), size):
-            rows, weights = slice(begin, begin + size), []
-            arrays: list[Any] = [ids[rows], linear[rows], inputs.numbers[rows].copy()]
-            for field, whole in zip(spec.history_fields, columns, strict=True):
-                column = whole.slice(slice(0, 1) if field.name in spec.context else rows)
-                places = _padded_places(column, field, len(tables[field.table]))
-                arrays += [vectors[field.table].take(places, axis=0), column.lengths]
-                if field.weighted:
-                    weights.append(_pad_lists(column.weights, column, field, 0))
-            yield arrays + weights
-
     def _load_state(self, state: Sequence[Any], *, training: bool) -> None:
         if any(layer.training != training for layer in (self._module, *self._recurrent)):
             with self._weights.guard():
@@ -346,46 +336,3 @@ class ModuleModel:
 def _to_numpy(tensor: Any) -> Any:
     """Return a tensor as a NumPy array, which is a view if the tensor is on the CPU."""
     return tensor.numpy(force=True)
-
-
-def _with_zero_row(rows: F32) -> F32:
-    return np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
-
-
-def _row_indices(
-    inputs: Inputs | Candidates, field: FidField, *, repeat: bool = False
-) -> FidColumn:
-    """Return a field's column with row indices in place of IDs; see Candidates.row_indices()."""
-    if not isinstance(inputs, Inputs):
-        number = inputs.layout.field_names.index(field.name)
-        return inputs.row_indices([number], repeat=repeat)[field.name]
-    places = inputs.lookups[field.table].inverse[field.name].view(np.uint64)
-    return replace(inputs.batch.columns[field.name], fids=places)
-
-
-def _padded_places(indices: FidColumn, history: FidField, padding: int) -> I64:
-    """Return the table rows of each example's entries, int64[k, longest]."""
-    padded: I64 = _pad_lists(indices.fids.view(np.int64), indices, history, padding)
-    return padded
-
-
-def _pad_lists(values: Any, column: FidColumn, history: FidField, padding: int) -> Any:
-    """Return a matrix with a row for each example, given one value for each entry of a history."""
-    mask = np.arange(history.longest or 0) < column.lengths[:, None]
-    padded = np.full(mask.shape, padding, values.dtype)
-    padded[mask] = values
-    return padded
-
-
-def _examples_agree(inputs: Inputs | Candidates, spec: ModuleSpec) -> bool:
-    """Return whether all examples have the same values of the features in `spec.context`."""
-    spans, size = spec.layout.dense_slices, len(inputs.numbers)
-    arrays: list[Any] = [inputs.numbers[:, spans[name]] for name in spec.context if name in spans]
-    varying = spec.layout.fields
-    if not isinstance(inputs, Inputs):
-        varying = tuple(varying[at] for at in inputs.order[inputs.shared :].tolist())
-    for column in (_row_indices(inputs, f) for f in varying if f.name in spec.context):
-        arrays += [column.lengths, column.weights, column.fids]
-    # A list's lengths are compared first, so its values can then be split evenly.
-    rows = (array.reshape(size, -1) for array in arrays if array is not None)
-    return all((values == values[0]).all() for values in rows)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from trilith.model.features import Cross
 from trilith.model.features.history import History
-from trilith.model.models.embedding import Embedding
+from trilith.model.models.torch_arrays import InputArrays
 from trilith.model.models.torch_checks import are_close
 from trilith.model.models.torch_context import ContextInputs
 from trilith.model.models.torch_loss import warn_once
@@ -29,7 +28,7 @@ _ADVICE = {
 class Tower:
     """One of the two methods, which returns `size` numbers for each example.
 
-    spec, embedding: These have only the ID features that the method may read, so no other input is built.
+    spec, arrays: These have only the ID features that the method may read, so no other input is built.
     """
 
     def __init__(self, spec: ModuleSpec, module: Any, method: str, allowed: set[str]) -> None:
@@ -42,12 +41,8 @@ class Tower:
                 f"returns NaN or infinity from {method}() for an empty history; divide by its length.clamp(min=1)"
             )
         self.size: int = vectors.shape[1]
-        layout = replace(
-            spec.layout, fields=tuple(f for f in spec.layout.fields if f.name in allowed)
-        )
-        never_empty = tuple(allowed.intersection(spec.never_empty))
-        self.spec = replace(spec, layout=layout, never_empty=never_empty)
-        self.embedding = Embedding(replace(layout, fields=self.spec.id_fields), spec.dim, lead=True)
+        self.arrays = InputArrays(spec).restricted_to(allowed)
+        self.spec = self.arrays.spec
 
     def __call__(self, tensors: Sequence[Any]) -> Any:
         """Return the vectors of a batch. Raises ModelOptionsError."""

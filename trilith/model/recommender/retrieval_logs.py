@@ -1,6 +1,6 @@
 """State that only top-k retrieval reads: the items that users have had, and the items' popularity (docs/design/retrieval.md#catalog).
 
-The model never reads these tables, so digests leave them out.
+No prediction depends on these tables, so digests leave them out.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import numpy as np
 
 from trilith.model.features.entries import fids_to_values
 from trilith.model.features.history import History
+from trilith.model.features.slates import DEFAULT_POOL
 from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
 from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, HISTORY_HEAD, LATEST
 from trilith.model.recommender.requests import Requests
@@ -28,7 +29,7 @@ from trilith.ps.messages import StateUpdate
 from trilith.ps.shard.digest import DRAWN, HAD
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec, FidFeature
     from trilith.model.features.enricher import Pull
@@ -135,8 +136,13 @@ class SamplingShares(RetrievalLog):
 
     @classmethod
     def from_spec(cls, spec: FeatureSpec) -> SamplingShares | None:
-        """Return the log, or None unless the job draws negatives among the items that it recommends."""
-        return None if spec.drawn is None else cls(_item_feature(spec), *spec.drawn)
+        """Return the log if recommendations need logit_offsets(). A retrieval loss corrects for sampling itself."""
+        return cls.of_positives(spec) if spec.drawn and spec.stride is None else None
+
+    @classmethod
+    def of_positives(cls, spec: FeatureSpec) -> SamplingShares:
+        """Return the log of a job that draws negatives or has a retrieval loss."""
+        return cls(_item_feature(spec), *(spec.drawn or (0, DEFAULT_POOL)))
 
     @property
     def width(self) -> int:
@@ -160,29 +166,32 @@ class SamplingShares(RetrievalLog):
 
     def logit_offsets(self, items: U64, pull: Pull) -> F32:
         """Return what turns each item's logit into the logarithm of its probability to be the next item."""
+        return np.log(self.per_record * self.estimate(items, pull, items[:0])).astype(np.float32)
+
+    def estimate(self, items: U64, pull: Pull, recent: U64) -> F64:
+        """Return each item's share of the positives. `recent` lists the items of those that are not counted yet."""
         stored = pull({self.table: np.append(items, self._all_items_key)})[self.table]
         rows = as_float64(np.ascontiguousarray(stored))
-        totals = rows[-1, COUNTS:]
+        totals = rows[-1, COUNTS:] + len(recent)
         if not totals[0]:
-            return np.zeros(len(items), np.float32)
+            return np.full(len(items), 1 / max(self.per_record, 1))
+        recent = np.sort(recent)
+        counts = recent.searchsorted(items, "right") - recent.searchsorted(items) + _LEAST_COUNT
         ages_s = np.maximum(rows[-1, LATEST] - rows[:-1, LATEST], 0)
         shares = (
-            rows[:-1, COUNTS:] * np.exp2(-ages_s[:, None] / HALF_LIVES_S) + _LEAST_COUNT
+            rows[:-1, COUNTS:] * np.exp2(-ages_s[:, None] / HALF_LIVES_S) + counts[:, None]
         ) / totals
         # Decayed counts with a sum of pool / 2 have the mean age of the pool. Mix the two that are nearest.
         indexes = np.arange(len(totals))
         at = np.interp(np.log(self.pool / 2), np.log(totals), indexes)
-        found: F32 = np.log(self.per_record * shares @ np.maximum(1 - np.abs(indexes - at), 0))
-        return found.astype(np.float32)
+        mixed: F64 = shares @ np.maximum(1 - np.abs(indexes - at), 0)
+        return mixed
 
 
 def retrieval_logs(spec: FeatureSpec) -> tuple[RetrievalLog, ...]:
     """Return the logs that a job needs for its recommendations."""
-    return tuple(
-        log
-        for log in (UserItemLog.from_spec(spec), SamplingShares.from_spec(spec))
-        if log is not None
-    )
+    shares = SamplingShares.of_positives(spec) if spec.drawn or spec.stride else None
+    return tuple(log for log in (UserItemLog.from_spec(spec), shares) if log is not None)
 
 
 def retrieval_updates(logs: tuple[RetrievalLog, ...], batch: Batch) -> dict[str, StateUpdate]:

@@ -89,8 +89,10 @@ def backtest_plan(
             "if max_examples ends the log early, examples whose labels still wait are not scored"
         )
     own_loss = Pipeline.from_model(plan.make_model()).own_loss
-    if own_loss and "slates" in own_loss.loss_arguments:
-        problem = "a backtest retrains on shuffled examples; use a loss() without `slates`"
+    if own_loss and own_loss.loss_arguments & {"slates", "items"}:
+        problem = (
+            "a backtest retrains on shuffled examples; use a loss() without `slates` or `items`"
+        )
         job.reject(("model", "module"), problem)
     if plan.train.metrics.is_ranked:
         notes.append("the module's loss() does not calibrate its scores, so compare the AUCs only")
