@@ -97,9 +97,10 @@ def test_stride_trains_on_few_examples_and_lists_the_items_of_their_histories(tm
 
 
 def test_resumed_job_ends_with_the_same_model(tmp_path):
-    log, model = events(600), {"stride": 3}
+    # The draws depend on the partition, which is identified by the beginning of its file.
+    log, model = events(1_800), {"stride": 3}
     once, _ = train(job(tmp_path, log, model=model, store=None))
-    train(job(tmp_path, log[:300], model=model))
+    train(job(tmp_path, log[:1_200], model=model))
     assert train(job(tmp_path, log, model=model))[0] == once
 
 

@@ -14,7 +14,7 @@ import numpy as np
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_context import ContextInputs, Sharing
-from trilith.model.models.torch_loss import ModuleLoss, Targets, loss_arguments, synthetic_items
+from trilith.model.models.torch_loss import ModuleLoss, Targets, loss_arguments
 from trilith.model.models.torch_module import (
     encodes_context,
     import_torch,
@@ -207,8 +207,7 @@ class _ModuleChecker:
         with streaming_batch_norm(len(rows)):
             logits, extras = self.spec.outputs(self._module, tensors)
         labels = labels[rows, None].repeat(self.spec.labels, 1)
-        items = synthetic_items(self.spec, len(rows))
-        targets = Targets(labels, np.ones_like(labels), slates[rows] + copy * _EXAMPLES, items)
+        targets = Targets(labels, np.ones_like(labels), slates[rows] + copy * _EXAMPLES)
         loss = ModuleLoss(self.spec, self._module)(logits, extras, targets)
         with self.spec.translate_errors("has no gradient"):
             gradients = self._torch.autograd.grad(loss, [logits, *leaves], materialize_grads=True)

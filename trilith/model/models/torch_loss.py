@@ -49,7 +49,7 @@ def loss_arguments(module_class: Any) -> frozenset[str] | None:
     return names
 
 
-def synthetic_items(spec: ModuleSpec, n: int) -> ModuleItems:
+def _synthetic_items(spec: ModuleSpec, n: int) -> ModuleItems:
     """Return the argument `items` for n synthetic examples, each with an item of its own."""
     torch, sampled = import_torch(), 7
     ids = torch.arange(n + sampled)
@@ -85,6 +85,8 @@ class ModuleLoss:
         if "weights" not in self.arguments:
             logits.register_hook(lambda gradient: gradient * weights)
         offered = {"weights": weights, "slates": slates, "extras": extras, "items": targets.items}
+        if "items" in self.arguments and targets.items is None:  # a startup check has none
+            offered["items"] = _synthetic_items(self._spec, len(rows))
         advice = ". It gets logits and labels, both [n, labels]; rename it to use the label's loss"
         with self._spec.translate_errors("failed in loss()", advice):
             arguments = {name: offered[name] for name in self.arguments}
