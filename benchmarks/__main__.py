@@ -49,6 +49,7 @@ NAMES = (
     "model_object",
     "recommend",
     "recommender",
+    "towers",
     "feed_requests",
     "feed_loop",
     "feed_costs",

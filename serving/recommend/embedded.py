@@ -64,6 +64,8 @@ if TYPE_CHECKING:
 _LISTED, _LISTED_COUNTED = 500, 2_000
 # A request stops rechecking its filters once it has excluded this many times serve.max_candidates items.
 _SPARE = 8
+# A request recomputes the stale vectors of at most this many shortlists, and of at most this share of the catalog.
+_RECOMPUTED_LISTS, _RECOMPUTED_SHARE = 16, 0.01
 
 
 def shortlist_size(settings: RecommendSettings, spec: FeatureSpec) -> int:
@@ -151,8 +153,30 @@ class EmbeddingRetriever(Retriever):
                 self.keeper.catalog, shown, user_vector - baseline, history, self._item_names
             )
 
-        find = partial(self.keeper.search, user_vector, only=search.only)
+        find = partial(self._search, user_vector, search.k + len(excluded), search.only)
         return self._iter_shortlists(search, context, given, find, explain_items, excluded)
+
+    def _search(
+        self, query: F32, k: int, only: I64 | None, count: int, filters: Sequence[AttributeFilter]
+    ) -> U64:
+        """Return the top `count` items, after recomputing the stale vectors that may belong to the top k."""
+        keeper, weights = self.keeper, np.append(np.float32(1), query)
+        most = min(
+            _RECOMPUTED_LISTS * self._shortlist_size, int(_RECOMPUTED_SHARE * len(keeper.catalog))
+        )
+        fids = keeper.search(query, max(count, most * keeper.lags_towers), filters, only)
+        if len(fids) <= count:
+            return fids
+        places, scores, error = keeper.catalog.indices_of(fids), np.empty(0, np.float32), 0.0
+        for at in range(0, len(fids), count):
+            stale = keeper.catalog.items.factors(places[at : at + count]) @ weights
+            with self._lock:
+                fresh = self._factoriser.item_factors(fids[at : at + count]).factors @ weights
+            scores, error = np.append(scores, fresh), max(error, np.abs(fresh - stale).max())
+            # A later item would need a larger error than any so far.
+            if np.count_nonzero(scores > stale[-1] + error) >= k:
+                break
+        return fids[np.argsort(-scores, kind="stable")[:count]]
 
     def _user_history(self, context: Context, stored: Batch) -> U64:
         """Return all items that a user has had: in the request, as a guest, or in the histories of `stored`."""

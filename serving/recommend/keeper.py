@@ -26,7 +26,7 @@ from trilith.serving.recommend.approximate import IvfIndex
 from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import attribute_names
 from trilith.serving.recommend.filters import RESTOCKED, filter_mask
-from trilith.serving.recommend.towers import build_factoriser
+from trilith.serving.recommend.towers import TowerFactoriser, build_factoriser
 from trilith.serving.replica.row_store import RowChanges
 
 if TYPE_CHECKING:
@@ -49,6 +49,8 @@ _CHUNK = 1_024
 _MOVES = 8
 # The oversampling factor of an approximate search with filters.
 _SPARE = 8
+# The sweep hurries while it changes a tower's vectors by more than this share of their spread.
+_MOST_DRIFT = 0.05
 
 
 def recommendable_mask(fids: U64, weights: WeightSource) -> Bool:
@@ -78,6 +80,8 @@ class CatalogKeeper:
         """Create the keeper. By default, the model's factors describe the items."""
         self.replica, self._weights = predictor.replica, predictor.weights
         self._factoriser = items or build_factoriser(predictor)
+        self._has_towers = isinstance(self._factoriser, TowerFactoriser)
+        self.is_drifting = False
         self._state_tables = [enricher.table for enricher in predictor.spec.enrichers]
         self._exact_up_to = exact_up_to
         self.catalog = ItemCatalog(self._factoriser.dim, attribute_names(predictor.spec))
@@ -130,12 +134,17 @@ class CatalogKeeper:
         readers += [
             reader for name in self._state_tables for reader in self.replica.row_readers(name)
         ]
+        probe = np.array([slot_prefix(item.name, item.slot)], np.uint64)
         learned = (
             self.replica.version().newest_event_ts_us,
             [(id(reader), reader.write_count) for reader in readers],
+            # Large layers arrive at their own pace, possibly after the last row.
+            self._has_towers and self._factoriser.item_factors(probe).factors.tobytes(),
         )
         if learned != self._model_version:
-            self._model_version, self._stale_count = learned, size
+            # The sweep also passes the positions of the items that are about to be added.
+            self._model_version = learned
+            self._stale_count = size and size + _CHUNK * len(self._new)
 
     def load(self, fids: U64) -> None:
         """Make the catalog hold these items as they are now. For weights that no replica holds, in place of scan_changes()."""
@@ -193,6 +202,11 @@ class CatalogKeeper:
         """Whether the catalog has every item that scan_changes() has found."""
         return not self._new
 
+    @property
+    def lags_towers(self) -> bool:
+        """Whether some vectors come from an earlier version of an item tower."""
+        return self._has_towers and self._stale_count > 0
+
     def catch_up(self) -> bool:
         """Update a chunk of new or changed items in the retrieval catalog. Return False if none remain."""
         if self._new:
@@ -214,7 +228,12 @@ class CatalogKeeper:
             own.stop % len(items.fids),
             self._stale_count - (own.stop - own.start),
         )
-        self._refresh_items(items.fids[own][items.is_there[own]])
+        places = own.start + np.flatnonzero(items.is_there[own])
+        before = items.factors(places[::16])
+        self._refresh_items(items.fids[places])
+        if self._has_towers and len(places):
+            change = np.linalg.norm(items.factors(places[::16]) - before)
+            self.is_drifting = bool(change > _MOST_DRIFT * np.linalg.norm(before - before.mean(0)))
         return True
 
     def rebuild_index_step(self) -> bool:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# The pause between maintenance rounds, and each phase's time budget. Sweeping takes at most a tenth of a core.
+# The pause between maintenance rounds, and each phase's time budget. Sweeping usually takes at most a tenth of a core.
 _PAUSE_S, _CATCH_UP_S, _REGROUP_S, _SWEEP_S = 0.05, 0.25, 0.1, 0.005
 # The replica is scanned once per model version, and at least this often.
 _SCAN_S = 0.5
@@ -87,7 +87,10 @@ def _run_keeper(
             if keeper.has_all_items:
                 loaded.set()
                 repeat_until_done(keeper.rebuild_index_step, _REGROUP_S)
-                repeat_until_done(keeper.refresh_next_chunk, _SWEEP_S)
+                # While a tower drifts, the sweep gets as long as the rest of the round.
+                round_s = min(clock.monotonic_s() - now_s + _PAUSE_S, _CATCH_UP_S)
+                sweep_s = round_s if keeper.is_drifting else _SWEEP_S
+                repeat_until_done(keeper.refresh_next_chunk, sweep_s)
             pause_s = 0.0 if is_behind else _PAUSE_S
         except Exception:
             logger.exception("cannot update the item catalog; reloading it")

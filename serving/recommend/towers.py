@@ -64,7 +64,7 @@ class TowerFactoriser(Factoriser):
         return query, np.nan_to_num(baseline)
 
     def _factors(self, batch: Batch) -> F32:
-        return np.pad(self._vectors(self._item_tower, batch), ((0, 0), (1, 0)))
+        return np.insert(self._vectors(self._item_tower, batch), 0, 0, axis=1)
 
     def _vectors(self, tower: Tower, batch: Batch) -> F32:
         inputs, _ = self._predictor.inputs(batch, self._lookups)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,13 +15,16 @@ from tests.conditions import until
 from tests.e2e.served_models import is_ready
 from tests.e2e.serving import serving
 from tests.e2e.shop import FEATURES, ITEMS, item_attributes, records, shop_job, train
+from trilith.base.clock import ManualClock
 from trilith.job import load_job
 from trilith.job.model_recipe import ModelRecipe
 from trilith.job.planner import resolve_plan
 from trilith.model.errors import ModelOptionsError
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
+from trilith.serving.recommend.embedded import EmbeddingRetriever
 from trilith.serving.recommend.in_training import TrainingRecommender
+from trilith.serving.replica.served_blocks import build_replica
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.system
@@ -147,6 +152,34 @@ def test_vectors_follow_the_layers_a_rollback_and_a_promotion(tmp_path):
         wanted = challenger.recommend(USER, 5).items
         assert wanted != then
         until(lambda: client.recommend(USER, 5).items == wanted, "the challenger's vectors serve")
+
+
+def test_a_request_recomputes_stale_vectors_until_the_sweep_has_passed(model, monkeypatch):
+    monkeypatch.setattr("trilith.serving.recommend.embedded._RECOMPUTED_SHARE", 1)
+    engine, clock = model._require_engine("the test"), ManualClock()
+    replica = build_replica(engine.spec.shards, clock)
+    replica.apply(engine.shards[0].export(0))
+    dense = dict(replica.read({}).dense)
+    weights = Mock(read=lambda fids: replica.read(fids)._replace(dense=dense))
+    settings = replace(engine.spec.recommend, shortlist=10)
+    retriever = EmbeddingRetriever(engine.spec.predictor(replica, clock, weights), settings, ITEMS)
+    keeper, queries = retriever.keeper, np.eye(5, dtype=np.float32)
+    keeper.scan_changes()
+    keeper.catch_up()
+    keeper.scan_changes()
+    assert not keeper.lags_towers
+    dense["module.item.bias"] = dense["module.item.bias"] + 0.5  # no row changes
+    keeper.scan_changes()
+    stale = [keeper.search(query, 5, []).tolist() for query in queries]
+    found = [retriever._search(query, 5, None, 10, [])[:5].tolist() for query in queries]
+    keeper.refresh_next_chunk()
+    assert keeper.is_drifting
+    assert not keeper.lags_towers
+    assert stale != found == [keeper.search(query, 5, []).tolist() for query in queries]
+    dense["module.item.bias"] += 0.001
+    keeper.scan_changes()
+    keeper.refresh_next_chunk()
+    assert not keeper.is_drifting
 
 
 def test_the_closed_loop_with_catalog_updates_and_selection_rules(tmp_path):
