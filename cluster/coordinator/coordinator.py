@@ -214,7 +214,7 @@ class Coordinator:
             resumed = None if recovery.is_new else recovery.manifest
             self.job.deletions.prepare_return_to(0 if resumed is None else resumed.at.epoch)
             if recovery.manifest is not None:
-                if start is None:
+                if start is None or recovery.manifest.worker:
                     self._restore_stream(recovery.manifest, (resume_from or ResumeSpec()).reset)
                 for line in () if successor else changes:
                     notify(line)

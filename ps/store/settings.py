@@ -156,7 +156,17 @@ class InitFromSection:
     state_dict: Text | None = key(
         "File with the state_dict of a PyTorch module.", "ranker.pt", default=None, repr=False
     )
+    resume: bool = key(
+        "Whether to continue at the checkpoint's stream position, with its statistics, histories and "
+        "attributes. Set it for a challenger that reads the same stream.",
+        True,
+        default=False,
+    )
 
     def __post_init__(self) -> None:
-        if (self.url or self.checkpoint) if self.embeddings or self.state_dict else not self.url:
+        if (
+            (self.url or self.checkpoint or self.resume)
+            if self.embeddings or self.state_dict
+            else not self.url
+        ):
             raise SpecError("give either a store, or the files of embeddings and state_dict")

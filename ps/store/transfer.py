@@ -1,7 +1,8 @@
 """Warm-start a new model from another model's checkpoint.
 
 Weights are copied per feature, with their optimizer state if the optimizer is the same. Incompatible parts
-are reset and reported. Stream state (positions, clocks, statistics and admission counts) is not copied.
+are reset and reported. Stream state (positions, clocks, statistics and admission counts) is copied only for a
+job that resumes the same stream.
 """
 
 from __future__ import annotations
@@ -72,7 +73,11 @@ class TransferDifferences:
 
 
 def transfer_differences(
-    stored: ModelDescription, job: ModelDescription, reset: Collection[str]
+    stored: ModelDescription,
+    job: ModelDescription,
+    reset: Collection[str],
+    *,
+    resumes: bool = False,
 ) -> TransferDifferences:
     """Find the parts of a stored model that do not fit the job, other than those in `reset`.
 
@@ -89,10 +94,11 @@ def transfer_differences(
             feature.name
             for feature in stored.features
             if feature.name not in in_job
+            and not resumes  # a resumed job keeps the slots of its removed features
             and (feature.reset_name is None or feature.reset_name not in rows)
         ]
     for name, table in stored.tables.items():
-        if name in stored.state_tables:
+        if name in stored.state_tables and not resumes:
             continue
         now = job.tables.get(name)
         if now is None:
@@ -122,7 +128,7 @@ def transfer_differences(
             )
             restarted[name] = f"its inputs or its shape have changed: {shapes}"
     done = {*reset, *left_out, *restarted}
-    notes = (_ONLY_THE_RANKER,) if "@neighbors" in stored.state_tables else ()
+    notes = (_ONLY_THE_RANKER,) if "@neighbors" in stored.state_tables and not resumes else ()
     return TransferDifferences(
         tuple(name for name in dict.fromkeys(left_out) if name not in reset),
         {name: how for name, how in restarted.items() if name not in reset},
@@ -180,14 +186,20 @@ class TransferFilter(ResetFilter):
     """A filter that adapts another model's checkpoint data to this job's shards, `specs`, for a warm start."""
 
     def __init__(
-        self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Collection[str]
+        self,
+        manifest: Manifest,
+        specs: Sequence[ShardSpec],
+        reset: Collection[str],
+        *,
+        resumes: bool = False,
     ) -> None:
         super().__init__(
             sliced={variable.name for variable in specs[0].dense if variable.held is not None}
         )
         self._reset_filter = build_reset_filter(manifest, specs, reset)
         self._model = specs[0].model
-        state = manifest.description.state_tables
+        self._resumes = resumes
+        state = frozenset[str]() if resumes else manifest.description.state_tables
         self._excluded_tables = state.difference(filter_name_tables(state))
         job = describe_model(specs)
         if not reset and _can_keep_stacked_model(manifest.description, job):
@@ -203,6 +215,7 @@ class TransferFilter(ResetFilter):
         return name in self._excluded_tables or name in self._reset_filter
 
     def converted_widths(self, table: str, width: int, state_width: int) -> tuple[int, int]:
+        width, state_width = self._reset_filter.converted_widths(table, width, state_width)
         optimizer = self._optimizers.get(table)
         return width, state_width if optimizer is None else optimizer.state_width(width)
 
@@ -225,9 +238,9 @@ class TransferFilter(ResetFilter):
             kept,
             model=self._model,
             tables={n: self.convert(n, rows) for n, rows in block.tables.items() if n not in self},
-            event_ts_us=0,
+            event_ts_us=kept.event_ts_us if self._resumes else 0,
             ingest_us=None,
-            filters={},
+            filters=kept.filters if self._resumes else {},
             counters={},
             owners={},
             positions={},

@@ -161,7 +161,7 @@ needs:
   serve\.recommend\.selection\..*: {serve: {recommend: {selection: {}}}}
   serve\.recommend\.selection\.user: {features: {x: {kind: categorical}}}
   store\..*|init_from|guard\.on_alarm: {store: {url: store}}
-  init_from\.(store|checkpoint): {init_from: {store: other}}
+  init_from\.(store|checkpoint|resume): {init_from: {store: other}}
   guard\.columns: {train: {max_unusable: 0.5}}
   statistics\.stacking: {statistics: {stacking: false}}
   train\.floor: {train: {floor: false}}

@@ -15,7 +15,7 @@ from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
 from trilith.api.inferred_features import InferenceChecker, unassigned_bandit_columns
-from trilith.api.model_keys import job_from_keys, with_in_memory_source
+from trilith.api.model_keys import job_from_keys, require_keys, with_in_memory_source
 from trilith.api.progress_line import progress_line
 from trilith.api.table_data import FEW_ROWS, TableData, stream_offset_count
 from trilith.base.clock import SystemClock
@@ -105,6 +105,7 @@ class Fitted:
         keys = opened.keys_with_feature_kinds(varies, earlier)
         init_from = None
         if keys.get("init_from"):
+            require_keys({"init_from": keys["init_from"]}, "Model")
             init_from = resolve_init_section(job_from_keys(with_in_memory_source(keys), folder))
         keys = {key: value for key, value in keys.items() if key != "init_from"}
         if (pairs := earlier.get("pairs")) and given.get("pairs", "auto") == "auto":

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeAlias
 
-from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError
+from trilith.base.errors import (
+    CorruptFileError,
+    FileMissingError,
+    IncompatibleModelError,
+    NoCheckpointError,
+)
 from trilith.base.redaction import redact_url
 from trilith.job.model_spec import AnySpec, TrainedModel
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.compatibility import find_incompatibilities, scorer_tables
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.partition_names import read_partition_names, write_partition_names
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.resume import ThrottledProgress
+from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.transfer import TransferFilter, transfer_differences
+from trilith.worker.accounting.state import WorkerState
+from trilith.worker.metrics.heads import new_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -24,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.settings import InitFromSection
+    from trilith.ps.stream import Positions
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +44,7 @@ class StoreStart:
 
     url: The other model's store. shards: The specs of the new model's shards.
     reset: The names of the parts that are not copied. reported: Log lines that describe what is copied.
+    worker: The first worker state if the job resumes the other model's stream, or else empty.
     """
 
     url: str
@@ -39,6 +52,7 @@ class StoreStart:
     manifest: Manifest
     reset: frozenset[str]
     reported: tuple[str, ...]
+    worker: bytes = b""
 
 
 WarmStart: TypeAlias = "StoreStart | FileImport"
@@ -71,16 +85,26 @@ def plan_warm_start(
             "trained"
         )
     stored, dropped = manifest.description, frozenset(reset)
+    resumes = wanted.resume
     while True:
         # Dropping a feature frees its slot and changes the variables that read it, so repeat.
-        fitted = spec.with_stored_model(TrainedModel(stored, tuple(dropped), is_other=True))
-        found = transfer_differences(stored, describe_model(fitted.shards), dropped)
+        fitted = spec.with_stored_model(TrainedModel(stored, tuple(dropped), is_other=not resumes))
+        job = describe_model(fitted.shards)
+        found = transfer_differences(stored, job, dropped, resumes=resumes)
         if not found.reset_model_parts:
             break
         dropped |= found.reset_model_parts
-    named = transfer_differences(stored, describe_model(fitted.shards), frozenset(reset))
+    named = transfer_differences(stored, job, frozenset(reset), resumes=resumes)
     reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.messages())
-    return fitted, StoreStart(wanted.url, fitted.shards, manifest, dropped, reported)
+    worker = b""
+    if resumes:
+        # The tables of a feed's scorer hold its catalog, so they cannot start empty.
+        renewed = (dropped - scorer_tables(stored, job)).union(found.new_state)
+        if problems := find_incompatibilities(stored, job, renewed):
+            raise IncompatibleModelError(where, [*problems, "or remove init_from.resume"])
+        metrics = new_metrics(fitted.train.metrics).to_dict()
+        worker = WorkerState(metrics, event_ts_us=manifest.event_ts_us).encode()
+    return fitted, StoreStart(wanted.url, fitted.shards, manifest, dropped, reported, worker)
 
 
 def write_warm_start(
@@ -99,10 +123,18 @@ def write_warm_start(
         return start.write(location, at, notify)
     source, other, specs = open_location(start.url), start.manifest, start.shards
     progress = ThrottledProgress("copying the source model", notify)
-    transfer = TransferFilter(other, specs, start.reset)
-    # The positions belong to the other model's stream, so its shards need not be aligned.
-    chains = tuple(replace(chain, positions={}) for chain in other.shards)
-    manifest, damaged = replace(other, shards=chains, positions={}, aligned=True), set[str]()
+    transfer = TransferFilter(other, specs, start.reset, resumes=bool(start.worker))
+    if start.worker:
+        with suppress(FileMissingError):  # only a job that reads Kafka has these names
+            write_partition_names(location, read_partition_names(source))
+    else:  # the positions belong to the other model's stream, so its shards need not be aligned
+        other = replace(other, aligned=True, event_ts_us=0, skips={})
+
+    def copied(positions: Positions) -> Positions:
+        return load_retired_offsets(source, positions) if start.worker else {}
+
+    chains = tuple(replace(chain, positions=copied(chain.positions)) for chain in other.shards)
+    manifest, damaged = replace(other, shards=chains, positions=copied(other.positions)), set[str]()
     while True:
         try:
             made, n_bytes = reshard_bases(
@@ -129,9 +161,7 @@ def write_warm_start(
                 model=specs[0].model,
                 description=describe_model(specs),
                 shards=made,
-                event_ts_us=0,
                 ingest_us=None,
                 bytes_written=n_bytes,
-                skips={},
-                worker=b"",
+                worker=start.worker,
             )

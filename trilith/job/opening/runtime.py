@@ -277,14 +277,16 @@ def resolve_init_section(job: LoadedJob, url: str | None = None) -> InitFromSect
     """
     section = job.settings.init_from
     if url is not None:
-        return InitFromSection(url_or_path(url, Path.cwd()))
+        return InitFromSection(
+            url_or_path(url, Path.cwd()), resume=bool(section and section.resume)
+        )
     if section is None:
         return None
     checkpoint = None if section.checkpoint is None else str(section.checkpoint)
     folder = job.document.folder
     url, state = (path and url_or_path(path, folder) for path in (section.url, section.state_dict))
     files = {name: url_or_path(path, folder) for name, path in (section.embeddings or {}).items()}
-    return InitFromSection(url, checkpoint, files or None, state)
+    return InitFromSection(url, checkpoint, files or None, state, section.resume)
 
 
 def check_warm_start(

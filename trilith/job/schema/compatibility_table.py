@@ -152,6 +152,9 @@ REJECTED = {
         "features.*.learning_rate, train.keep_adapting": "a recommender has no embeddings or layers to configure",
     },
     "bandit, model.kind: recommender|counting": {"init_from.embeddings": "this model has none"},
+    "label delay, Model": {
+        "init_from.resume": "only a job without a label delay can resume another job's store",
+    },
     "no model.kind: torch": {"init_from.state_dict": "only a PyTorch module has a state_dict"},
     "candidates": {
         "model.kind: recommender|counting": "this kind cannot rescore candidates; use fm, deepfm or torch, or leave candidates out",
