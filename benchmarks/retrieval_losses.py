@@ -4,7 +4,7 @@
     python -m benchmarks.retrieval_losses next-item ml1m-loo.parquet
 
 Each user's last event is held out. Trilith reads the other events once, in time order. If the log has no times, each
-user's events get random ones that keep their order. PyTorch makes several shuffled passes over prepared tensors: over
+user's events get random ones that keep their order. PyTorch makes shuffled passes over prepared tensors: over
 all events for the two towers, and over each user's latest events for the Transformer.
 
     recall  the share of held-out items among the user's top 100 unseen items, as a mean over the seeds
@@ -45,11 +45,11 @@ class Setup(NamedTuple):
 
     last: int
     stride: int
-    passes: int
+    passes: tuple[int, ...]
     batch_size: int
 
 
-SETUPS = {"two-tower": Setup(20, 1, 3, 512), "next-item": Setup(50, 25, 8, 128)}
+SETUPS = {"two-tower": Setup(20, 1, (1, 3), 512), "next-item": Setup(50, 25, (8,), 128)}
 
 
 def split_log(path: Path, rng: np.random.Generator) -> tuple[pa.Table, list[I64]]:
@@ -84,7 +84,9 @@ def run_trilith(job: Path, users: list[I64], tested: I64) -> Figures:
     }
 
 
-def run_pytorch(module: Any, dim: int, setup: Setup, users: list[I64], tested: I64) -> Figures:
+def run_pytorch(
+    module: Any, dim: int, setup: Setup, passes: int, users: list[I64], tested: I64
+) -> Figures:
     size = 1 + max(int(user.max()) for user in users)
     table = torch.nn.Embedding(size, dim, padding_idx=0)
     table.weight.data[1:].normal_(0, 0.01)
@@ -108,7 +110,7 @@ def run_pytorch(module: Any, dim: int, setup: Setup, users: list[I64], tested: I
         torch.optim.Adam(module.parameters(), 1e-3, fused=True),
         torch.optim.Adagrad(table.parameters(), 0.05, initial_accumulator_value=0.1),
     )
-    order = torch.cat([torch.randperm(len(rows)) for _ in range(setup.passes)])
+    order = torch.cat([torch.randperm(len(rows)) for _ in range(passes)])
     began_s = time.process_time()
     for batch in rows[order].split(setup.batch_size):  # type: ignore[no-untyped-call]
         item, history = batch[:, 0], batch[:, 1:]
@@ -156,7 +158,7 @@ def main() -> None:
     add("example", choices=SETUPS)
     add("log", type=Path, help="a Parquet file with the columns user, item and optionally time")
     add("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    add("--users", type=int, default=3_000, help="number of tested users (%(default)s)")
+    add("--users", type=int, default=2_000, help="number of tested users (%(default)s)")
     add("--json", type=Path, metavar="FILE", help="write the results to this JSON file")
     options = parser.parse_args()
     setup, rounds = SETUPS[options.example], []
@@ -170,16 +172,17 @@ def main() -> None:
             tested = rng.permutation(len(users))[: options.users]
             pq.write_table(events, folder / "log.parquet")
             (folder / "job.yaml").write_text(json.dumps(keys))
-            ours = run_trilith(folder / "job.yaml", users, tested)
-            torch.manual_seed(seed)
+            figures = run_trilith(folder / "job.yaml", users, tested)
             shapes = SimpleNamespace(dim=keys["model"]["dim"], histories={"history": setup.last})
-            module = import_function(keys["model"]["module"], folder)(shapes)
-            peer = run_pytorch(module, shapes.dim, setup, users, tested)
-            notify(f"seed {seed}: Trilith {ours}, PyTorch {peer}")
-            rounds.append(ours | {f"pytorch_{key}": value for key, value in peer.items()})
+            for passes in setup.passes:
+                torch.manual_seed(seed)
+                module = import_function(keys["model"]["module"], folder)(shapes)
+                peer = run_pytorch(module, shapes.dim, setup, passes, users, tested)
+                figures |= {f"pytorch_{passes}_passes_{key}": value for key, value in peer.items()}
+            notify(f"seed {seed}: {figures}")
+            rounds.append(figures)
     means = {key: float(np.mean([figures[key] for figures in rounds])) for key in rounds[0]}
-    ratios = {f"{key}_ratio": means[key] / means[f"pytorch_{key}"] for key in ours}
-    finish(Options(quick=False, json=options.json), means | ratios)
+    finish(Options(quick=False, json=options.json), means)
 
 
 if __name__ == "__main__":
