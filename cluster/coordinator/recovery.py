@@ -98,13 +98,17 @@ def check_plan(plan: AnyConfig, wanted: ResumeSpec) -> FittedPlan[AnyConfig]:
 
     Raises IncompatibleModelError, SpecError, and the errors of adapt_plan_to_checkpoint().
     """
-    if plan.store is None:
-        return FittedPlan(plan)
-    location = open_location(plan.store.url)
-    catalog = CheckpointCatalog(location)
-    fitted = adapt_plan_to_checkpoint(plan, catalog, wanted)
-    restorer = Restorer(location, catalog, lambda _: None, plan.store.compact_after.memory_bytes)
-    restorer.check(fitted.plan.shards, wanted)
+    fitted = FittedPlan(plan)
+    if plan.store is not None:
+        location = open_location(plan.store.url)
+        catalog = CheckpointCatalog(location)
+        fitted = adapt_plan_to_checkpoint(plan, catalog, wanted)
+        restorer = Restorer(
+            location, catalog, lambda _: None, plan.store.compact_after.memory_bytes
+        )
+        restorer.check(fitted.plan.shards, wanted)
+    if make_recommender := fitted.plan.parts().make_recommender:
+        make_recommender()  # checks a module's towers
     return fitted
 
 

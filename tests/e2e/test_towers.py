@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from typer.testing import CliRunner
 
 import trilith
 from tests.cluster.fleet.local.operated import wait_for_replicas, wait_until_paused
@@ -16,6 +17,7 @@ from tests.e2e.served_models import is_ready
 from tests.e2e.serving import serving
 from tests.e2e.shop import FEATURES, ITEMS, item_attributes, records, shop_job, train
 from trilith.base.clock import ManualClock
+from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.model_recipe import ModelRecipe
 from trilith.job.planner import resolve_plan
@@ -232,6 +234,12 @@ def test_invalid_towers_are_rejected(tmp_path, towers, message):
     module = "Reads" if towers else "OnlyQuery"
     with pytest.raises(ModelOptionsError, match=message):
         train(towers_job(tmp_path, module, towers, features=features, shown=records(9)))
+
+
+def test_validate_reports_invalid_towers(tmp_path):
+    result = CliRunner().invoke(app, ["job", "validate", str(towers_job(tmp_path, "OnlyQuery"))])
+    assert result.exit_code
+    assert "has only query_vectors" in result.output
 
 
 def test_a_helper_named_item_vectors_causes_only_a_warning(tmp_path, caplog):
