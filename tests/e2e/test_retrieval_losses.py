@@ -115,6 +115,11 @@ def test_loss_trains_with_other_settings(tmp_path, settings):
     assert {*trilith.load(path).recommend({"user": 1}, 2).items} == {"0", "1"}
 
 
+def test_loss_must_not_ignore_the_weights(tmp_path):
+    with pytest.raises(trilith.JobFileError, match="must also take and apply `weights`"):
+        train(job(tmp_path, events(9), weight={"column": "ts"}))
+
+
 def test_negatives_must_replace_the_item(tmp_path):
     with pytest.raises(trilith.JobFileError, match="add the column of item"):
         train(job(tmp_path, events(9), columns=["number"]))

@@ -25,4 +25,6 @@ def with_item_sampling(job: LoadedJob, features: FeatureSpec, model: Model) -> F
     if job.settings.drawn_negatives and features.drawn is None:
         problem = f"the module's loss() takes items; add the column of {features.recommended}"
         job.reject(("negatives", "draw", "columns"), problem)
+    if job.settings.weight and "weights" not in core.loss_arguments:
+        job.reject(("weight",), "a loss() that takes items must also take and apply `weights`")
     return replace(features, stride=options.stride)
