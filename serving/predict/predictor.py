@@ -280,14 +280,17 @@ class Predictor:
             )
 
     def predict_with_uncertainty(
-        self, batch: Batch, fields: FieldOrder | None = None
+        self, batch: Batch, fields: FieldOrder | None = None, *, explores: bool = True
     ) -> tuple[Prediction, F32, Uncertainty | None]:
-        """Return a batch's prediction with its log odds and their uncertainty, for choose_slate()."""
+        """Return a batch's prediction with the first label's log odds, and their uncertainty if `explores`."""
         with self._borrow_pipeline() as (model, lookups):
             logits, inputs, weights = self._forward(model, lookups, batch, fields)
             found = self._build_prediction(model, logits, inputs, weights)
-            logits = _log_odds(model.loss, logits.copy(), found.probabilities)
-            return found, logits, self._compute_uncertainty(model, inputs, weights)
+            logits = (
+                logits[:, 0] if found.heads else _log_odds(model.loss, logits, found.probabilities)
+            ).copy()
+            spread = self._compute_uncertainty(model, inputs, weights) if explores else None
+            return found, logits, spread
 
     def order_fields(self, shared: Container[str]) -> FieldOrder | None:
         """Return `order` and `shared` of Candidates that share some features, or None if the model needs batches."""

@@ -14,9 +14,9 @@ from trilith.model.batch import FidColumn
 from trilith.model.features.history import History
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import slot_prefix, text_identities
+from trilith.model.loss import LOGISTIC
 from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes, item_arrival_count
 from trilith.model.recommender.retrieval_logs import UserItemLog
-from trilith.model.stages.platt import log_odds
 from trilith.ps.state.names import decode_names, untruncated_name_mask
 from trilith.serving.errors import BadRequestError
 from trilith.serving.exploration.policies import BEST_FIRST
@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from trilith.model.recommender.retrieval_logs import SamplingShares
     from trilith.serving.config import RecommendSettings
     from trilith.serving.exploration.policies import Policy
+    from trilith.serving.exploration.uncertainty import Uncertainty
     from trilith.serving.predict.context import Context
     from trilith.serving.predict.predictor import FieldOrder, Predictor
     from trilith.serving.recommend.filters import AttributeFilter
@@ -335,19 +336,11 @@ class _Shortlist(Shortlist):
         """Score the candidates, and apply the selection rules."""
         self._shares, self._is_ranked = shares, is_ranked
         self._is_chosen = search.slate is not None and len(self.allowed) > 0
+        found, logits, spread = self._predict_items(self._batch)
         if not self._is_chosen:
-            self._found = self._predict_items(self._batch)
-            self.scores, self.allowed = (
-                self._found.ranking_scores,
-                self._order_by_score(self._found, self.allowed),
-            )
+            self._found, self.scores = found, found.ranking_scores
+            self.allowed = self._order_by_score(found, logits, self.allowed)
             return
-        found, logits, spread = self._predictor.predict_with_uncertainty(
-            self._batch, self._request.fields
-        )
-        if shares is not None:
-            found = self._undo_sampling_bias(found, self._batch)
-            logits = log_odds(found.probabilities)
         self.are_logits = not (found.heads or found.of_numbers)
         self.scores = logits if self.are_logits else found.ranking_scores
         self.deviations = None if spread is None else spread.own
@@ -391,8 +384,8 @@ class _Shortlist(Shortlist):
         fids, names = self.fids[best], self._names
         if self._predictor.depends_on_slate and not self._is_chosen and 0 < len(best) < batch.size:
             # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
-            found = self._predict_items(batch := request.build_batch(fids))
-            rows = self._order_by_score(found, np.arange(len(best)))
+            found, logits, _ = self._predict_items(batch := request.build_batch(fids))
+            rows = self._order_by_score(found, logits, np.arange(len(best)))
             fids, names = fids[rows], [names[at] for at in rows.tolist()]
         spec, known = self._predictor.spec, None
         if spec.is_stateful:
@@ -410,21 +403,19 @@ class _Shortlist(Shortlist):
             names, request.with_items(names), found, request.among, request.reasons(fids)
         )
 
-    def _predict_items(self, batch: Batch) -> Prediction:
-        found = self._predictor.predict_batch(batch, fields=self._request.fields)
-        return self._undo_sampling_bias(found, batch)
-
-    def _order_by_score(self, found: Prediction, rows: I64) -> I64:
-        return (
-            rows[np.argsort(-found.ranking_scores[rows], kind="stable")]
-            if self._is_ranked
-            else rows
+    def _predict_items(self, batch: Batch) -> tuple[Prediction, F32, Uncertainty | None]:
+        found, logits, spread = self._predictor.predict_with_uncertainty(
+            batch, self._request.fields, explores=self._is_chosen
         )
+        if (shares := self._shares) is not None:
+            # Add back the popularity that training on drawn negatives has removed.
+            items = batch.columns[shares.item.name].fids
+            logits = logits + shares.logit_offsets(items, self._predictor.pull)
+            found = replace(found, probabilities=LOGISTIC.predictions(logits))
+        return found, logits, spread
 
-    def _undo_sampling_bias(self, found: Prediction, batch: Batch) -> Prediction:
-        """Add back the popularity that training on drawn negatives has removed."""
-        if (shares := self._shares) is None:
-            return found
-        offsets = shares.logit_offsets(batch.columns[shares.item.name].fids, self._predictor.pull)
-        odds = np.exp(log_odds(found.probabilities) + offsets)
-        return replace(found, probabilities=odds / (1 + odds))
+    def _order_by_score(self, found: Prediction, logits: F32, rows: I64) -> I64:
+        if not self._is_ranked:
+            return rows
+        # The logits break ties, because every logit above 17 has the float32 probability 1.
+        return rows[np.lexsort((-logits[rows], -found.ranking_scores[rows]))]

@@ -276,3 +276,18 @@ class _NamedShortlist(_Shortlist):
 
     def _predict_items(self, batch: Batch) -> Prediction:
         return self._undo_sampling_bias(self._predictor.predict_batch(batch), batch)
+
+    def _order_by_score(self, found: Prediction, rows: I64) -> I64:
+        return (
+            rows[np.argsort(-found.ranking_scores[rows], kind="stable")]
+            if self._is_ranked
+            else rows
+        )
+
+    def _undo_sampling_bias(self, found: Prediction, batch: Batch) -> Prediction:
+        """Add back the popularity that training on drawn negatives has removed."""
+        if (shares := self._shares) is None:
+            return found
+        offsets = shares.logit_offsets(batch.columns[shares.item.name].fids, self._predictor.pull)
+        odds = np.exp(log_odds(found.probabilities) + offsets)
+        return replace(found, probabilities=odds / (1 + odds))
