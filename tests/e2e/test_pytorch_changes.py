@@ -33,7 +33,7 @@ pytestmark = pytest.mark.system
 OLD, NEW = [USER, ITEM, PRICE], [BRAND, USER, BEFORE, ITEM, PRICE]
 
 
-def write(folder, features, module="Mlp", *, count=400, shards=1, **arguments):
+def write(folder, features, module="Mlp", *, count=400, shards=1, init_from=None, **arguments):
     path = f"tests.model.changing_modules:{module}"
     model = {"kind": "torch", "module": path, "dim": 4, "arguments": arguments}
     model |= {"raw_logits": True, "served_by": "torch"}
@@ -44,6 +44,7 @@ def write(folder, features, module="Mlp", *, count=400, shards=1, **arguments):
         features=features,
         model=model,
         train=settings,
+        init_from=init_from,
         serve={"listen": "127.0.0.1:0"},
     )
 
@@ -127,3 +128,15 @@ def test_a_run_without_new_records_saves_the_trace(tmp_path, monkeypatch) -> Non
     assert predict(job) == pytest.approx(predict(write(tmp_path, NEW)), abs=1e-5)
     train(job := write(tmp_path, [LOOK, *OLD]))
     assert open_job_store(job).manifest.description.trace
+
+
+def test_a_challenger_may_change_features_and_layers_at_once(tmp_path) -> None:
+    train(live := write(tmp_path, OLD))
+    (folder := tmp_path / "challenger").mkdir()
+    start = {"store": str(tmp_path / "store"), "resume": True}
+    train(challenger := write(folder, NEW, first="LayerNorm", init_from=start))
+    before, after = (
+        CheckpointReader(stored.location, stored.manifest).dense()["module.mlp.0.weight"].weights
+        for stored in map(open_job_store, (live, challenger))
+    )
+    assert (after[:, :8] == before[:, :8]).all()

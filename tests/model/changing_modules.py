@@ -237,3 +237,43 @@ class Auxiliary(Mlp):
 
     def loss(self, logits, labels, extras):
         return (logits - labels).square().sum() + self.head(extras).square().sum()
+
+
+class Penalized(Mlp):
+    def loss(self, logits, labels):
+        return (logits - labels).square().sum() + sum(p.square().sum() for p in self.parameters())
+
+
+class Retrieval(Auxiliary):
+    def loss(self, logits, labels, extras, items):
+        scores = self.mlp(joined(items.sampled))[:, 0] - items.log_q[items.sampled_ids]
+        return scores.logsumexp(0) + super().loss(logits, labels, extras)
+
+
+class Domains(nn.Module):
+    """No traced example reaches the tower of the rare domain."""
+
+    def __init__(self, shapes, rare=8):
+        super().__init__()
+        sizes = {"usual": 8, "rare": rare}
+        self.towers = nn.ModuleDict({n: mlp(width_of(shapes), sizes[n], 1) for n in sizes})
+
+    def forward(self, x):
+        logits = self.towers["usual"](joined(x))
+        if (is_rare := x.embeddings["item"].abs().amax(1) > 1).any():
+            logits[is_rare] = self.towers["rare"](joined(x)[is_rare])
+        return logits
+
+
+class Activations(nn.Module):
+    def __init__(self, shapes, parts="relu tanh tanh", after="tanh relu"):
+        super().__init__()
+        self.parts, self.after = parts.split(), after.split()
+        self.first, self.out = nn.Linear(width_of(shapes), 12), nn.Linear(12, 1)
+
+    def forward(self, x):
+        parts = zip(self.parts, self.first(joined(x)).chunk(3, 1), strict=True)
+        values = torch.cat([getattr(part, name)() for name, part in parts], 1)
+        for name in self.after:
+            values = getattr(values - 0.1, name)()
+        return self.out(values)

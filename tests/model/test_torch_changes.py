@@ -13,6 +13,7 @@ from tests.seeds import seed_of
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
 from trilith.job.spec_builder import build_spec
+from trilith.model.models.torch_trace import Trace
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.dense_fit import DenseFit, PartNames
@@ -53,6 +54,8 @@ class Version:
             "dense": {"optimizer": {"kind": "adam"}},
             "tables": {"wide": {"dim": 6}} if "w" in names else {},
         }
+        if module == "Retrieval":
+            keys["serve"] = {"recommend": {"item": "item"}}
         (folder / "job.yaml").write_text(json.dumps(keys))
         spec = build_spec(load_job(folder / "job.yaml"))
         self.spec = spec.with_stored_model(TrainedModel(old.description)) if old else spec
@@ -221,8 +224,9 @@ def test_declarations_can_be_added_with_the_change(tmp_path) -> None:
     assert (new.weights(name) == np.delete(old.weights(name), range(4, 8), 1)).all()
 
 
-def test_a_layer_that_only_the_loss_uses_follows_its_inputs(tmp_path) -> None:
-    old = Version(tmp_path, "Auxiliary", "item c1 c2")
+@pytest.mark.parametrize("module", ["Auxiliary", "Retrieval"])
+def test_a_layer_that_only_the_loss_uses_follows_its_inputs(tmp_path, module) -> None:
+    old = Version(tmp_path, module, "item c1 c2")
     new, name = old.change("item c2 c3"), "module.head.weight"
     assert (new.weights(name)[:, 4:8] == old.weights(name)[:, 8:]).all()
 
@@ -252,3 +256,37 @@ def test_a_store_without_a_trace_is_compared_with_the_current_code(tmp_path) -> 
     assert old.change().notes == ""
     old.change(REPLACED).assert_predicts_as_before()
     assert "previous job file and code" in old.change(REPLACED, "Mlp").problems
+
+
+def test_a_loss_may_penalize_the_weights(tmp_path) -> None:
+    Version(tmp_path, "Penalized").change(REPLACED).assert_predicts_as_before()
+
+
+def test_a_branch_that_is_not_traced_follows_its_siblings_or_is_rejected(tmp_path) -> None:
+    new = (old := Version(tmp_path, "Domains")).change(REPLACED)
+    new.assert_predicts_as_before()
+    name = "module.towers.rare.0.weight"
+    assert (new.weights(name)[:, 4:12] == old.weights(name)[:, 8:16]).all()
+    assert name in Version(tmp_path, "Domains", rare=5).change(REPLACED).problems
+
+
+@pytest.mark.parametrize("edit", [{"parts": "sigmoid relu tanh"}, {"after": "relu tanh"}])
+def test_other_activations_leave_the_weights_in_place(tmp_path, edit) -> None:
+    new = Version(tmp_path, "Activations").change(**edit)
+    assert not new.problems
+    assert "4 of the module's 4 variables are kept unchanged" in new.notes
+
+
+def test_an_operator_that_pytorch_no_longer_has_leaves_the_weights_in_place(tmp_path) -> None:
+    old = Version(tmp_path, "PerFeature")
+    trace = Trace.decode(old.description.trace)
+    trace.steps[0][0] = "aten.retired.default"
+    old.description = replace(old.description, trace=trace.encode())
+    old.change().assert_predicts_as_before()
+    assert "cannot be replayed" in old.change(REPLACED).problems
+
+
+@pytest.mark.parametrize("name", ["load_library", "aten.from_file.default", "aten.save.default"])
+def test_only_tensor_operations_are_replayed(name) -> None:
+    with pytest.raises(ValueError, match="tensor operations"):
+        Trace([], {}, [[name, [], {}]], 0, {}, is_approximate=False).replay([], {})

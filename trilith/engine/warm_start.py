@@ -17,6 +17,7 @@ from trilith.job.model_spec import AnySpec, TrainedModel
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import find_incompatibilities, scorer_tables
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.module_change import module_change
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.partition_names import read_partition_names, write_partition_names
 from trilith.ps.store.reshard import reshard_bases
@@ -100,7 +101,10 @@ def plan_warm_start(
     if resumes:
         # The tables of a feed's scorer hold its catalog, so they cannot start empty.
         renewed = (dropped - scorer_tables(stored, job)).union(found.new_state)
-        if problems := find_incompatibilities(stored, job, renewed):
+        # A new model need not predict like its source, and `reported` says if it may not.
+        unverified = module_change(stored, job, renewed).problems()
+        problems = [p for p in find_incompatibilities(stored, job, renewed) if p not in unverified]
+        if problems:
             raise IncompatibleModelError(where, [*problems, "or remove init_from.resume"])
         metrics = new_metrics(fitted.train.metrics).to_dict()
         worker = WorkerState(metrics, event_ts_us=manifest.event_ts_us).encode()

@@ -26,7 +26,7 @@ _NO_TRACE = (
     "the store has no trace of the previous module. Train once with the previous job file and code, "
     "which saves one"
 )
-_DECLARE = "declare its inputs in the module's feature_axes"
+_DECLARE = "if that follows from the features, declare its inputs in the module's feature_axes"
 
 
 class _Version:
@@ -43,9 +43,10 @@ class _Version:
         with suppress(Exception):  # without labels, only declared axes can change
             owners.infer(trace.sample_inputs(), self.weights)
         # An expert that no example was routed to has the same inputs as its siblings.
-        kinds = {n: (re.sub(r"\.\d+", "", n, count=1), *s) for n, s in trace.variables.items()}
-        siblings = {kinds[name]: axes for name, axes in owners.axes.items()}
-        owners.axes = {n: siblings[kinds[n]] for n in kinds if kinds[n] in siblings} | owners.axes
+        for member in (r"(?<=\.)(\w+\.)\w+(?=\.\w+\.)", r"(\.)\d+"):  # of a dict, or of a list
+            kinds = {n: (re.sub(member, r"\1", n, count=1), *s) for n, s in trace.variables.items()}
+            known = {kinds[name]: axes for name, axes in owners.axes.items()}
+            owners.axes = {n: known[kinds[n]] for n in kinds if kinds[n] in known} | owners.axes
         self.results, self.known = owners.results, {*owners.axes, *trace.declared}
         self.axes, self.owners = {}, {}
         for name, shape in trace.variables.items():
@@ -93,26 +94,36 @@ class _Planner:
         self._must_verify = [name.removesuffix(" (reset)") for name in before] != [*now]
         self._old = _Version(old, bits, self._features, 0)
         self._new = _Version(new, bits, self._features, 1)
+        self._operators = sum(bit for name, bit in bits.items() if name.endswith("()"))
 
     def plan(self) -> ModuleChange:
         old, new, sources = self._old, self._new, self._pair_variables()
         dropped, fresh = old.axes.keys() - sources.values(), new.axes.keys() - sources.keys()
         gone = self._changed | self._resized | sum(self._bits[name] for name in dropped)
         moves, unfit, guessed = {name: Move(None, [], []) for name in fresh}, {}, {}
-        for name, source in sources.items():
-            axes, is_explained = self._carry_over(name, source, gone)
-            moves[name] = Move(source, axes, [])
-            if is_explained or name in self._reset:
-                continue
+        carried = {name: self._carry_over(name, source, gone) for name, source in sources.items()}
+        shifted_sizes = {
+            size
+            for name, (axes, _) in carried.items()
+            if self._must_verify or not (dropped or fresh or self._reset or self._resized)
+            for size, (into, out_of) in zip(new.trace.variables[name], axes, strict=False)
+            if (into == out_of).sum() < size
+        }
+        for name, (axes, is_explained) in carried.items():
+            moves[name] = Move(source := sources[name], axes, [])
             was, now = old.trace.variables[source], new.trace.variables[name]
+            # A layer in a branch that was not traced may read the inputs that moved elsewhere.
+            may_shift = name not in new.known and not shifted_sizes.isdisjoint(now)
+            if (is_explained and not may_shift) or name in self._reset:
+                continue
             how = f"shape is {now} in the job, {was} in the store"
             how = "its stored weights were trained on other inputs" if was == now else how
             if self._must_verify and name in new.results and source in old.results:
-                guessed[name] = f"{how}; if that follows from the features, {_DECLARE}"
+                guessed[name] = f"{how}; {_DECLARE}"
             elif (dropped or fresh) and was != now and not self._must_verify:
                 moves[name] = Move(None, [], [])  # another layer has taken its number
             else:
-                unfit[name] = f"{how}; if that follows from the features, {_DECLARE}"
+                unfit[name] = f"{how}; {_DECLARE}"
         try:
             problem = self._verify(moves)
         except Exception as error:  # noqa: BLE001  # from any operator
@@ -124,17 +135,20 @@ class _Planner:
                     moves[name].zeroed.clear()
         is_declared = new.trace.is_approximate and problem != _NO_TRACE
         is_waived = is_declared or not self._reset.isdisjoint(old.axes)
-        # Other edits of the code are meant to change the predictions.
-        is_moved = any((np.diff(was) < 0).any() for move in moves.values() for _, was in move.axes)
-        before, after = (
-            Counter(re.sub(r"'tensor': \d+", "", str(step)) for step in version.trace.steps)
-            for version in (old, new)
-        )
-        is_moved |= bool(after) and before == after and not self._resized | self._changed
-        is_rewired = is_moved and not (fresh or dropped or unfit)
+        is_rewired = not (fresh or dropped or unfit) and self._is_rewired(moves)
         is_rejected = bool(problem) and (self._must_verify or is_rewired) and not is_waived
         shifts = partial(_bias_shifts, old.trace, self._silent, self._lost)
         return ModuleChange(moves, unfit, problem, is_rejected, shifts if self._lost else None)
+
+    def _is_rewired(self, moves: Mapping[str, Move]) -> bool:
+        """Return whether an edit rearranges inputs. Other edits are meant to change the predictions."""
+        before, now = (
+            [re.sub(r"'tensor': \d+", "", str(step)) for step in version.trace.steps]
+            for version in (self._old, self._new)
+        )
+        if now and before == now and self._old.results and not self._resized | self._changed:
+            return True  # the same operations have other operands
+        return any((np.diff(was) < 0).any() for move in moves.values() for _, was in move.axes)
 
     def _pair_variables(self) -> dict[str, str]:
         """Return each variable's stored name, which differs if a list of layers was renumbered."""
@@ -145,10 +159,8 @@ class _Planner:
             return *words, version.owners[name], len(version.axes[name])
 
         before, now = [*old.axes], [*new.axes]
-        roles = (
-            _with_counts([role(version, name) for name in version.axes]) for version in (old, new)
-        )
-        matches = _match(next(roles), next(roles), {}) if old.results else {}
+        had, has = (_with_counts([role(v, name) for name in v.axes]) for v in (old, new))
+        matches = _match(had, has, {}) if old.results and new.results else {}
         sources = {now[at]: before[was] for at, was in matches.items()}
         for name in (new.axes.keys() - sources.keys()) & (old.axes.keys() - sources.values()):
             a, b = old.owners[name], new.owners[name]
@@ -183,9 +195,10 @@ class _Planner:
     def _match_axis(self, before: Any, now: Any) -> dict[int, int]:
         """Match indexes with equal labels, then with equal features, and then with more or fewer features."""
         old, new = before & self._features, now & self._features
-        is_relabeled = len(old) == len(new) and Counter(old) != Counter(new)
-        if is_relabeled and not self._changed and all(map(_are_nested, old, new)):
-            return {at: at for at in range(len(new))}
+        if len(old) == len(new) and not self._changed and Counter(before) != Counter(now):
+            is_same = np.array_equal(before | self._operators, now | self._operators)
+            if is_same or (Counter(old) != Counter(new) and all(map(_are_nested, old, new))):
+                return {at: at for at in range(len(new))}  # other code computes the same inputs
         matches = _match(old, new, _match(_with_counts(before), _with_counts(now), {}))
         left, wanted = (
             sorted({*range(len(x))} - {*taken}, key=lambda at: (x[at] & self._changed > 0, at))
@@ -206,15 +219,29 @@ class _Planner:
             if name.endswith(".running_mean"):  # a normalized input is silent after its batch norm
                 bias = f"module.{name.removeprefix(BUFFER).removesuffix('running_mean')}bias"
                 old.weights[name][lost] = old.weights.get(bias, old.weights[name])[lost] = 0
-        shifts = (
-            _bias_shifts(old.trace, self._silent, self._lost, old.weights) if self._lost else {}
-        )
+        shifts = _bias_shifts(old.trace, self._silent, self._lost, old.weights)
         for name, move in moves.items():
             if move.source in shifts:
                 into, out_of = move.axes[-1]
                 new.weights[name][..., into] += shifts[move.source][out_of]
-        expected, logits = old.predict(self._silent), new.predict()
-        # Only the last weights on each new path start at zero. Two zeros in a row would never train.
+        logits, expected = self._zero_new_weights(moves), old.predict(self._silent)
+        if _are_close(expected, logits) or _are_close(expected, new.predict(self._silent)):
+            # A constant would pass any comparison.
+            is_constant = expected.equal(expected.roll(1, 0)) and not self._reset
+            is_lost = is_constant and any(move.zeroed for move in moves.values())
+            return "no layer works without the removed features" if is_lost else ""
+        before, now = old.run(self._silent), new.run(self._silent)
+        for name, at in new.results.items():
+            source, axes, *_ = moves[name]
+            if source in old.results and np.array_equal(*axes[0]):
+                was = before[old.results[source]]
+                if was.shape == now[at].shape and not _are_close(was, now[at]):
+                    return f"the layer of {name} computes other values than before"
+        return "the module computes other logits than before"
+
+    def _zero_new_weights(self, moves: Mapping[str, Move]) -> Any:
+        """Zero the last weights on each new path, and return the logits. Two zeros in a row would never train."""
+        new, logits = self._new, self._new.predict()
         for name in reversed(new.results | new.axes):
             move, weights = moves[name], np.atleast_1d(new.weights[name])
             if name.startswith(BUFFER) or not (move.source or self._changed):
@@ -230,19 +257,7 @@ class _Planner:
                         view[added] = saved
                     else:
                         move.zeroed.append((axis, added))
-        if _are_close(expected, logits) or _are_close(expected, new.predict(self._silent)):
-            # A constant would pass any comparison.
-            is_constant = expected.equal(expected.roll(1, 0)) and not self._reset
-            is_lost = is_constant and any(move.zeroed for move in moves.values())
-            return "no layer works without the removed features" if is_lost else ""
-        before, now = old.run(self._silent), new.run(self._silent)
-        for name, at in new.results.items():
-            source, axes, *_ = moves[name]
-            if source in old.results and np.array_equal(*axes[0]):
-                was = before[old.results[source]]
-                if was.shape == now[at].shape and not _are_close(was, now[at]):
-                    return f"the layer of {name} computes other values than before"
-        return "the module computes other logits than before"
+        return logits
 
 
 def _bias_shifts(
@@ -265,9 +280,7 @@ def _bias_shifts(
                 is_constant = np.isclose(x, x[0]).all(0) & np.isfinite(x[0])
                 shifts[bias] = weights[name][:, lost[name]] @ np.where(is_constant, x[0], 0)
 
-    with suppress(
-        RuntimeError, IndexError
-    ):  # with these weights, the module may take another branch
+    with suppress(Exception):  # the verification reports a trace that cannot be replayed
         trace.replay(trace.sample_inputs(silent), weights, observe)
     return shifts
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+from contextlib import nullcontext, suppress
 from functools import cache, reduce
 from operator import and_, or_
 from typing import TYPE_CHECKING, Any
@@ -67,10 +68,15 @@ class Owners:
             numbers = ~self._torch.arange(start, start + tensor.numel(), dtype=self._torch.int32)
             self._numbers[id(tensor)] = numbers.view(tensor.shape)
         for operator, arguments, results in steps:
-            self._follow(operator, arguments, results)
+            # An unusual operator in the loss must not cost the labels of the prediction.
+            with suppress(Exception) if self._tensor_count > self._trace.logits else nullcontext():
+                self._follow(operator, arguments, results)
             self._tensor_count += len(results)
         uses = np.full(self._count, _UNREAD, object)
         for operand, result, factor, tensor in reversed(self._links):
+            is_aside = result.size == 1 < operand.size or (uses[result] == _UNREAD).all()
+            if is_aside and not any(label & _VARIES for label in self._labels[result].flat):
+                continue  # a penalty on weights says nothing about their inputs
             later = np.where(uses[result] == _UNREAD, 0, uses[result])
             met = _common(self._union(self._labels[result], later) & self._features, operand.shape)
             for numbers, *parts in _samples(operand, met, factor):

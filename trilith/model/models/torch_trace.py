@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import zlib
 from contextlib import nullcontext, suppress
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.model.model import BUFFER
+from trilith.model.models.torch_inputs import ModuleItems
 from trilith.model.models.torch_loss import loss_arguments
 from trilith.model.models.torch_module import import_torch, persistent_buffers, seeded_rng
 
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 _LENGTHS = (3, 1, 2, 3, 2)
 # Every checkpoint holds the trace, so larger constants are recorded as ones.
 _MOST_FLOATS, _MOST_INDEXES = 1 << 12, 1 << 17
+# A trace comes from a store. Of the ATen operators that return tensors, only from_file does I/O.
+_OPERATOR = re.compile(r"aten\.(?!from_file)\w+\.(?!__)\w+")
 
 
 class Trace(NamedTuple):
@@ -68,14 +72,19 @@ class Trace(NamedTuple):
             match value:
                 case {"tensor": number}:
                     return tensors[number]
-                case {"torch": name}:
-                    return torch.device(name) if name == "cpu" else getattr(torch, name)
+                case {"torch": "cpu"}:
+                    return torch.device("cpu")
+                case {"torch": name} if not callable(constant := vars(torch)[name]):
+                    return constant
                 case {"values": values, "dtype": dtype, "shape": shape}:
                     return torch.tensor(values, dtype=decode(dtype)).expand(shape).contiguous()
             return [*map(decode, value)] if isinstance(value, list) else value
 
         for name, args, kwargs in self.steps:
-            operator, given = attrgetter(name)(torch.ops), decode(args)
+            operator: Any = _OPERATOR.fullmatch(name) and attrgetter(name)(torch.ops)
+            if not operator or "Tensor" not in str(operator._schema).rpartition("->")[2]:  # noqa: SLF001
+                raise ValueError(f"{name} is not one of PyTorch's own tensor operations")
+            given = decode(args)
             named = {key: decode(value) for key, value in kwargs.items()}
             try:
                 with torch.no_grad():
@@ -139,14 +148,8 @@ def record_trace(spec: ModuleSpec) -> bytes:
             with suppress(Exception):  # they are optional, and have their own checks
                 getattr(module, tower)(spec.inputs(tensors))
         if spec.has_loss and not spec.has_own_statistics:  # some layers may run only in training
-            for layer in module.modules():
-                layer.training = bool([*layer.children()])
             with suppress(Exception):
-                scores, extras = spec.outputs(module, tensors)
-                ones = torch.ones_like(scores)
-                offered = {"extras": extras, "weights": ones, "slates": ones[:, 0].long()}
-                names = loss_arguments(type(module)) or ()
-                module.loss(scores, ones, **{name: offered.get(name) for name in names})
+                _run_loss(spec, module, tensors)
         return logits
 
     steps, logits = list[Any](), 0
@@ -165,6 +168,18 @@ def record_trace(spec: ModuleSpec) -> bytes:
             declared.setdefault(name, []).append([axis, [(f, int(size)) for f, size in parts]])
     is_approximate = bool(getattr(module, "approximate_changes", False))
     return Trace(inputs, variables, steps, logits, declared, is_approximate).encode()
+
+
+def _run_loss(spec: ModuleSpec, module: Any, tensors: list[Any]) -> None:
+    """Call loss() in training mode, but without dropout or batch statistics. The examples are also the sampled items."""
+    for layer in module.modules():
+        layer.training = bool([*layer.children()])
+    scores, extras = spec.outputs(module, tensors)
+    ones, ids = scores.new_ones(scores.shape), import_torch().arange(len(scores))
+    histories = {name: ids[:, None].repeat(1, n) for name, n in spec.shapes.histories.items()}
+    items = ModuleItems(ids, histories, ids, -ones[:, 0], lambda: spec.inputs(tensors))
+    offered = {"extras": extras, "weights": ones, "slates": 0 * ids, "items": items}
+    module.loss(scores, ones, **{key: offered[key] for key in loss_arguments(type(module)) or ()})
 
 
 def _record_steps(run: Callable[[], Any], tensors: list[Any]) -> tuple[list[Any], int]:
@@ -194,7 +209,8 @@ def _record_steps(run: Callable[[], Any], tensors: list[Any]) -> tuple[list[Any]
             kwargs = kwargs or {}
             step = [str(func), encode(args), {k: encode(v) for k, v in kwargs.items()}]
             result = func(*args, **kwargs)
-            steps.append(step)
+            if tensors_in(result):
+                steps.append(step)
             for tensor in tensors_in(result):
                 numbers[id(tensor)] = len(tensors)
                 tensors.append(tensor)
