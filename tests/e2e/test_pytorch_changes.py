@@ -33,7 +33,7 @@ pytestmark = pytest.mark.system
 OLD, NEW = [USER, ITEM, PRICE], [BRAND, USER, BEFORE, ITEM, PRICE]
 
 
-def write(folder, features, module="Mlp", *, count=400, shards=1, init_from=None, **arguments):
+def write(folder, features, module="Mlp", *, count=400, shards=1, keys=None, **arguments):
     path = f"tests.model.changing_modules:{module}"
     model = {"kind": "torch", "module": path, "dim": 4, "arguments": arguments}
     model |= {"raw_logits": True, "served_by": "torch"}
@@ -44,9 +44,14 @@ def write(folder, features, module="Mlp", *, count=400, shards=1, init_from=None
         features=features,
         model=model,
         train=settings,
-        init_from=init_from,
         serve={"listen": "127.0.0.1:0"},
+        **keys or {},
     )
+
+
+def first_layer(job):
+    stored = open_job_store(job)
+    return CheckpointReader(stored.location, stored.manifest).dense()["module.mlp.0.weight"].weights
 
 
 def predict(job):
@@ -67,9 +72,7 @@ def test_a_job_gains_features_and_loses_them_again(tmp_path, monkeypatch, shards
         train(job)
         assert predict(job) == expected
     train(job := write(tmp_path, NEW, count=800, first="BatchNorm1d"))
-    stored = open_job_store(job)
-    weights = CheckpointReader(stored.location, stored.manifest).dense()["module.mlp.0.weight"]
-    assert np.abs(weights.weights).max(0).min() > 1e-3, "every new input trains"
+    assert np.abs(first_layer(job)).max(0).min() > 1e-3, "every new input trains"
 
 
 def test_a_rejected_change_leaves_the_store_untouched(tmp_path) -> None:
@@ -134,9 +137,16 @@ def test_a_challenger_may_change_features_and_layers_at_once(tmp_path) -> None:
     train(live := write(tmp_path, OLD))
     (folder := tmp_path / "challenger").mkdir()
     start = {"store": str(tmp_path / "store"), "resume": True}
-    train(challenger := write(folder, NEW, first="LayerNorm", init_from=start))
-    before, after = (
-        CheckpointReader(stored.location, stored.manifest).dense()["module.mlp.0.weight"].weights
-        for stored in map(open_job_store, (live, challenger))
-    )
+    train(challenger := write(folder, NEW, first="LayerNorm", keys={"init_from": start}))
+    before, after = first_layer(live), first_layer(challenger)
     assert (after[:, :8] == before[:, :8]).all()
+
+
+def test_the_scorer_of_a_feed_gains_a_feature_and_loses_it_again(tmp_path) -> None:
+    feed = {"candidates": {"user": "user", "item": "item"}}
+    train(job := write(tmp_path, OLD, keys=feed))
+    before = first_layer(job)
+    train(job := write(tmp_path, [BRAND, *OLD], keys=feed, shards=2))
+    assert first_layer(job) == pytest.approx(np.insert(before, [8] * 4, 0, 1), abs=1e-7)
+    train(job := write(tmp_path, OLD, keys=feed))
+    assert (first_layer(job) == before).all()

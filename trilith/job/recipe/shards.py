@@ -19,7 +19,7 @@ from trilith.job.schema.parameters import InitializerSection, TableSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features import describe_features
 from trilith.model.labeling.sample_weights import HISTOGRAM
-from trilith.model.pipeline import Pipeline
+from trilith.model.pipeline import find_module_core
 from trilith.ps.admission import AdmitAfter, AdmitAll, AdmitWithProbability
 from trilith.ps.dense.spec import WARM_UP, DenseSpec
 from trilith.ps.features import removed_stored_features
@@ -116,7 +116,7 @@ def build_shard_specs(
             evicts=job.settings.train.on_full == "evict",
             recipe=msgspec.json.encode(defaults.recipe).decode(),
         )
-    if variables := getattr(Pipeline.from_model(model).core, "variables", None):
+    if variables := getattr(find_module_core(model), "variables", None):
         with job.located_at("model"):
             whole = variables.attach_to(whole, learned.description if learned else None)
     with job.located_at("train", "shards"):
