@@ -204,6 +204,11 @@ class Factoriser:
         """Return the user vector of a context, and that of an unknown user."""
         return self.user_vector(context), np.zeros(self.dim, np.float32)
 
+    def user_vectors(self, contexts: Batch) -> F32:
+        """Return the user_vector() of each example."""
+        rows = np.arange(contexts.size)[:, None]
+        return np.stack([self.user_vector(select_rows(contexts, row)) for row in rows])
+
     def user_vector(self, context: Batch) -> F32:
         """Return the user vector for retrieval (float32[dim]), given one example with only context features."""
         if not self.dim:

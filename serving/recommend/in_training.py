@@ -17,7 +17,7 @@ from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.embedded import shortlist_size
 from trilith.serving.recommend.filters import availability_filters, filter_mask
 from trilith.serving.recommend.keeper import recommendable_mask
-from trilith.serving.recommend.towers import build_factoriser
+from trilith.serving.recommend.towers import TowerFactoriser, build_factoriser
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.replica.weights import ModelWeights
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 # The most examples that the model computes at once.
 _CHUNK = 2_048
+# Scores that differ by less than this share of their range count as equal.
+_ROUNDING = 1e-3
 
 
 class _PulledWeights:
@@ -73,6 +75,8 @@ class TrainingRecommender:
         replica = build_replica(shards, clock)  # stays empty
         self._predictor = Predictor(spec, make_model, replica, clock, weights=self._weights)
         self._factoriser = build_factoriser(self._predictor, is_strict=is_strict)
+        self.has_towers = isinstance(self._factoriser, TowerFactoriser)
+        self.reranks = True
         self.item = self._factoriser.item.name
         self._attributes = {
             feature.name for feature in spec.features if feature.attribute_of == self.item
@@ -106,14 +110,21 @@ class TrainingRecommender:
             return top, excluded, items
         items, factors = self._retrieval_factors(items)
         plain = self._fill_features(contexts, np.arange(len(rows) + 1))
-        for row, had in enumerate(excluded):
-            user = self._factoriser.user_vector(select_rows(plain, np.array([row])))
-            scores = factors[:, 0] + factors[:, 1:] @ user
-            listed = items[_top_k_indices(scores, max(self.shortlist, 2 * k) + len(had))]
-            listed = listed[~np.isin(listed, had)]
-            if len(listed):
-                best = listed[_top_k_indices(self._score_items(contexts, row, listed), k)]
-                top[row, : len(best)] = best
+        users, self.reranks = self._factoriser.user_vectors(plain), True
+        # Begin with the longest history, because a part of forward() may be inactive for a new user.
+        order = sorted(range(len(rows)), key=lambda row: -len(excluded[row]))
+        for row in order:
+            had, products = excluded[row], factors[:, 0] + factors[:, 1:] @ users[row]
+            size = max(self.shortlist, 2 * k) if self.reranks else k
+            listed = _top_k_indices(products, size + len(had))
+            listed = listed[~np.isin(items[listed], had)]
+            if self.reranks and len(listed):
+                scores = self._score_items(contexts, row, items[listed])
+                if self.has_towers and row == order[0]:  # many modules only multiply their vectors
+                    error = np.ptp(scores - products[listed])
+                    self.reranks = bool(error >= _ROUNDING * np.ptp(scores))
+                listed = listed[_top_k_indices(scores, k)]
+            top[row, : len(listed)] = items[listed[:k]]
         return top, excluded, items
 
     def _excluded_items(self, contexts: Batch, row: int) -> U64:

@@ -48,8 +48,11 @@ class TowerFactoriser(Factoriser):
         self._query_tower, self._item_tower, self.dim = query, item, item.size
         self._stranger = unknown_columns(predictor.spec, 1)
 
+    def user_vectors(self, contexts: Batch) -> F32:
+        return self._vectors(self._query_tower, contexts)
+
     def user_vector(self, context: Batch) -> F32:
-        return self._vectors(self._query_tower, context).reshape(-1)
+        return self.user_vectors(context).reshape(-1)
 
     def query_and_baseline(self, context: Batch) -> tuple[F32, F32]:
         columns = {

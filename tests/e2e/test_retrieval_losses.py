@@ -135,5 +135,13 @@ def test_example_recommends_the_next_product(tmp_path, name):
     path.write_text(path.read_text() + "store: {url: store}\n")
     train(path)
     model = trilith.load(path)
+    assert "Recommends better than recently popular items" in repr(model)
     for *session, wanted in ("tent", "stove", "lantern"), ("desk", "chair", "lamp"):
         assert wanted in model.recommend({}, 3, session=session).items
+
+
+@pytest.mark.parametrize("name", ["Dot", "Reversed"])
+def test_top_k_metrics_follow_forward_if_it_differs_from_the_towers(tmp_path, name):
+    log = [{**e, "item": e["item"] + 8 * e["user"]} for e in events(4_000, np.full(8, 1 / 8))]
+    train(path := job(tmp_path, log, name, 0, features=[USER, ITEM]))
+    assert ("better than recently popular" in repr(trilith.load(path))) == (name == "Dot")

@@ -69,7 +69,9 @@ def test_personalized_model_beats_popularity_and_events_count_once(tmp_path, key
 
 
 def test_features_of_the_clicked_item_do_not_leak_the_target(tmp_path, monkeypatch):
-    monkeypatch.setattr(retrieval_sampler, "_SHARE", 2)
+    monkeypatch.setattr(
+        retrieval_sampler, "_ESTIMATED", retrieval_sampler._ESTIMATED._replace(share=2)
+    )
     # A model that crosses the shelf with the item knows the answer, unless requests leave the shelf out.
     features = [USER, ITEM, SHELF, {"name": "pair", "kind": "cross", "of": ["shelf", "item"]}]
     negatives = {"draw": {"per_record": 1, "columns": ["item", "shelf"]}}

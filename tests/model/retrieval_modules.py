@@ -41,3 +41,8 @@ class OnlySampled(Dot):
     def loss(self, logits, labels, items):  # noqa: ARG002
         x = items.sampled
         return x.embeddings["item"].sum() + 2 * x.histories["tags"].sum() + 1e-9 * logits.sum()
+
+
+class Reversed(Dot):
+    def forward(self, x):
+        return -super().forward(x)[0], x

@@ -24,11 +24,26 @@ if TYPE_CHECKING:
     from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.preparation import PreparedBatch
 
-# The CPU budget for sampling. Its unit is the time that training on one example takes. After n examples, the budget is
-# _SHARE * n + _ALLOWANCE * sqrt(min(n, _FIRST_EXAMPLES)). The second term gives short runs a sample too.
-_SHARE, _ALLOWANCE, _FIRST_EXAMPLES = 0.04, 400, 10_000
-# The estimated costs of scoring one item, of one request, and of one group of requests. Training on one example costs 1.
-_PER_ITEM, _PER_REQUEST, _PER_ROUND = 0.2, 150, 600
+
+class _Budget(NamedTuple):
+    """The CPU budget for sampling, and the estimated costs. Their unit is the time to train on one example.
+
+    After n examples, the budget is share * n + allowance * sqrt(min(n, first_examples)). The second term gives short
+    runs a sample too. A round is a group of requests, for which all items are scored.
+    """
+
+    share: float
+    allowance: float
+    first_examples: int
+    per_item: float
+    per_request: float
+    per_round: float
+
+
+_ESTIMATED = _Budget(0.04, 400, 10_000, per_item=0.2, per_request=150, per_round=600)
+# A module's towers give their vectors directly, and its training takes longer than a built-in model's.
+_OF_TOWERS = _Budget(0.015, 50, 40_000, per_item=0.05, per_request=10, per_round=200)
+_PER_CANDIDATE = 0.2
 _LEAST_REQUESTS, _MOST_REQUESTS = 8, 64
 # The maximum number of items to rank. Those with the most recent positive examples are kept.
 _MOST_ITEMS = 200_000
@@ -56,10 +71,14 @@ class Recommends(Protocol):
     """Computes recommendations from the shards' current weights.
 
     item: The name of the item feature. shortlist: The number of items that the model scores for a request.
+    has_towers: Whether the model provides its own query and item vectors.
+    reranks: Whether the latest requests needed the model's scores, because these differ from the vectors' products.
     """
 
     item: str
     shortlist: int
+    has_towers: bool
+    reranks: bool
 
     def recommend(
         self, client: RoutingClient, batch: Batch, slates: I64 | None, rows: I64, items: U64, k: int
@@ -152,6 +171,7 @@ class RetrievalSampler:
     def __init__(self, recommender: Recommends, k: int) -> None:
         self._recommender, self._k = recommender, k
         self._items = SeenItems(k)
+        self._budget = _OF_TOWERS if recommender.has_towers else _ESTIMATED
         self._examples, self._spent = 0, 0.0
         # The number of positive examples since the last sample. The next sample stands for all of them in the metrics.
         self._events = 0
@@ -190,14 +210,21 @@ class RetrievalSampler:
 
     @property
     def _request_cost(self) -> float:
-        return _PER_REQUEST + _PER_ITEM * min(self._recommender.shortlist, len(self._items))
+        scored = (
+            min(self._recommender.shortlist, len(self._items)) if self._recommender.reranks else 0
+        )
+        return self._budget.per_request + _PER_CANDIDATE * scored
+
+    @property
+    def _round_cost(self) -> float:
+        return self._budget.per_round + self._budget.per_item * len(self._items)
 
     def _requests_within_budget(self) -> int:
         """Return the size of the next sample of examples, or 0 if the CPU budget does not cover a whole sample yet."""
-        of_items = _PER_ROUND + _PER_ITEM * len(self._items)
+        budget, of_items = self._budget, self._round_cost
         requests = min(max(round(of_items / self._request_cost), _LEAST_REQUESTS), _MOST_REQUESTS)
-        allowance = _ALLOWANCE * math.sqrt(min(self._examples, _FIRST_EXAMPLES))
-        left = _SHARE * self._examples + allowance - self._spent
+        allowance = budget.allowance * math.sqrt(min(self._examples, budget.first_examples))
+        left = budget.share * self._examples + allowance - self._spent
         return requests if left >= of_items + requests * self._request_cost else 0
 
     def _run_sample_requests(
@@ -209,7 +236,7 @@ class RetrievalSampler:
         found = _Recommendations(
             *self._recommender.recommend(client, batch, prepared.slates, rows, items, self._k)
         )
-        self._spent += _PER_ROUND + _PER_ITEM * len(items) + self._request_cost * len(rows)
+        self._spent += self._round_cost + self._request_cost * len(rows)
         weight, self._events = self._events / len(rows), 0
         wanted = batch.columns[self._recommender.item].fids[rows]
         popular = self._items.most_popular(found.items, found.excluded)
