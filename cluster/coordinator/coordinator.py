@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.crash_points import crash_point
-from trilith.base.errors import JobBusyError, StoreError
+from trilith.base.errors import JobBusyError, StoreError, TrilithError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.base.formatting import summarize_reasons
 from trilith.base.priority import deprioritize_below_training
@@ -144,6 +144,8 @@ class Coordinator:
                 changes, start = fitted.changes, fitted.start
                 crash_point("start.plan_recovery")
                 recovery = plan_recovery(plan, store, wanted, successor=successor, start=start)
+                if plan.init_from is not None:
+                    changes += store.track_origin(plan.init_from, is_new=start is not None)
                 if plan.definition is not None and not successor:
                     store.save_definition(plan.definition)
             except BaseException:
@@ -224,6 +226,10 @@ class Coordinator:
             if plan.data_notes is not None and not successor:
                 for note in (*plan.warnings, *plan.data_notes(plan.source)):
                     notify(note)
+            if start is not None and start.url is None:
+                match = partial(start.report_matches, plan, notify)
+                if not match() and plan.source.is_live:
+                    threading.Thread(target=self._match_later, args=[match], daemon=True).start()
             if self._is_new:
                 store.next_generation()  # base snapshots may have been written at the previous generation
                 crash_point("start.commit_bases")
@@ -282,6 +288,13 @@ class Coordinator:
             thread.start()
             self._threads.append(thread)
         job.lifecycle.woken.set()
+
+    def _match_later(self, match: Callable[[], bool]) -> None:
+        """Compare an import with a stream that was empty at the start. Gives up after 36 hours."""
+        try:
+            any(self.job.lifecycle.stopped.wait(2**attempt) or match() for attempt in range(17))
+        except TrilithError as error:
+            self.job.notify(f"init_from was not compared with the records: {error}")
 
     def _unsaved_bytes(self) -> int:
         """Return the most memory that any process needs for its leaders' unsaved changes."""

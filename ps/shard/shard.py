@@ -301,6 +301,10 @@ class Shard:
         self._forgetting_tables = self._tables.keys() - spared
         self.remove(self._forgetting_tables, fids)
 
+    def remove_forgotten(self) -> None:
+        """Remove the keys of forget() again, because another ID's record may have brought them back."""
+        self.remove(self._forgetting_tables, self._forgotten)
+
     def remove(self, tables: Collection[str], fids: U64) -> None:
         """Remove rows from those of the tables that exist."""
         for name in self._tables.keys() & tables:
@@ -349,7 +353,7 @@ class Shard:
             )
         progress = self._progress
         after = progress.begin_epoch(epoch)
-        self.remove(self._forgetting_tables, self._forgotten)
+        self.remove_forgotten()
         self._state.remove_orphans()
         if layers is not None and self._served_pushes is None:
             layers = Layers.SAVED | Layers.SERVED

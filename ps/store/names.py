@@ -10,6 +10,7 @@ snapshots/NAME.snapshot                        a checkpoint that retention never
 retired/g000000000007.offsets                  the stream offsets of deleted input files
 withdrawals/v00000000008589934592.list         the withdrawn items; the highest version wins
 model.definition                               the job keys that concern the model
+model.origin                                   a hash of the init_from that the model started from
 stream.partitions                              where the job began to read a topic
 serving.models                                 the models to serve, and any pause or hold
 deletions/v00000000008589934592.list           the deleted IDs; the highest version wins
@@ -37,6 +38,7 @@ RETIRED = "retired"
 WITHDRAWALS = "withdrawals"
 IDENTITY = "store.identity"
 DEFINITION = "model.definition"
+ORIGIN = "model.origin"
 PARTITIONS = "stream.partitions"
 SERVING = "serving.models"
 DELETIONS = "deletions"
@@ -153,7 +155,7 @@ def is_store_file(name: str) -> bool:
         parse_fencing_token(name),
         parse_snapshot(name),
     )
-    expected = {IDENTITY, DEFINITION, PARTITIONS, LOCK, SERVING, GUARD, ADDRESSES}
+    expected = {IDENTITY, DEFINITION, ORIGIN, PARTITIONS, LOCK, SERVING, GUARD, ADDRESSES}
     if _VERSIONED.fullmatch(name):
         return True
     if at is not None:

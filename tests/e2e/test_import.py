@@ -1,5 +1,6 @@
 """A job starts from files of embeddings and a state_dict, and a learning rate of 0 freezes a feature."""
 
+import copy
 import runpy
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,10 @@ import yaml
 from typer.testing import CliRunner
 
 import trilith
+from tests.conditions import until
+from tests.e2e.jobs import job_text
+from tests.e2e.served_models import plan_of
+from tests.e2e.serving import serving
 from trilith.base.errors import SpecError
 from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app
@@ -20,6 +25,7 @@ from trilith.model.fids import make_fid
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import OPTIMIZERS
 from trilith.ps.store import base_format
+from trilith.ps.store.serving_record import ModelSource
 from trilith.ps.table import Table
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
@@ -100,6 +106,7 @@ def fit(**keys):
     ],
     ids=["int8", "uint64", "strings"],
 )
+@pytest.mark.filterwarnings("ignore:init_from has 0%")
 def test_raw_ids_reach_their_shards_and_keep_their_names(ids):
     write("items/a", id=ids[:11], embedding=[*VECTORS[:11]])
     write("items/b", id=ids[11:], embedding=VECTORS[11:].tolist())
@@ -179,6 +186,62 @@ def test_a_failed_import_leaves_no_model_and_a_hash_collision_is_no_duplicate():
 )
 def test_unsuitable_settings_are_rejected(keys, message):
     assert message in train(fails=True, **keys)
+
+
+def test_the_share_of_imported_ids_is_reported_with_both_spellings_if_it_is_small():
+    write("items/a", id=range(5, 35), embedding=[*VECTORS])
+    output = train(0)
+    assert "has 75% of the first 20 IDs of item" in output
+    assert "spelling" not in output
+    write("items/a", id=[*(f"i{n}" for n in range(28)), "0", "1.0"], embedding=[*VECTORS])
+    message = "10% of the first 20 IDs of item; check the spelling: the records have '2', and the import has 'i0'"
+    assert message in train(0, "next")
+    with pytest.warns(trilith.DataWarning, match=message):
+        fit()
+    model, records = trilith.Model(**keys_of()), pa.table(LOG).to_pylist()
+    for record in records[:99]:
+        model.learn_one(record)
+    with pytest.warns(trilith.DataWarning, match=message):
+        model.learn_one(records[99])
+
+
+def test_an_empty_stream_is_compared_once_it_has_records(tmp_path):
+    Path("log.csv").write_text("user,item,click\n")
+    source = {"format": "csv", "path": "log.csv", "follow": True}
+    text = job_text(source=source, store={"url": "job"}, **keys_of())
+    plan, notes = plan_of(ModelSource("", text, "job.yaml", str(tmp_path)), tmp_path), []
+    with serving(plan, notify=notes.append):
+        with Path("log.csv").open("a") as file:
+            file.write("1,soup,0\n1,soup,1\n")
+        until(lambda: any("have 'soup', and the import has '0'" in note for note in notes))
+
+
+@pytest.mark.parametrize("scale", [0, 0.03, 5])
+def test_an_unsuitable_scale_is_named(scale):
+    write("items/a", id=range(30), weight=[9] * 30, embedding=[[scale, -scale] * 2] * 30)
+    with pytest.warns(trilith.DataWarning, match=f"item have a scale .* of {scale},"):
+        fit()
+
+
+def test_only_an_added_or_changed_init_from_is_reported_as_ignored():
+    train(100, init_from=None)
+    assert "init_from is ignored" in train(200)
+    train(0, "next")
+    assert "ignored" not in train(100, "next")
+    assert "init_from is ignored" in train(200, "next", init_from={"store": "job"})
+
+
+def test_a_loaded_model_regains_no_deleted_id_from_other_records():
+    write("log", **(log := LOG | {"friends": [[3, 4]] * ROWS}))
+    friends = {"name": "friends", "kind": "sequence", "of": "user", "last": 2}
+    train(features=[*keys_of()["features"], friends])
+    run(ps_admin, "forget user 3 --yes -t job")
+    loaded, later = trilith.load("job"), pa.table(log | {"ts": LOG["ts"] + ROWS})
+    for model in (loaded, copy.deepcopy(loaded)):
+        model.learn_one(later.to_pylist()[0])
+        assert model.embeddings("user")["id"].to_pylist() == [0, 1, 2, 4, 5, 6]
+        model.partial_fit(later)
+        assert model.embeddings("user")["id"].to_pylist() == [0, 1, 2, 4, 5, 6]
 
 
 def with_optimizer(kind):
@@ -280,15 +343,23 @@ def test_a_module_predicts_as_it_did_in_pytorch():
         ({"model": state}, "not one file of tensors"),
         ({"other": torch.ones(1)}, "1.running_var is missing"),
         (state | {"other": torch.ones(1)}, "other is unexpected"),
+        (state | {"other": state["4.bias"]}, "other is unexpected"),
         (state | {"4.weight": torch.ones(4, 1)}, "4.weight has the shape [4, 1] instead of [1, 4]"),
         (state | {"4.bias": torch.ones(1) / 0}, "4.bias has a value that is not finite"),
     ]:
         torch.save(saved, "state.pt")
         assert message in train(0, fails=True, **keys)
-    torch.save(state, "state.pt")
+    copied = {key: tensor.clone() for key, tensor in state.items() if key != "0.bias"}
+    torch.save(copied | {"0.weight": torch.ones(4, 4)}, "state.pt")  # 3.weight is tied, and wins
+    write("log", **LOG | {"item": [None, *LOG["item"][1:]]})
+    inputs[0] = 0  # an empty bag
     train(0, **keys)
     Path("state.pt").unlink()
     run(app, "score job.yaml log.parquet --out scores.parquet")
     expected = module.eval()(inputs).sigmoid()[:, 0].detach().numpy()
     np.testing.assert_allclose(pq.read_table("scores.parquet")["probability"], expected, atol=1e-6)
     train(**keys)
+    write("items/b", id=[""], embedding=[VECTORS[1]])
+    del keys["init_from"]
+    assert "share a hash" not in train(0, "own", **keys)
+    assert export("own")["item", make_fid(0, None)][1:] == VECTORS[1].tolist()

@@ -13,7 +13,10 @@ from tests.e2e.serving import serving
 from trilith.base.clock import SystemClock
 from trilith.base.errors import IncompatibleModelError
 from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
+from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
 
 pytestmark = pytest.mark.system
 
@@ -98,6 +101,16 @@ def test_challenger_with_other_layers_is_promoted_and_survives_a_restart(tmp_pat
     with serving(plan_of(live, tmp_path)) as run, background_requests(run.addresses) as answers:
         until(lambda: answers["new"] > 0)
         assert set(answers) == {"new"}
+
+
+def test_challenger_keeps_the_withdrawals_of_the_catalog_that_it_copies(tmp_path):
+    append(tmp_path, 0)
+    train(job(tmp_path, "live"), tmp_path)
+    withdrawn = Withdrawals().apply([WithdrawalChange(np.array([7]), True, np.array([5]))])
+    write_withdrawals(open_location(str(tmp_path / "live")), withdrawn, 9)
+    train(job(tmp_path, "new", init_from=RESUME), tmp_path)
+    copied = read_withdrawals(open_location(str(tmp_path / "new")))
+    assert copied.keys[copied.is_withdrawn].tolist() == [7]
 
 
 def test_challenger_that_cannot_resume_is_rejected(tmp_path):

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
 _INFERRED = ("features", "pairs", "bandit")
 _MEMORY_CHECK_CALLS = 256
+_MATCHED_RECORDS = 100
 # The verdict reports any unchecked extra pass, and partial_fit also warns after this many.
 _RISKY_PASSES = 3
 
@@ -205,6 +206,8 @@ class Fitted:
         fitted.single_record_runner.train_one(record)
         if records is not None:
             records.append(deepcopy(record))
+            if len(records) == _MATCHED_RECORDS and fitted.engine.match_import:
+                fitted.check_import(TableData(records, self._given, self.job.document.folder))
             fitted._first_records = None if is_last else records  # noqa: SLF001
         return fitted
 
@@ -265,6 +268,12 @@ class Fitted:
         )
         if cause:
             self._warn_once(f"the metrics are unreliable: {cause}")
+
+    def check_import(self, data: TableData | FileData) -> None:
+        """Warn once if few IDs of the data were imported."""
+        with suppress(TrilithError):  # training reports bad data, and the files may be gone
+            if self.engine.match_import and self.engine.match_import(data.plan(self.job)):
+                self.engine.match_import = None
 
     def check_memory(self) -> None:
         """Warn once if the model has reached its memory limit."""
@@ -330,6 +339,7 @@ class Fitted:
             is_resumed = self._unfinished == unfinished
         else:
             source = data.source(self.job, spec)
+        self.check_import(data)
         notes = data.notes(self.job, spec, source) if is_first else ()
         for note in (*spec.warnings, *notes):
             self._warn_once(note)

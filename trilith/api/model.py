@@ -516,7 +516,7 @@ class Model:
             engine = saving.engine_from_copy(build_spec(job), copy, SystemClock())
             engine.withdrawals.current = Withdrawals(*state.get("withdrawals", ()))
             engine.stored_withdrawals = engine.withdrawals.current
-            engine.deletions = engine.deletions.with_ids(state.get("deletions", {}))
+            engine.adopt_deletions(engine.deletions.with_ids(state.get("deletions", {})))
             self._fitted = Fitted(keys, job, engine, self._given)
 
     @property

@@ -5,10 +5,19 @@ from __future__ import annotations
 import threading
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
+from os.path import relpath
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import NoCheckpointError, StoreError, StoreUnavailableError
+from xxhash import xxh3_64_digest
+
+from trilith.base.errors import (
+    FileMissingError,
+    NoCheckpointError,
+    StoreError,
+    StoreUnavailableError,
+)
 from trilith.base.redaction import redact_url
+from trilith.base.units import RoutineMessage
 from trilith.engine.warm_start import write_warm_start
 from trilith.ps.block.block import Cursor
 from trilith.ps.deletions import NO_DELETIONS
@@ -20,6 +29,7 @@ from trilith.ps.store.description import describe_model
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy
+from trilith.ps.store.names import ORIGIN
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.serving_record import read_serving_record, write_serving_record
@@ -41,7 +51,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan
     from trilith.ps.store.serving_record import ServingRecord
-    from trilith.ps.store.settings import StoreSection
+    from trilith.ps.store.settings import InitFromSection, StoreSection
     from trilith.ps.store.tasks import RunTasks
     from trilith.ps.store.writer import WrittenEpoch
     from trilith.ps.stream import Positions
@@ -143,6 +153,20 @@ class CheckpointStore:
         at = Cursor(self._catalog.newest_cursor().epoch + 1, self.generation)
         memory_bytes = self._plan.compact_after.memory_bytes
         return write_warm_start(start, self.location, at, self._notify, memory_bytes)
+
+    def track_origin(self, wanted: InitFromSection, *, is_new: bool) -> tuple[str, ...]:
+        """Record a new model's init_from, or else return a message that it has no effect."""
+        urls = {"@store": wanted.url, "@layers": wanted.state_dict, **(wanted.embeddings or {})}
+        # Relative paths stay equal if the job's folder moves.
+        paths = {n: relpath(f"/{u}", f"/{self._plan.url}") for n in sorted(urls) if (u := urls[n])}
+        origin = xxh3_64_digest(ascii((paths, wanted.checkpoint, wanted.resume)).encode())
+        if is_new:
+            self.location.write(ORIGIN, [origin])
+            return ()
+        with suppress(FileMissingError):
+            if self.location.read(ORIGIN) == origin:
+                return (RoutineMessage("init_from was applied earlier, and is not read again"),)
+        return ("init_from is ignored, because it applies only to a store without a checkpoint",)
 
     def start_writer(
         self,

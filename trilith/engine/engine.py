@@ -18,7 +18,7 @@ from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.ps.client import RoutingClient
-from trilith.ps.deletions import NO_DELETIONS
+from trilith.ps.deletions import NO_DELETIONS, Deletions
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
 from trilith.ps.stream import min_positions, parse_stage_partition
@@ -88,6 +88,8 @@ class Engine:
         self.stored_withdrawals = self.withdrawals.current
         # The deleted IDs of the store that the model came from. Training skips their records.
         self.deletions = NO_DELETIONS
+        # Compares a new model's import with some data, and returns whether that had enough records.
+        self.match_import: Callable[[Plan], bool] | None = None
         features, settings = spec.examples.features, spec.train
         self._loop = BatchLoop(
             spec.make_model(), spec.parts(), self._open, settings, StageTimer(clock)
@@ -187,6 +189,17 @@ class Engine:
             self.ledger.drop_partitions(self.tables.detach_offsets())
             self.clear_removal_log()
 
+    def adopt_deletions(self, deletions: Deletions) -> None:
+        """Remove the own rows of deleted IDs, now and after all training, and skip their records."""
+        if not deletions.ids:
+            return
+        from trilith.model import deleted_ids
+
+        self.deletions = deletions
+        keys = deleted_ids.own_row_keys(self.spec.examples.features, deletions.ids)
+        for shard in self.shards:
+            shard.forget(keys, deleted_ids.USER_TABLES)
+
     def purge_deleted_ids(self) -> None:
         """Remove the deleted users' histories and user-item rows. This is needed only before the model is saved."""
         if not (pending := self.deletions.pending):
@@ -209,8 +222,9 @@ class Engine:
         return replace(shard.export(now_us), positions=positions, examples=0)
 
     def clear_removal_log(self) -> None:
-        """Clear each table's list of removed rows. Sealing an epoch normally clears it, but an engine never seals one."""
+        """Remove deleted IDs again, and clear the lists of removed rows. Sealing an epoch does both, but an engine seals none."""
         for shard in self.shards:
+            shard.remove_forgotten()
             for table in shard.spec.tables:
                 shard.table(table.name).clear_changes()
 

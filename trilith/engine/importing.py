@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import islice
 from pickle import UnpicklingError
 from tempfile import TemporaryFile
 from typing import IO, Any
@@ -14,16 +15,21 @@ import pyarrow.parquet as pq
 
 from trilith.base.arrays import F32, I64, U64, Bool
 from trilith.base.errors import SpecError
+from trilith.base.units import RoutineMessage
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.sources.files import READ_ERRORS, find_files
 from trilith.job.model_spec import ModelSpec
+from trilith.job.plan import Plan
 from trilith.model.columns.arrow import as_lists, null_mask, to_simplest_type
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.columns.values import to_identifiers
 from trilith.model.features import Categorical, Cross, ValueFeature
 from trilith.model.features.id_names import extract_id_strings
-from trilith.model.fids import column_fids, slot_prefix
+from trilith.model.fids import MISSING_IDENTITY, column_fids, make_fid, slot_prefix
 from trilith.model.model import BUFFER
+from trilith.model.models.torch_model import ModuleModel
 from trilith.model.models.torch_module import import_torch
+from trilith.model.pipeline import Pipeline
 from trilith.ps.block.block import Cursor, TableDelta
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers.initial_state import initial_state
@@ -39,8 +45,12 @@ from trilith.ps.store.rows import BUCKETS, bucket_ranges, empty_delta, row_bucke
 from trilith.ps.store.settings import InitFromSection
 from trilith.ps.table.spec import TableSpec
 
+_Chunk = tuple[object, float, Any, U64, F32]
+Notify = Callable[[str], None]
 _CHUNK_FLOATS = 1 << 21
 _PREFIXES = ("module.", BUFFER)
+# With default optimizers, new weights learn from vectors whose values have a root mean square in this range.
+_LEAST_SCALE, _MOST_SCALE = 0.2, 2.0
 
 
 class SpilledRows:
@@ -78,7 +88,9 @@ class FileImport:
         self._spec = spec
         self._state_dict = section.state_dict
         self._urls = section.embeddings or {}
-        self._linear = spec.make_model().leading_zeros  # the number of linear weights in a row
+        self._model = Pipeline.from_model(spec.make_model())
+        self._linear = self._model.leading_zeros  # the number of linear weights in a row
+        self._is_export: dict[str, bool] = {}
         self._tables = {table.name: table for table in spec.shards[0].tables}
         self._features = {feature.name: feature for feature in spec.examples.features.fid_features}
         if unknown := sorted(self._urls.keys() - self._features.keys()):
@@ -88,10 +100,10 @@ class FileImport:
         # Features that share a slot may name the same files, which are imported only once.
         distinct = {(self._features[name].slot, url): name for name, url in self._urls.items()}
         self._imported = list(distinct.values())
-        self.url = None  # there is no source store
+        self.url: None = None  # there is no source store
         self.reported = ("starting from the files of init_from",)
 
-    def read(self, name: str) -> Iterator[tuple[object, float, Any, U64, F32]]:
+    def read(self, name: str, *, only_ids: bool = False) -> Iterator[_Chunk]:
         """Yield a feature's chunks: the file, the share read so far, original IDs, feature IDs and rows."""
         feature, missing = self._features[name], self._spec.examples.features.missing
         width, files = self._tables[feature.table].width, find_files(self._urls[name])
@@ -106,6 +118,8 @@ class FileImport:
                     found, done = {*reader.schema_arrow.names}, float(number)
                     is_export = {"fid", "name"} <= found or not isinstance(feature, ValueFeature)
                     sizes = {"weights": width} if is_export else self._value_sizes(found, width)
+                    self._is_export[name] = is_export
+                    sizes = {} if only_ids else sizes
                     columns = ["id", *sizes, *(("feature", "name", "slot") if is_export else ())]
                     if not found.issuperset(columns):
                         raise ValueError(f"it needs the columns {columns}, but has {sorted(found)}")
@@ -131,15 +145,24 @@ class FileImport:
             sizes["embedding"] = width - self._linear
         return sizes
 
-    def write(self, location: Location, at: Cursor, notify: Callable[[str], None]) -> Manifest:
+    def write(self, location: Location, at: Cursor, notify: Notify) -> Manifest:
         """Write a base snapshot of each shard, and return their uncommitted manifest."""
         specs, repeated = self._spec.shards, list[int]()
         variables = [variable for spec in specs for variable in spec.dense]
-        values = _read_state_dict(self._state_dict, variables) if self._state_dict else {}
+        core = self._model.core
+        values = _read_state_dict(self._state_dict, variables, core) if self._state_dict else {}
         with TemporaryFile(prefix="trilith-") as file:
             spilled = {name: SpilledRows(file, table.width) for name, table in self._tables.items()}
             for name in self._imported:
-                self._spill(name, spilled, ThrottledProgress(f"importing {name}", notify))
+                self._spill(name, spilled, notify)
+            # An empty EmbeddingBag is zero. These rows come last, so that a file's own row wins.
+            for name in self._imported:
+                if isinstance(core, ModuleModel) and not self._is_export[name]:
+                    feature = self._features[name]
+                    zeros = np.zeros((1, self._tables[feature.table].width), np.float32)
+                    spilled[feature.table].add(
+                        np.array([make_fid(feature.slot, None)], "u8"), zeros
+                    )
             for spec, buckets in zip(specs, bucket_ranges(len(specs)), strict=True):
                 with BaseWriter(location, spec.shard, at) as writer:
                     for name, table in sorted(self._tables.items()):
@@ -163,9 +186,12 @@ class FileImport:
         rows = {name: int(table.counts.sum()) for name, table in spilled.items()}
         return Manifest(at, specs[0].model, describe_model(specs), chains, {}, 0, 0, rows=rows)
 
-    def _spill(self, name: str, into: dict[str, SpilledRows], progress: ThrottledProgress) -> None:
+    def _spill(self, name: str, into: dict[str, SpilledRows], notify: Notify) -> None:
         feature, examples, count = self._features[name], self._spec.examples, 0
+        progress, squares, size = ThrottledProgress(f"importing {name}", notify), 0.0, 0
         for _, done, ids, fids, weights in self.read(name):
+            squares += np.square(vectors := weights[:, self._linear :], dtype=np.float64).sum()
+            size += vectors.size
             into[feature.table].add(fids, weights)
             if any(named.slot == feature.slot for named in examples.named):
                 column, batch = Categorical(name, "id", feature.slot), pa.record_batch({"id": ids})
@@ -176,8 +202,14 @@ class FileImport:
             progress.record(round(100 * done), 100)
         if not count:
             raise SpecError(f"the files of init_from have no rows for {name}; check the path")
+        is_foreign = size and not (self._state_dict or self._is_export[name])
+        if is_foreign and not _LEAST_SCALE <= (scale := (squares / size) ** 0.5) <= _MOST_SCALE:
+            notify(
+                f"the imported vectors of {name} have a scale (root mean square) of {scale:.2g}, from "
+                "which new weights learn poorly. Unless you import the whole model, rescale them to 0.5"
+            )
 
-    def _check_repeated(self, repeated: U64, notify: Callable[[str], None]) -> None:
+    def _check_repeated(self, repeated: U64, notify: Notify) -> None:
         """Read the files again, to tell duplicate IDs from different IDs with the same hash."""
         files: dict[tuple[int, str], object] = {}
         for name in self._imported:
@@ -188,8 +220,34 @@ class FileImport:
                         places = f"in {files[key]} and again in {file}"
                         raise SpecError(f"ID {text!r} of {name} is {places}; remove one row")
                     files[key] = file
-        some = [text for _, text in sorted(files)[:2]]
-        notify(f"{len(files):,} imported IDs, such as {some}, share a hash and so its first vector")
+        if ids := [text for fid, text in sorted(files) if fid % 2**48 != MISSING_IDENTITY]:
+            notify(f"{len(ids):,} imported IDs, such as {ids[:2]}, share a hash and so a vector")
+
+    def report_matches(self, plan: Plan, notify: Notify) -> bool:
+        """Report the imported share of the IDs in the first records. Return False if there are too few records."""
+        spec, explode = plan.examples.features, plan.examples.explode
+        features = [f for f in map(self._features.get, self._urls) if isinstance(f, ValueFeature)]
+        if not features or plan.sample is None:
+            return True
+        names = plan.examples.columns if explode or spec.computed else {f.column for f in features}
+        heads = [chunk[:5_000] for chunk in islice(plan.sample.first_chunks([*names], 1), 8)]
+        if sum(map(len, heads)) < 2:
+            return False
+        raw = concat_batches([explode.explode(h).columns if explode else h for h in heads])
+        records = spec.with_computed_columns(raw)[0]
+        for feature in features:
+            fids, texts = extract_id_strings([feature], records, spec.missing)
+            is_new, example = np.ones(len(fids), np.bool_), None
+            for _, _, ids, imported, _ in self.read(feature.name, only_ids=True):
+                is_new &= ~np.isin(fids, imported)
+                example = example or next(filter(None, map(str, ids.drop_null())), None)
+            share = np.count_nonzero(~is_new) / max(len(fids), 1)
+            note = f"init_from has {share:.0%} of the first {len(fids):,} IDs of {feature.name}"
+            if is_few := is_new.any() and share < 0.5:
+                note += f"; check the spelling: the records have {texts[is_new][0].decode()!r}"
+                note += f", and the import has {example!r}" if example else ""
+            notify(note if is_few else RoutineMessage(note))
+        return True
 
 
 def _new_rows(table: TableSpec, fids: U64, weights: F32) -> TableDelta:
@@ -224,7 +282,7 @@ def _reject(is_bad: Bool | np.bool_, rows: pa.RecordBatch, problem: str) -> None
         raise ValueError(f"ID {rows['id'][int(is_bad.argmax())].as_py()!r} {problem}")
 
 
-def _read_state_dict(url: str, variables: Sequence[DenseSpec]) -> dict[str, F32]:
+def _read_state_dict(url: str, variables: Sequence[DenseSpec], core: Any) -> dict[str, F32]:
     """Return the values of a module's dense variables. Raises SpecError or SourceError."""
     try:
         [file] = find_files(url)
@@ -235,10 +293,12 @@ def _read_state_dict(url: str, variables: Sequence[DenseSpec]) -> dict[str, F32]
         advice = "write it with torch.save(module.state_dict(), FILE)"
         raise SpecError(f"init_from.state_dict is not one file of tensors; {advice}") from error
     own = {v.name[len(p) :]: v for v in variables for p in _PREFIXES if v.name.startswith(p)}
-    # A tied parameter has several keys, but one variable.
-    used = {tensor.data_ptr() for key, tensor in saved.items() if key in own}
-    problems = [f"{key} is missing" for key in own if key not in saved]
-    problems += [f"{key} is unexpected" for key in saved if saved[key].data_ptr() not in used]
+    # A tied parameter has several keys, but one variable. The last key wins, as in load_state_dict().
+    state = core.variables.spec.create_module().state_dict(keep_vars=True)
+    problems = [f"{key} is unexpected" for key in saved if key not in state and key not in own]
+    last = {id(tensor): saved[key] for key, tensor in state.items() if key in saved}
+    saved |= {key: last[id(tensor)] for key, tensor in state.items() if id(tensor) in last}
+    problems += [f"{key} is missing" for key in own if key not in saved]
     values = {}
     for key in sorted(own.keys() & saved.keys()):
         tensor, name, shape = saved[key], own[key].name, own[key].shape

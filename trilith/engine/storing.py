@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.job.model_spec import ModelSpec
     from trilith.job.opening.checkpoint import Checkpoint
-    from trilith.ps.deletions import Deletions
     from trilith.ps.store.definition import Definition
     from trilith.ps.store.location import Location
 
@@ -53,7 +52,7 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     if deletions.ids and manifest.worker:
         manifest = replace(manifest, worker=without_deleted_groups(manifest.worker, deletions.ids))
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
-    _adopt_deletions(engine, deletions, manifest)
+    engine.adopt_deletions(deletions.as_of(manifest.at.epoch))
     engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
     engine.withdrawals.current = engine.stored_withdrawals = read_withdrawals(location)
     return engine
@@ -72,10 +71,14 @@ def warm_start_engine(
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
     engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
     if isinstance(start, StoreStart):
-        _adopt_deletions(engine, read_deletions(open_location(start.url)), start.manifest)
+        deletions = read_deletions(open_location(start.url))
+        engine.adopt_deletions(deletions.as_of(start.manifest.at.epoch))
     else:
         for name in init_from.embeddings or ():
-            engine.ids.add_values(name, [ids for _, _, ids, _, _ in start.read(name)])
+            engine.ids.add_values(
+                name, [ids for _, _, ids, _, _ in start.read(name, only_ids=True)]
+            )
+        engine.match_import = lambda plan: start.report_matches(plan, _warnings(notify))
     return engine
 
 
@@ -158,18 +161,6 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     if (merged := stored.apply(changes)) is not stored:
         store.save_withdrawals(merged)
     engine.stored_withdrawals = current
-
-
-def _adopt_deletions(engine: Engine, listed: Deletions, manifest: Manifest) -> None:
-    """Give a store's deleted IDs to the engine of one of its checkpoints, and remove their own rows."""
-    if not (deletions := listed.as_of(manifest.at.epoch)).ids:
-        return
-    from trilith.model import deleted_ids
-
-    engine.deletions = deletions
-    keys = deleted_ids.own_row_keys(engine.spec.examples.features, deletions.ids)
-    for shard in engine.shards:
-        shard.forget(keys, deleted_ids.USER_TABLES)
 
 
 def _record_count(manifest: Manifest) -> int:

@@ -24,6 +24,7 @@ from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.resume import ThrottledProgress
 from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.transfer import TransferFilter, transfer_differences
+from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.heads import new_metrics
 
@@ -129,6 +130,7 @@ def write_warm_start(
     progress = ThrottledProgress("copying the source model", notify)
     transfer = TransferFilter(other, specs, start.reset, resumes=bool(start.worker))
     if start.worker:
+        write_withdrawals(location, replace(read_withdrawals(source), version=0), at.generation)
         with suppress(FileMissingError):  # only a job that reads Kafka has these names
             write_partition_names(location, read_partition_names(source))
     else:  # the positions belong to the other model's stream, so its shards need not be aligned
