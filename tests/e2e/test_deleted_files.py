@@ -56,3 +56,16 @@ def test_a_renamed_and_longer_file_resumes_in_an_exported_store(tmp_path, monkey
         assert sum(newest.positions.values()) == 2 * (14 + 2)
         predictions.add(tuple(result))
     assert len(predictions) == 1
+
+
+def test_a_job_that_has_read_temporary_files_resumes_without_them(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("trilith.ingest.sources.files._is_finished", lambda *_: True)
+        train(tmp_path, "store", [0, 1], "_attempt")
+    (tmp_path / "_attempt-0.csv").rename(tmp_path / "day-0.csv")
+    for name in ("day-0.csv", "_attempt-1.csv"):
+        with (tmp_path / name).open("a") as file:
+            file.write("new,1\n")
+    trilith.Job(tmp_path / "job.yaml").train()
+    newest = CheckpointCatalog(open_location(str(tmp_path / "store"))).newest_intact()
+    assert sum(newest.positions.values()) == 2 * (4 + 1)

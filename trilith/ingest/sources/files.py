@@ -29,6 +29,10 @@ if TYPE_CHECKING:
 
 _MOST_BOOKMARKS = 64
 _GLOB_SIGNS = frozenset("*?[")
+# The hidden, temporary and marker names of Spark, Hadoop, Beam, Flink and Flume. A name such as _day=1 is a partition.
+_WORKING_NAME = re.compile(
+    r"(\.|beam-temp-|temp-beam-).*|_[^=]*|[^=]*\.(tmp|inprogress)|.*(\._COPYING_|_\$folder\$)"
+)
 _CODEC_OF_SUFFIX: dict[str, Codec] = {".gz": "gzip", ".zst": "zstd"}
 # The errors that fsspec, its back ends and the decompressors raise for unreadable data.
 READ_ERRORS = (OSError, EOFError, zlib.error, pa.ArrowException, ValueError)
@@ -140,9 +144,8 @@ def find_files(url: str) -> Sequence[DataFile]:
     """Return the files of a path, folder or glob, sorted by name.
 
     `url` is anything that fsspec opens, such as a local path or s3://. It is a pattern if it contains *, ? or
-    [ and nothing exists under that exact name. In a folder, names that start with a dot or an underscore are
-    ignored, as in data lakes. Raises SourceSpecError for an unsupported URL, and SourceError if no file is
-    found.
+    [ and nothing exists under that exact name. Temporary and marker files are ignored unless `url` names them.
+    Raises SourceSpecError for an unsupported URL, and SourceError if no file is found.
     """
     filesystem, root = resolve_filesystem(url)
     try:
@@ -182,23 +185,21 @@ def would_include(url: str, file: Path) -> bool:
         return False
     path, own = (Path(os.path.normpath(path)) for path in (file.absolute(), root))
     if own.is_dir():
-        return own in path.parents and not _is_hidden(str(path), str(own))
+        return own in path.parents and _is_finished(str(path), str(own))
     if own.exists() or not _GLOB_SIGNS & set(root):
         return path == own
     # In fnmatch, a star also matches slashes.
     is_as_deep = "**" in root or len(path.parts) == len(own.parts)
-    return is_as_deep and fnmatchcase(str(path), str(own))
+    return is_as_deep and fnmatchcase(str(path), str(own)) and _is_finished(str(path), str(own))
 
 
 def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
     if not isinstance(filesystem, LocalFileSystem):
         filesystem.invalidate_cache()  # other processes write there
     if filesystem.isdir(root):
-        base = root
-        found = filesystem.find(root)
-        if tables := find_tables_by_log(found):
+        base, paths = root, filesystem.find(root)
+        if tables := find_tables_by_log(paths):
             _reject_lake_tables(url, filesystem, root, tables)
-        paths = [path for path in found if not _is_hidden(path, root)]
         nothing = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
         base = root.rpartition("/")[0]
@@ -211,11 +212,13 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
         nothing = "no file matches this pattern; check the path, or quote it in the shell"
     else:
         raise SourceError(_display_url(url), 0, "no such file or folder; check the path")
-    if not paths:
+    if not (finished := [path for path in paths if _is_finished(path, root)]):
+        if paths:
+            nothing += f" (temporary and marker files such as {_display_url(paths[0])} are ignored)"
         raise SourceError(_display_url(url), 0, nothing)
     return [
         DataFile(_escape_surrogates(_relative_path(path, base)), path, filesystem)
-        for path in sorted(paths)
+        for path in sorted(finished)
     ]
 
 
@@ -277,7 +280,11 @@ def _escape_surrogates(name: str) -> str:
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 
-def _is_hidden(path: str, root: str) -> bool:
-    return any(
-        part.startswith((".", "_")) for part in PurePosixPath(_relative_path(path, root)).parts
+def _is_finished(path: str, root: str) -> bool:
+    """Return whether a path has no temporary or marker name, except those that `root` spells out, as in _day*."""
+    names, patterns = path.split("/"), root.split("/")
+    shared = len(os.path.commonprefix([names, patterns]))  # noqa: RUF071  # compares whole names
+    return all(
+        any(_WORKING_NAME.fullmatch(part) and fnmatchcase(name, part) for part in patterns[shared:])
+        for name in filter(_WORKING_NAME.fullmatch, names[shared:])
     )
