@@ -236,6 +236,7 @@ def outage(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
             if stops:
                 machines.broker.stop(stops.pop())
                 patch.setattr(sink, "_CALL_TIMEOUT_S", 0.1)
+                patch.setattr(own, "_timeout_s", 0.1)
                 # The first start keeps the usual timeout, because a failure there is not retried.
                 monkeypatch.setattr(source, "_CALL_TIMEOUT_S", 1.0)
             append(own, *arguments)

@@ -74,6 +74,10 @@ class MockCluster:
             self._cluster, ctypes.c_int16(request), ctypes.c_size_t(len(codes)), array
         )
 
+    def delay(self, broker: int, delay_ms: int) -> None:
+        """Delay each of a broker's responses."""
+        self._call("broker_set_rtt", ctypes.c_int32(broker), delay_ms)
+
     def stop(self, broker: int) -> None:
         self._call("broker_set_down", ctypes.c_int32(broker))
 

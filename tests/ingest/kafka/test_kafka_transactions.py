@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 
 from tests.conditions import until
+from tests.ingest.kafka.aborts import hide_aborted_messages
 from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, produce
 from tests.ingest.kafka.mock_cluster import FETCH, MockCluster, mock_cluster
 from trilith.ingest.errors import SinkError
@@ -222,6 +223,61 @@ def test_oversized_record_is_dropped_and_reported(
     assert "dropped 1 records that exceed the message size limit" in caplog.text
     sink.append(records(3, 5), 2)
     assert ids(cluster.servers) == [0, 2, 3, 4]
+
+
+@pytest.mark.parametrize(
+    ("code", "settings"),
+    [(TOO_LARGE, {}), (18, {"batch.num.messages": "50", "queue.buffering.max.messages": "100"})],
+)
+def test_only_the_record_that_the_broker_rejects_is_dropped(cluster, monkeypatch, code, settings):
+    hide_aborted_messages(monkeypatch)
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner")
+    take_over, rejections = sink.take_over, [[], [code]]
+
+    def reject_again() -> None:
+        take_over()
+        cluster.respond(PRODUCE, rejections.pop())
+
+    monkeypatch.setattr(sink, "take_over", reject_again)
+    cluster.respond(PRODUCE, [code])
+    sink.append(records(0, 200), 1)
+    assert (ids(cluster.servers), sink.too_large) == (list(range(1, 200)), 1)
+
+
+def test_an_error_of_the_whole_topic_is_reported_and_drops_nothing(cluster, monkeypatch):
+    hide_aborted_messages(monkeypatch)
+    topic = KafkaTopic(cluster.servers, "examples", {"batch.num.messages": "10"})
+    sink = KafkaSink(topic, "joiner")
+    cluster.respond(PRODUCE, [confluent_kafka.KafkaError.TOPIC_AUTHORIZATION_FAILED])
+    with pytest.raises(SinkError, match="authorization failed"):
+        sink.append(records(0, 200), 1)
+    sink.append(records(0, 200), 1)
+    assert ids(cluster.servers) == list(range(200))
+
+
+def test_a_slow_append_may_use_the_time_of_its_transaction(cluster, monkeypatch):
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
+    monkeypatch.setattr(kafka_sink, "_CALL_TIMEOUT_S", 0.01)
+    cluster.delay(cluster.brokers[0], 150)
+    sink.append(records(0, 3), 1)
+    cluster.delay(cluster.brokers[0], 0)
+    assert ids(cluster.servers) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("settings", "timeout_s"),
+    [
+        ({"delivery.timeout.ms": "120000"}, 120),
+        ({"socket.timeout.ms": "90000", "message.timeout.ms": "0"}, 90),
+        ({"message.timeout.ms": "2147483647"}, 900),
+        ({"delivery.timeout.ms": "120000", "transaction.timeout.ms": "70000"}, 70),
+    ],
+)
+def test_timeout_settings_keep_transactions(cluster, monkeypatch, settings, timeout_s):
+    coordinator = SlowCoordinator(monkeypatch)
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner")
+    sink.append(records(0, 1), 1)
+    assert (coordinator.commits, sink._timeout_s) == (1, timeout_s)
 
 
 def test_sink_starts_while_messages_are_being_deleted(cluster: MockCluster) -> None:

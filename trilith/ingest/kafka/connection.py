@@ -26,6 +26,8 @@ _FETCH_WAIT_MS = 20
 _FETCH_AGAIN_MS = 10
 _ROOM_S = 0.1
 _REPORTED_EVERY_S = 60.0
+# librdkafka's default transaction timeout, and the longest that a broker accepts by default.
+_TRANSACTION_MS, _LONGEST_TRANSACTION_MS = 60_000, 900_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,16 @@ class KafkaTopic:
             **{name.replace("_", "."): value for name, value in own.items()},
             **self.settings,
         }
+
+    def transaction_timeouts(self) -> dict[str, int]:
+        """Return a producer's timeouts, of which librdkafka lets none exceed that of its transactions."""
+        outer = "transaction.timeout.ms"
+        names = outer, "delivery.timeout.ms", "message.timeout.ms", "socket.timeout.ms"
+        texts = {name: str(self.settings.get(name)).strip() for name in names}
+        given = {name: int(text) for name, text in texts.items() if text.isdecimal()}
+        longest = min(max([_TRANSACTION_MS, *given.values()]), _LONGEST_TRANSACTION_MS)
+        limit = given.setdefault(outer, longest)
+        return {name: min(ms or limit, limit) for name, ms in given.items()}  # 0 means no timeout
 
     def consumer_settings(self, errors: ErrorLogger | None = None) -> dict[str, Any]:
         """Return the settings for a consumer with manual assignment that commits no offsets."""
@@ -96,6 +108,11 @@ def produce(producer: Any, topic: str, value: bytes, **message: Any) -> None:
             producer.poll(_ROOM_S)
         else:
             return
+
+
+def is_too_large(error: KafkaError) -> bool:
+    codes = import_kafka().KafkaError
+    return error.code() in {codes.MSG_SIZE_TOO_LARGE, codes.RECORD_LIST_TOO_LARGE}
 
 
 def is_transient(error: KafkaError) -> bool:

@@ -17,7 +17,7 @@ import numpy as np
 from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import filter_rows, serialize
 from trilith.ingest.errors import SinkError
-from trilith.ingest.kafka.connection import import_kafka, make_client, produce
+from trilith.ingest.kafka.connection import import_kafka, is_too_large, make_client, produce
 from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
 from trilith.ingest.kafka.payload import ROWS_A_MESSAGE
 from trilith.model.columns.packed import unpack_columns
@@ -134,9 +134,10 @@ class TopicProducer:
                 )
             except self._kafka.KafkaException as error:
                 failures.append((message, error.args[0]))
-        left = self._producer.flush(_CALL_TIMEOUT_S)
-        size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
-        others = [error.str() for _, error in failures if error.code() != size]
+        before = len(self._producer)
+        while 0 < (left := self._producer.flush(_CALL_TIMEOUT_S)) < before:
+            before = left  # the broker is slow, but still accepts messages
+        others = [error.str() for _, error in failures if not is_too_large(error)]
         if left or others:
             reason = others[0] if others else f"no response for {_CALL_TIMEOUT_S:g} s"
             raise SinkError(f"cannot write records to topic {self._topic.topic}: {reason}")

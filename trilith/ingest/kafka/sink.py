@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from trilith.base.clock import SystemClock
-from trilith.ingest.errors import SinkError, SourceSpecError, WorkerError
-from trilith.ingest.kafka.connection import import_kafka, make_client, produce
+from trilith.ingest.errors import SinkError, WorkerError
+from trilith.ingest.kafka.connection import import_kafka, is_too_large, make_client, produce
 from trilith.ingest.kafka.consumer import TopicConsumer
 from trilith.model.columns.packed import unpack_columns
 
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 _PRODUCER, _NUMBER, _MARK = "trilith.producer", "trilith.number", "trilith.mark"
 # The sequence number, the record's index in its append, and the append's record count.
 _Number = struct.Struct("<QII")
-_CALL_TIMEOUT_S = 30.0
+_CALL_TIMEOUT_S, _POLL_S = 30.0, 0.1
 # The newest append is searched backwards from the end of the partition. Each step reads twice as many offsets.
 _FIRST_STEP = 10_000
 
@@ -57,6 +57,7 @@ class KafkaSink:
 
     Producers that share a partition need distinct names. `topic_partitions` is the topic's partition count.
     `mark` is sent with the first record of an append, to distinguish appends with the same sequence number.
+    `too_large` counts the records that were dropped.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class KafkaSink:
         self._name = producer
         self._partition_label = f"{topic.topic}/{partition}"
         self._transactional_id = f"trilith-{topic.topic}-{partition}-{producer}"
+        self._timeout_s = topic.transaction_timeouts()["transaction.timeout.ms"] / 1000
         # None between an error and the next append.
         self._producer: Any = None
         self._has_transactions = False
@@ -84,7 +86,7 @@ class KafkaSink:
         # The broker's delivery errors, by record index.
         self._rejected: dict[int, Any] = {}
         self._newest = _Append()
-        self.topic_partitions = 0
+        self.topic_partitions = self.too_large = 0
         self.mark: bytes | None = None
         if takes_over:
             self.take_over()
@@ -123,15 +125,19 @@ class KafkaSink:
             if self._rejected and not self._sends_singly:
                 self._sends_singly = True
             else:
-                logger.error(
-                    "%s: dropped %d records that exceed the message size limit; raise the topic's "
-                    "max.message.bytes, and message.max.bytes in join.kafka.settings",
-                    self._partition_label,
-                    len(too_large),
-                )
                 values = {place: value for place, value in values.items() if place not in too_large}
+            self._producer.purge()
             self.take_over()
         self._newest = _Append(sequence, count, range(count), self.mark)
+        if dropped := count - len(values):
+            self.too_large += dropped
+            logger.error(
+                "%s: dropped %d records that exceed the message size limit (%d so far); raise the topic's "
+                "max.message.bytes, and message.max.bytes in join.kafka.settings",
+                self._partition_label,
+                dropped,
+                self.too_large,
+            )
 
     def _write_missing_records(
         self, values: Mapping[int, bytes], sequence: int, count: int
@@ -139,25 +145,31 @@ class KafkaSink:
         """Send an append's missing records. If any are too large, return their indices and do not commit."""
         written = self._newest.places if sequence == self._newest.sequence else set()
         too_large, self._rejected = set(), {}
-        size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
+        clock, failure = SystemClock(), None
+        until_s = clock.monotonic_s() + self._timeout_s
         try:
             for place, value in values.items():
                 if place not in written:
                     try:
                         self._produce(value, _Number.pack(sequence, place, count))
                     except self._kafka.KafkaException as error:
-                        if error.args[0].code() != size:
-                            raise
+                        if not is_too_large(error.args[0]):
+                            failure = error.args[0]
+                            break
                         too_large.add(place)
-            left = self._producer.flush(_CALL_TIMEOUT_S)
-            others = [error for error in self._rejected.values() if error.code() != size]
-            if left or others:
-                raise self._reset_after_failure(
-                    others[0].str() if others else f"no reply for {_CALL_TIMEOUT_S:g} s"
-                )
-            too_large |= self._rejected.keys()
+            # A delivery error ends the transaction. The client sends nothing more, and later errors only follow from it.
+            while self._producer.flush(_POLL_S) and not (self._in_transaction and self._rejected):
+                if clock.monotonic_s() >= until_s:
+                    raise self._reset_after_failure(
+                        f"timed out after {self._timeout_s:g} s; check the broker, or raise "
+                        "transaction.timeout.ms in join.kafka.settings"
+                    )
+            failure = next(iter(self._rejected.values()), failure)
+            if failure is not None and not is_too_large(failure):
+                raise self._reset_after_failure(failure.str())
+            too_large |= {place for place, error in self._rejected.items() if is_too_large(error)}
             if self._in_transaction and not too_large:
-                self._producer.commit_transaction(_CALL_TIMEOUT_S)
+                self._producer.commit_transaction(-1)  # waits for the transaction's remaining time
                 self._in_transaction = False
         except (self._kafka.KafkaException, SystemError) as error:
             # After a fatal error the client still calls _on_delivery, which Python turns into SystemError.
@@ -197,25 +209,25 @@ class KafkaSink:
 
     def _on_delivery(self, place: int, error: Any, message: Any) -> None:
         del message
-        if error is not None:
+        # A failed transaction may report its purged messages before their cause. It cannot commit in any case.
+        purged = self._kafka.KafkaError._PURGE_QUEUE  # noqa: SLF001
+        if error is not None and not (self._in_transaction and error.code() == purged):
             self._rejected[place] = error
 
     def take_over(self) -> None:
         """Take over from the previous producer of this name. After a SinkError, the next append retries."""
-        own: dict[str, Any] = {"linger_ms": 1, "compression_type": "zstd"}
+        settings = self._topic.client_settings(linger_ms=1, compression_type="zstd")
+        settings |= self._topic.transaction_timeouts()
         if self._sends_singly:
-            own["batch_num_messages"] = 1
+            settings["batch.num.messages"] = 1
         self._in_transaction, self._pending_producer = False, None
         try:
-            reason = self._init_transactions(
-                self._topic.client_settings(transactional_id=self._transactional_id, **own)
-            )
+            named = {"transactional.id": self._transactional_id, **settings}
+            reason = self._init_transactions(named)
             if reason is None:
                 self._has_transactions = True
             else:
-                self._disable_transactions(
-                    reason, self._topic.client_settings(enable_idempotence=True, **own)
-                )
+                self._disable_transactions(reason, {"enable.idempotence": True, **settings})
             self._newest = self._recover_last_append()
         except WorkerError:
             self._producer = self._pending_producer = None
@@ -226,12 +238,12 @@ class KafkaSink:
 
         Returns None on success, or the reason why transactions are unavailable.
         """
+        if str(settings.get("enable.idempotence")).lower() in ("false", "f", "0"):
+            return "join.kafka.settings turns off enable.idempotence, which they need"
         codes = self._kafka.KafkaError
         try:
             self._producer = make_client("Producer", settings)
             self._producer.init_transactions(_CALL_TIMEOUT_S)
-        except SourceSpecError as rejection:
-            return str(rejection)
         except self._kafka.KafkaException as failure:
             error = failure.args[0]
             is_timeout = error.code() == codes._TIMED_OUT  # noqa: SLF001
