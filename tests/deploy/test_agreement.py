@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import typer
@@ -194,3 +197,38 @@ def test_node_drain_or_loss_removes_at_most_one_replica() -> None:
     for selector in (budget["selector"], apart["labelSelector"]):
         assert selector["matchLabels"].items() <= pod["metadata"]["labels"].items()
     assert plan_of(spread=ProcessCounts()).cluster.replicas_apart == "required"
+
+
+@pytest.mark.parametrize(
+    ("local", "elsewhere", "age_s", "is_ready"),
+    [
+        ({}, {}, 5, False),
+        ({}, {0: 200}, 5, False),
+        ({1: 503}, {0: 200}, 5, False),
+        ({1: 503}, {0: 200}, 900, False),
+        ({0: 200}, {}, 5, True),
+        ({1: 200}, {}, 5, True),
+        ({}, {0: 200, 1: 200}, 5, True),
+        ({}, {0: 200}, 900, True),
+    ],
+)
+def test_ray_pod_is_ready_with_its_replica_or_if_it_needs_none(
+    local, elsewhere, age_s, is_ready
+) -> None:
+    ports = [server.http_port for server in plan_of(spread=ProcessCounts()).serve.replica_configs]
+    hosts = {"127.0.0.1": local, RAY["Service"]["metadata"]["name"]: elsewhere}
+
+    def connect(host, port, **_):
+        if (status := hosts[host].get(ports.index(port))) is None:
+            raise ConnectionRefusedError
+        response = SimpleNamespace(status=status)
+        return SimpleNamespace(request=lambda *_: None, getresponse=lambda: response)
+
+    [container] = NODES["template"]["spec"]["containers"]
+    script = container["readinessProbe"]["exec"]["command"][-1]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("http.client.HTTPConnection", connect)
+        patch.setattr(os, "lstat", lambda _: SimpleNamespace(st_mtime=time.time() - age_s))
+        with pytest.raises(SystemExit) as ended:
+            exec(f"{script}sys.exit(0)", {})  # noqa: S102
+    assert (ended.value.code == 0) == is_ready

@@ -194,7 +194,12 @@ def test_ray_cluster_pods_train_and_serve(site) -> None:
 def is_probed(pod, group: dict) -> bool:
     [encoded] = group["template"]["spec"]["containers"]
     probes = (encoded[f"{kind}Probe"] for kind in ("startup", "readiness", "liveness"))
-    return all(is_open(pod.machine, probe["tcpSocket"]["port"]) for probe in probes)
+    return all(
+        pod.run(*probe["exec"]["command"]).returncode == 0
+        if "exec" in probe
+        else is_open(pod.machine, probe["tcpSocket"]["port"])
+        for probe in probes
+    )
 
 
 def is_open(machine, port: int) -> bool:

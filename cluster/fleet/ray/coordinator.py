@@ -140,6 +140,9 @@ class CoordinatorActor:
     def run(self) -> int:
         return self._factory.run
 
+    def events_place(self) -> EventsPlace | None:
+        return self._factory.events
+
     def phase(self) -> str:
         """Return "starting", "running", "failed" (to start), "ended" or "handed over"."""
         if self._is_handed_over:

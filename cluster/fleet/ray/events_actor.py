@@ -9,6 +9,7 @@ import uuid
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -26,7 +27,6 @@ from trilith.ingest.errors import EventsStartError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
 
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.ingest.joiner.status import JoinStatus
@@ -128,15 +128,19 @@ def _mark_streams(folder: Path, job: str, token: str) -> None:
         raise EventsStartError(f"cannot write to {folder}: {error}; check events.path") from error
 
 
+def has_run_token(folder: Path | str, job: str, token: str) -> bool:
+    with suppress(OSError):
+        return Path(folder, _RUN_FILE.format(job=job)).read_text(errors="replace").strip() == token
+    return False
+
+
 def _check_streams(folder: Path, job: str, token: str) -> None:
     """Raise NotSharedError if the machine has come back with another disk."""
-    with suppress(OSError):
-        if (folder / _RUN_FILE.format(job=job)).read_text(errors="replace").strip() == token:
-            return
-    raise NotSharedError(
-        f"{this_node_name()} no longer has the job's streams in {folder}; mount their disk there, or "
-        "restart the job without them"
-    )
+    if not has_run_token(folder, job, token):
+        raise NotSharedError(
+            f"{this_node_name()} no longer has the job's streams in {folder}; mount their disk there, or "
+            "restart the job without them"
+        )
 
 
 def _notify(job: str, message: str) -> None:

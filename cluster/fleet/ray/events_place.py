@@ -16,6 +16,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilith.base.rpc.addresses import host_of, is_loopback, join_host_port
 from trilith.cluster.errors import ClusterTooSmallError, RunError
+from trilith.cluster.fleet.ray.events_actor import has_run_token
 from trilith.cluster.fleet.ray.placement import format_resources, free_resources
 from trilith.cluster.fleet.ray.probe import PROBE_S, first_line, node_name
 
@@ -35,7 +36,7 @@ class MachineGoneError(ValueError):
     def __init__(self, machine: str) -> None:
         super().__init__(
             f"{machine}, which holds the job's streams, has left the cluster; serving continues, but no "
-            "events are accepted or trained on until it rejoins"
+            "events are accepted or trained on until it rejoins, or you move the streams and repeat the command"
         )
 
 
@@ -69,6 +70,13 @@ class EventsPlace:
                 return found
         raise MachineGoneError(self.machine)
 
+    def has_moved(self, plan: JobConfig) -> bool:
+        """Return whether the machine has left the cluster, and another one has the streams of this run."""
+        nodes = _live_nodes()
+        return self.machine not in map(node_name, nodes) and any(
+            _ask_nodes(nodes, has_run_token, plan, PROBE_S, plan.name, self.token).values()
+        )
+
 
 def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
     """Choose the events service's machine: the one that stores the event streams, or any with capacity.
@@ -76,7 +84,7 @@ def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
     Raises ClusterTooSmallError, or RunError if the machine cannot run the service or would be unreachable.
     """
     needs, here = plan.cluster.resources.events, ray.get_runtime_context().get_node_id()
-    written_s = _last_write_times(_live_nodes(), str(plan.streams), max(timeout_s, PROBE_S))
+    written_s = _ask_nodes(_live_nodes(), _last_write_s, plan, max(timeout_s, PROBE_S))
     chosen = last_written_node(written_s, here) or _find_node_with_capacity(needs, here, timeout_s)
     [node] = [node for node in _live_nodes() if node["NodeID"] == chosen]
     offered = node["Resources"]
@@ -114,19 +122,20 @@ def _live_nodes() -> list[Mapping[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
 
-def _last_write_times(
-    nodes: Sequence[Mapping[str, Any]], folder: str, timeout_s: float
-) -> dict[str, float | None]:
-    """Return the last write time of the streams on each node, or None for nodes without streams."""
-    request = ray.remote(num_cpus=0, max_retries=0)(_last_write_s)
+def _ask_nodes(
+    nodes: Sequence[Mapping[str, Any]], ask: Any, plan: JobConfig, timeout_s: float, *more: str
+) -> dict[str, Any]:
+    """Call a function with the folder of the job's streams on each node, and return the results by node ID."""
+    folder = str(plan.streams)
+    request = ray.remote(num_cpus=0, max_retries=0)(ask)
     requested = [
         request.options(
             scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-        ).remote(folder)
+        ).remote(folder, *more)
         for node in nodes
     ]
     try:
-        answers: list[float | None] = ray.get(requested, timeout=timeout_s)
+        answers = ray.get(requested, timeout=timeout_s)
     except (RayError, GetTimeoutError) as error:
         raise RunError(
             f"could not check every machine of the cluster for {folder}: {first_line(error)}"

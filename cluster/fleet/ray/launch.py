@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -11,6 +11,7 @@ from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.errors import (
     JobNotRunningError,
     JobRunningError,
+    NotReplacedError,
     ProcessStartError,
     RunError,
 )
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import JobConfig
     from trilith.ps.store.resume import ResumeSpec
 
-_CALL_TIMEOUT_S = 10.0
+_CALL_TIMEOUT_S, _RESTART_S = 10.0, 60.0
 
 
 @contextmanager
@@ -48,7 +49,7 @@ def launch_job(
 
     1. Connect. The address `local` starts a private cluster, which ends with this process.
     2. With `replace`, replace whatever exists of the job.
-    3. Otherwise, attach if the identical job is already running.
+    3. Otherwise, attach if the identical job is already running. Replace it if its streams have moved to another machine.
     4. Otherwise, check every machine, reserve resources and start the job.
 
     A failed step stops the processes that this call started. For errors in the block, see
@@ -130,8 +131,9 @@ class _JobLauncher:
 
     def attach(self) -> ClusterRun | None:
         """Attach to the running job, or return None. Raises JobRunningError if its settings differ."""
-        from trilith.cluster.fleet.ray.actors import find_coordinator
-        from trilith.cluster.fleet.ray.calls import call_actor
+        from trilith.cluster.fleet.ray.actors import find_coordinator, kill_actor
+        from trilith.cluster.fleet.ray.calls import call_actor, wait_for_result
+        from trilith.cluster.fleet.ray.names import coordinator_name, events_name
         from trilith.cluster.fleet.ray.replacing import is_being_replaced
 
         name = self.job.name
@@ -149,7 +151,12 @@ class _JobLauncher:
                 else otherwise
             )
 
+        plan, place = self.job.config(), None
         try:
+            if plan.needs_ingest_process and hasattr(handle, "events_place"):
+                # Ray may still be restarting the coordinator, if it was lost together with the events service.
+                call = handle.events_place.options(max_task_retries=-1).remote()
+                place = wait_for_result("the coordinator", "events_place", call, _RESTART_S)
             if call_coordinator("phase") == "handed over":
                 return None  # to a command that was then killed
             difference, run = (
@@ -164,6 +171,13 @@ class _JobLauncher:
             difference = "--from and --reset apply only when a job starts"
         if difference is not None:
             raise JobRunningError(name, difference)
+        if place is not None and place.has_moved(plan):
+            self.notify(f"the streams have moved from {place.machine}, so {name} restarts")
+            kill_actor(coordinator_name(name))  # it may be waiting for that machine
+            kill_actor(events_name(name))
+            with suppress(NotReplacedError):  # then the replicas must restart too
+                return self.replace()
+            return None
         self.notify(
             f"{name} is already running on this cluster; attached to it. Ctrl-C stops the job"
         )

@@ -23,7 +23,7 @@ spec:
           - name: ray
             image: trilith-shop
             # KubeRay does not modify a command that contains `ray start`. The job starts with the head and stops gracefully on SIGTERM.
-            # The head's one CPU is for the coordinator and the events service, which cannot move to a replacement node.
+            # The head's one CPU is for the coordinator and the events service, whose volume only this pod mounts.
             command: [bash, -c]
             args:
               - >-
@@ -97,7 +97,25 @@ spec:
               ports: [*metrics]
               env: *env
               startupProbe: {tcpSocket: {port: 6380}, periodSeconds: 2, failureThreshold: 60}
-              readinessProbe: {tcpSocket: {port: 6380}}
+              # A pod is ready with its replica. Without one, it is ready if other pods serve every port, or 10 minutes after its start.
+              readinessProbe:
+                timeoutSeconds: 10
+                exec:
+                  command:
+                    - python3
+                    - -c
+                    - |
+                      import contextlib, http.client, os, sys, time
+                      PORTS = [8080, 8081]    # CHANGE, together with the Service's HTTP ports
+                      def status(host, port):
+                          with contextlib.suppress(OSError):
+                              connection = http.client.HTTPConnection(host, port, timeout=2)
+                              connection.request("GET", "/readyz")
+                              return connection.getresponse().status
+                      if local := {status("127.0.0.1", port) for port in PORTS} - {None}:
+                          sys.exit(200 not in local)
+                      if time.time() - os.lstat("/tmp/ray/session_latest").st_mtime < 600:
+                          sys.exit(any(status("shop", port) != 200 for port in PORTS))
               livenessProbe: {tcpSocket: {port: 6380}, failureThreshold: 6}
               resources:
                 requests: {cpu: "3", memory: 4Gi}

@@ -11,10 +11,12 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+import ray
 
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.cluster.fleet.running import TIMEOUT_S
@@ -24,9 +26,12 @@ from tests.e2e.processes import start
 from tests.faults.closed_loop import expected_labels, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of
 from tests.ports import free_port
+from tests.ray_cluster import add_machine
 from trilith.cluster.admin.replica_addresses import from_store
 from trilith.cluster.coordinator.stream_state import restore_metrics
 from trilith.cluster.errors import ReplacedError
+from trilith.cluster.fleet.ray import events_place
+from trilith.cluster.fleet.ray.actors import find_coordinator
 from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
@@ -173,3 +178,48 @@ def test_every_impression_is_trained_on_once(
     logs = Path(cluster.head_node.get_logs_dir_path())
     assert list(logs.glob("worker-*"))
     assert guarded.find_leaked_secrets(tmp_path, logs, rest, *messages) == []
+
+
+@pytest.mark.system
+def test_events_service_follows_its_streams_to_another_machine(cluster, tmp_path, monkeypatch):
+    serve, events = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    file = write_job(
+        tmp_path,
+        source={"format": "log", "path": "events/examples"},
+        events={"path": "events", "listen": events},
+        label={"column": "click"},
+        serve={"listen": serve},
+        cluster={"shards": 1, "workers": 1, "resources": {"events": {"num_cpus": 0}}},
+    )
+    job, messages = JobText.read(file, spread=ProcessCounts(), serve=True), []
+
+    def launch():
+        return launch_job(
+            job, cluster.address, wanted=ResumeSpec(), notify=messages.append, step=print
+        )
+
+    def train_one_more(run, total: int) -> None:
+        with EventsClient(events) as client:
+            client.append("examples", {"user_id": 7, "item_id": total, "click": 1})
+        with time_limit(done := threading.Event()):
+            poll = run.monitor(done, lambda now: now.examples >= total and done.set(), hold=True)
+        assert poll.progress.examples == total
+
+    pod = add_machine(cluster, 0, node_name="pod")
+    with monkeypatch.context() as patch:
+        patch.setattr(events_place, "last_written_node", lambda *_: pod.node_id)
+        with launch() as run:
+            try:
+                train_one_more(run, 1)
+                place = ray.get(find_coordinator(job.name).events_place.remote())
+                assert not place.has_moved(job.config())
+            finally:
+                cluster.remove_node(pod, allow_graceful=False)
+            until(lambda: not any(n["Alive"] for n in ray.nodes() if n["NodeID"] == pod.node_id))
+            assert not replace(place, token=place.token[::-1]).has_moved(job.config())
+            ray.kill(find_coordinator(job.name), no_restart=False)
+            run.detach()
+    with launch() as run:
+        assert not run.attached
+        train_one_more(run, 2)
+        assert not any("stopping 1 old replica" in message for message in messages)
