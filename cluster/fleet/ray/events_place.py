@@ -66,8 +66,7 @@ class EventsPlace:
         """Return the machine's current Ray node ID. Raises MachineGoneError."""
         for node in _live_nodes():
             if node_name(node) == self.machine:
-                found: str = node["NodeID"]
-                return found
+                return str(node["NodeID"])
         raise MachineGoneError(self.machine)
 
     def has_moved(self, plan: JobConfig) -> bool:

@@ -57,7 +57,6 @@ class KafkaSink:
 
     Producers that share a partition need distinct names. `topic_partitions` is the topic's partition count.
     `mark` is sent with the first record of an append, to distinguish appends with the same sequence number.
-    `too_large` counts the records that were dropped.
     """
 
     def __init__(
@@ -112,7 +111,7 @@ class KafkaSink:
         return found[-1][_PRODUCER].decode() if found else None
 
     def append(self, records: pa.RecordBatch, sequence: int) -> None:
-        """Append records exactly once. A record that is too large for the topic is dropped and logged."""
+        """Append records exactly once. An oversized record is dropped, logged and counted in `too_large`."""
         if self._producer is None:
             self.take_over()
         elif self._pending_producer is not None:
@@ -161,8 +160,7 @@ class KafkaSink:
             while self._producer.flush(_POLL_S) and not (self._in_transaction and self._rejected):
                 if clock.monotonic_s() >= until_s:
                     raise self._reset_after_failure(
-                        f"timed out after {self._timeout_s:g} s; check the broker, or raise "
-                        "transaction.timeout.ms in join.kafka.settings"
+                        f"timed out after {self._timeout_s:g} s; check the broker, or raise transaction.timeout.ms"
                     )
             failure = next(iter(self._rejected.values()), failure)
             if failure is not None and not is_too_large(failure):
@@ -223,8 +221,7 @@ class KafkaSink:
         self._in_transaction, self._pending_producer = False, None
         try:
             named = {"transactional.id": self._transactional_id, **settings}
-            reason = self._init_transactions(named)
-            if reason is None:
+            if (reason := self._init_transactions(named)) is None:
                 self._has_transactions = True
             else:
                 self._disable_transactions(reason, {"enable.idempotence": True, **settings})

@@ -202,8 +202,7 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
             _reject_lake_tables(url, filesystem, root, tables)
         nothing = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
-        base = root.rpartition("/")[0]
-        paths = [root]
+        base, paths = root.rpartition("/")[0], [root]
         nothing = ""
     elif _GLOB_SIGNS & set(root):
         base, paths = _expand_glob(filesystem, root)
