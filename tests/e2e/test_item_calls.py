@@ -4,6 +4,7 @@ import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import UTC, datetime
 
 import numpy as np
 import pytest
@@ -232,6 +233,25 @@ def test_updates_change_availability_both_ways_during_a_pause(tmp_path, monkeypa
             assert "the disk is full" in response["warning"]
             assert shop.count_actions() == stored + 2
         shop.expect(ITEMS - {"i4", "i5"})
+
+
+@pytest.mark.parametrize("has_joiner", [True, False])
+def test_training_orders_the_updates_of_one_day(tmp_path, monkeypatch, has_joiner):
+    monkeypatch.setitem(JOB, "event_time", {"column": "day", "format": "%Y%m%d"})
+    if not has_joiner:
+        monkeypatch.delitem(JOB, "join")
+        monkeypatch.delitem(JOB["serve"], "impressions")
+    with shop_in(tmp_path) as shop:
+        first_us = SystemClock().now_us()
+        shop.post("/v1/items", [{"item": "i0", "stock": 5}])
+        # This is the retry of a call whose first attempt did not reach the log.
+        shop.post(f"/v1/items?event_ts_us={first_us}", [{"item": "i0", "stock": 0, "brand": "b"}])
+        day = int(datetime.fromtimestamp(first_us // 1_000_000, UTC).strftime("%Y%m%d"))
+        appended = {"item": "i1", "stock": 0, "day": day, "event_ts_us": first_us}
+        shop.post(ACTIONS if has_joiner else "/v1/events/examples", appended)
+        shop.expect_attributes("i1", brand="acme", stock=0)
+        shop.expect_attributes("i0", brand="b", stock=5)
+        shop.expect(ITEMS - {"i1"})
 
 
 def test_a_challenger_adds_its_availability_rule_to_that_of_the_job(tmp_path, caplog):

@@ -1,12 +1,17 @@
 """Retries of item calls in a job whose event times are coarser than the calls' own times."""
 
 import json
+from contextlib import suppress
 from types import SimpleNamespace
 
+import pyarrow as pa
 import pytest
 
+from trilith.base.errors import JobBusyError
 from trilith.ingest import events_pb2 as pb
+from trilith.ingest.errors import SinkError
 from trilith.ingest.events_service.catalog import JobCatalog
+from trilith.ingest.joiner.records import with_timestamps
 from trilith.job import parse_job
 from trilith.job.planner import resolve_job_config
 from trilith.ps.withdrawals import Withdrawals
@@ -24,36 +29,99 @@ serve: {recommend: {item: item, available: stock}}
 events: {path: events}
 """
 FIRST_US = 1_798_000_000_100_000
+LATER_US, NOW_US = FIRST_US + 300_000, FIRST_US + 1_000_000
 
 
-class Backend:
-    """Stands in for the event log and the coordinator."""
+class Shop:
+    """A catalog with an event log and a coordinator in memory. `fault` names the part that fails."""
 
-    def __init__(self):
+    def __init__(self, pattern):
+        self.config = resolve_job_config(parse_job(JOB.replace("PATTERN", pattern)), follow=True)
+        self.stream = next(iter(self.config.events.rules.consumed_streams))
         self.withdrawals = Withdrawals()
-        self.producers = set()
+        self.log = {}
+        self.fault = None
+        self.restart()
 
-    def append(self, _records, producer, _sequence):
-        is_new = producer not in self.producers
-        self.producers.add(producer)
-        return is_new
+    def restart(self):
+        self.catalog = JobCatalog(self.config.examples, self.config.events.rules, self)
+
+    def append(self, records, producer, _sequence):
+        if self.fault == "log":
+            raise SinkError("the disk is full")
+        return self.log.setdefault(producer, records) is records
 
     def change_withdrawals(self, changes, **_):
+        if self.fault == "store":
+            raise JobBusyError("the store is slow")
         self.withdrawals = self.withdrawals.apply(changes)
 
-
-@pytest.mark.parametrize("pattern", ["%Y-%m-%d %H:%M:%S.%f", "%Y-%m-%d %H:%M:%S", "%Y-%m-%d"])
-def test_a_retry_does_not_undo_a_later_update_with_the_same_event_time(pattern):
-    config = resolve_job_config(parse_job(JOB.replace("PATTERN", pattern)), follow=True)
-    backend = Backend()
-    catalog = JobCatalog(config.examples, config.events.rules, backend)
-
-    def is_withdrawn_after(stock, time_us):
+    def update(self, stock, time_us):
         line = json.dumps({"item": "lamp", "stock": stock}).encode()
         request = pb.UpdateItemsRequest(json_lines=line, event_ts_us=time_us)
-        catalog.update(request, SimpleNamespace(stream=lambda _: backend), FIRST_US + 1_000_000)
-        return backend.withdrawals.is_withdrawn.tolist()
+        self.catalog.update(request, SimpleNamespace(stream=lambda _: self), NOW_US)
 
-    assert is_withdrawn_after(0, FIRST_US) == [True]
-    assert is_withdrawn_after(5, FIRST_US + 300_000) == [False]
-    assert is_withdrawn_after(0, FIRST_US) == [False]
+    def is_sold_out(self):
+        return self.withdrawals.is_withdrawn.item()
+
+    def event_time_us(self, records):
+        return with_timestamps(records, self.config.examples.event_time)["ts"][0].value
+
+
+def record(stock, ts, **more):
+    fields = {"item": "lamp", "stock": stock, "ts": ts, "event_ts_us": LATER_US}
+    return pa.RecordBatch.from_pylist([fields | more])
+
+
+@pytest.mark.parametrize("fault", [None, "log", "store", "restart"])
+@pytest.mark.parametrize("pattern", ["%Y-%m-%d %H:%M:%S.%f", "%Y-%m-%d %H:%M:%S", "%y%m%d"])
+def test_a_retry_does_not_undo_a_later_update(pattern, fault):
+    shop = Shop(pattern)
+    shop.fault = fault
+    with suppress(SinkError):
+        shop.update(0, FIRST_US)
+    shop.fault = None
+    if fault == "restart":
+        shop.restart()
+    shop.update(5, LATER_US)
+    shop.update(0, FIRST_US)
+    assert not shop.is_sold_out()
+    shop.catalog.retry_unsaved()
+    assert not shop.is_sold_out()
+    trained = {rows["stock"][0].as_py(): shop.event_time_us(rows) for rows in shop.log.values()}
+    assert trained == {0: FIRST_US, 5: LATER_US}
+
+
+def test_a_retry_does_not_undo_a_later_call_that_was_given_the_same_time():
+    shop = Shop("%Y-%m-%d")
+    for stock in (0, 5, 0):
+        shop.update(stock, FIRST_US)
+    assert not shop.is_sold_out()
+
+
+def test_a_queued_change_does_not_undo_a_later_record_with_the_same_time():
+    shop = Shop("%Y-%m-%d")
+    for stock, fault in (0, "store"), (5, None):
+        shop.fault = fault
+        shop.catalog.observe_append(shop.stream, record(stock, "2026-12-01"), NOW_US)
+    shop.catalog.retry_unsaved()
+    assert not shop.is_sold_out()
+
+
+@pytest.mark.parametrize(
+    ("appended", "wins"),
+    [
+        (record(0, "20261223"), True),
+        (record(0, 20261223), True),
+        (record(0, "20261222"), False),
+        (record(0, "20261223", user="ada"), False),
+    ],
+    ids=["today", "integer", "yesterday", "example"],
+)
+def test_an_appended_update_of_the_same_day_follows_an_earlier_call(appended, wins):
+    shop = Shop("%Y%m%d")
+    shop.update(5, FIRST_US)
+    records = shop.catalog.prepare_append(shop.stream, appended, NOW_US)
+    shop.catalog.observe_append(shop.stream, records, NOW_US)
+    assert shop.is_sold_out() == wins
+    assert shop.event_time_us(records) == (LATER_US if wins else shop.event_time_us(appended))

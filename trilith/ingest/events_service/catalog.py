@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 _DAY_US = 86_400_000_000
 # The maximum number of requests whose withdrawal changes are queued while the coordinator cannot save them.
 _MAX_UNSAVED = 10_000
+# Queued requests are saved in groups, so that the queue empties faster than new requests join it.
+_RETRIED_TOGETHER = 100
 # How many recent update calls are remembered, so that a retry does not change the list of withdrawals again.
 _MAX_APPLIED = 10_000
 
@@ -90,7 +92,7 @@ class JobCatalog:
         is_new = streams.stream(self._stream).append(stamped, producer, 1)
         if not is_new and producer in self._applied:
             # This call is a retry, so its changes were already applied. Repeating them could undo a later call's
-            # changes, because a coarse event_time.format can give both calls the same timestamp.
+            # changes, because a caller can give both calls the same event_ts_us.
             changes = []
         if not (delay := self._apply_ahead_of_training(changes)):
             self._applied.append(producer)
@@ -113,6 +115,12 @@ class JobCatalog:
         self._change([WithdrawalChange.restore(items, time_us)], wait=True)
         return pb.ItemsResponse(items=len(items))
 
+    def prepare_append(self, stream: str, records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
+        """Return the records to append, whose catalog updates are in one order with the item calls."""
+        if self._examples.features.recommended is None or stream != self._stream:
+            return records
+        return self._items.refine_times(records, now_us)
+
     def observe_append(self, stream: str, records: pa.RecordBatch, now_us: int) -> str:
         """Withdraw or restore items as the catalog updates in `records` require. Return any warning. Never raises."""
         rule = self._update_rule
@@ -122,22 +130,26 @@ class JobCatalog:
 
     def retry_unsaved(self) -> None:
         """Retry the withdrawal changes that the coordinator failed to save. Only one thread may call this."""
-        while self._unsaved:
-            self._change(self._unsaved[0], wait=False)
-            self._unsaved.popleft()
+        while count := min(len(self._unsaved), _RETRIED_TOGETHER):
+            self._change([new for at in range(count) for new in self._unsaved[at]], wait=False)
+            for _ in range(count):
+                self._unsaved.popleft()
 
     def _apply_ahead_of_training(self, changes: Sequence[WithdrawalChange], *warnings: str) -> str:
         """Withdraw or restore items now, without waiting for training to read their catalog updates.
 
         If the coordinator fails, queue the changes for a retry and add a warning. Return all warnings as one string.
         """
+        # At equal times the last change wins, so these changes must be repeated after any queued ones.
+        must_queue = bool(changes and self._unsaved)
         try:
             if changes:
                 self._change(changes, wait=False)
         except SinkError as error:
-            if len(self._unsaved) < _MAX_UNSAVED:
-                self._unsaved.append(changes)
+            must_queue = True
             warnings += (f"the records are stored, but their availability is delayed: {error}",)
+        if must_queue and len(self._unsaved) < _MAX_UNSAVED:
+            self._unsaved.append(changes)
         return "; ".join(filter(None, warnings))
 
     def _change(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:

@@ -16,7 +16,7 @@ from trilith.base.errors import TrilithError
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.python_records import values_to_column
-from trilith.ingest.joiner.records import with_timestamps
+from trilith.ingest.joiner.records import event_times, with_timestamps
 from trilith.ingest.joiner.spec import TIME
 from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.sources.stored_columns import find_column
@@ -147,16 +147,36 @@ class ItemRecords:
         return cleared
 
     def with_time(self, records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
-        """Add the arrival time to updates, also in the column and format of the job's event time."""
+        """Add the arrival time to updates, also in the column of the job's event time."""
         time, values = self._examples.event_time, dict[str, Any]({TIME: now_us})
         if isinstance(time, EventTimeSpec) and time.column != TIME:
-            now = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=now_us)
-            now = now.astimezone(ZoneInfo(time.zone) if time.zone else UTC)
-            has_pattern = "%" in time.format and not time.format.startswith("%s")
-            values[time.column] = now.strftime(time.format) if has_pattern else now.isoformat()
+            values[time.column] = _exact_time(now_us)
         for name, value in values.items():
             records = records.append_column(name, pa.repeat(value, records.num_rows))
         return records
+
+    def refine_times(self, records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
+        """Give appended catalog updates their arrival time, if the job's pattern spells it like their own time.
+
+        An update that is dated today would otherwise precede all of today's item calls.
+        """
+        time, rule = self._examples.event_time, self._catalog_rule
+        if not (rule and isinstance(time, EventTimeSpec) and "%" in time.format):
+            return records
+        place = records.schema.get_field_index(time.column)
+        if place < 0 or not (is_update := rule.matches(records)).any():
+            return records
+        given = records.column(place).to_pylist()
+        if not all(isinstance(value, str | int | None) for value in given):
+            return records
+        texts = [None if value is None else str(value) for value in given]
+        arrivals_us, is_known = event_times(records, now_us + MAX_SKEW_US)
+        zone = ZoneInfo(time.zone) if time.zone else UTC
+        for row in np.flatnonzero(is_update & is_known & (arrivals_us > 0)).tolist():
+            arrival = datetime.fromtimestamp(arrivals_us[row] // 1_000_000, zone)
+            if texts[row] == arrival.strftime(time.format):
+                texts[row] = _exact_time(int(arrivals_us[row]))
+        return records.set_column(place, time.column, pa.array(texts, pa.string()))
 
     def read_appended(
         self, records: pa.RecordBatch, rule: UpdateRule, now_us: int
@@ -220,6 +240,12 @@ class ItemRecords:
     def _input_rows(self, columns: pa.RecordBatch) -> InputRows:
         times_us = np.zeros(columns.num_rows, np.int64)
         return InputRows(columns, times_us, self._examples.features.missing)
+
+
+def _exact_time(time_us: int) -> str:
+    """Return a time in the spelling that every event_time.format accepts."""
+    time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=time_us)
+    return time.isoformat(timespec="microseconds")
 
 
 def _flatten(

@@ -227,10 +227,12 @@ class EventsService(pb_grpc.EventsServicer):
             records = self._screen_records(request, records, response)
             if not records.num_rows:
                 return response
+        if self._catalog is not None and records.num_rows:
+            records = to_storage_format(records)
+            records = self._catalog.prepare_append(request.stream, records, now_us)
         log = self._streams.stream(request.stream)
         response.is_repeated = not log.append(records, request.producer, request.sequence)
         if self._catalog is not None and records.num_rows and not response.is_repeated:
-            records = to_storage_format(records)
             warning = self._catalog.observe_append(request.stream, records, now_us)
             response.warning = "; ".join(filter(None, [response.warning, warning]))
         return response

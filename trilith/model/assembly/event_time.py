@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow.compute as pc
 
 from trilith.model.columns.time_patterns import UNKNOWN_ZONE, compile_time_pattern
 from trilith.model.columns.times import (
@@ -17,6 +18,7 @@ from trilith.model.columns.times import (
     parse_times,
     parse_times_with_pattern,
 )
+from trilith.model.columns.values import as_strings
 from trilith.model.columns.zones import load_zone
 from trilith.model.errors import FeatureError
 
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 _FEATURE = "event_time"
 # strptime patterns that mean seconds since the Unix epoch.
 _SECONDS = ("%s", "%s.%f")
+# The events service writes the times of catalog updates like this, because a pattern may be too coarse to order them.
+_EXACT_TIME = r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}\+00:00$"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +40,7 @@ class EventTimeSpec:
     format: A unit since the Unix epoch (model.columns.times.UNITS), "auto" to infer the unit from the number of
         digits, "excel" for Excel serial days, "iso" to reject numbers, or a strptime pattern such as
         "%y%m%d%H". Except with a pattern, ISO 8601 strings and Arrow timestamps and dates are always
-        accepted.
+        accepted. Every format accepts the spelling 2027-01-02T03:04:05.000000+00:00.
     zone: The name of the time zone for values that have none. The default is UTC.
     Times before 1970 or after 2106 are rejected. Raises FeatureError for an unknown format or zone.
     """
@@ -71,6 +75,11 @@ class EventTimeSpec:
             times = parse_times(column, "s", zone)
         elif "%" in self.format:
             times = parse_times_with_pattern(column, compile_time_pattern(self.format), zone)
+            if (times < 0).any():
+                texts = as_strings(column)[0]
+                is_exact = pc.match_substring_regex(texts, _EXACT_TIME)
+                exact = parse_times(pc.if_else(is_exact, texts, None), ISO)
+                times = np.where(exact >= 0, exact, times)
         else:
             times = parse_times(column, self.format, zone)
         bad = (times < 0) | (times >= LIMIT_US)
