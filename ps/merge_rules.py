@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64, U32
+    from collections.abc import Callable
+
+    from trilith.base.arrays import F32, I64, U32, U64
 
 # Stores record AppendLatest and KeepLatest under this name.
 LATEST = "latest by event order"
@@ -58,6 +60,14 @@ class EntryRule(MergeRule):
     def merge(self, rows: F32, updates: F32) -> F32:
         self.add(rows, np.arange(len(rows)), np.array(updates))
         return rows
+
+    def destinations(self, fids: U64, read: Callable[[str, U64], F32]) -> U64:
+        """Return the key of each entry's row, which must be in the hash bucket of the entry's feature ID.
+
+        read: Returns rows of one of the shard's tables, without the updates of this push.
+        """
+        del read
+        return fids
 
 
 @dataclass(frozen=True)

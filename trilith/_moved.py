@@ -119,7 +119,7 @@ _TABLE = {
     ("tools.report", "tools.report"): "axes>intervals",
     ("worker", "worker"): "rate>heartbeat_thread retrieval_learners>retrieval_steps",
     ("worker", "worker.pacing"): "rotation>turns",
-    ("worker.learning", "worker.pacing"): "alignment>windows arrivals>item_arrivals turns>turn_client",
+    ("worker.learning", "worker.pacing"): "alignment>windows turns>turn_client",
     ("worker.stream", "worker.pacing"): "aligned>window_buffer",
     ("worker", "worker.accounting"): "ledger merging quarantine state usability",
     ("worker", "worker.learning"): "alignment delayed_labels enrichment example_learners feed frozen_model grain learners "

@@ -218,7 +218,6 @@ class LearnerFactory:
             needs_lookups=learner.needs_lookups,
             in_flight=in_flight,
             sampler=self._sampler,
-            partition_share=1.0 if pacing.shares_partitions else pacing.share,
         )
         steps = make_steps(context)
         own_loss = Pipeline.from_model(self._model).own_loss

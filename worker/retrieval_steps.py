@@ -10,7 +10,6 @@ from trilith.model.recommender.retrieval_logs import retrieval_logs, retrieval_u
 from trilith.ps.client import RoutingClient
 from trilith.worker.learning.enrichment import EnrichmentStep, supervised_steps
 from trilith.worker.learning.item_sampling import ItemSamplingStep
-from trilith.worker.pacing.item_arrivals import ItemArrivals
 
 if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
@@ -36,12 +35,7 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
     if (exposure := Exposure.from_spec(features)) is not None:
         from trilith.worker.learning.feed import ViewCountStep
 
-        item, share = str(features.recommended), context.partition_share
-        arrivals = ItemArrivals(context.client, exposure, share)
-        step = ViewCountStep(
-            client, exposure, item, share, relist=arrivals.relist, is_counted=arrivals.is_counted
-        )
-        steps.append(step)
+        steps.append(ViewCountStep(client, exposure, str(features.recommended)))
     if context.sampler is not None:
         steps.append(partial(context.sampler.attach_sample, client))
     if features.stride is not None:
@@ -54,10 +48,7 @@ def recommender_steps(context: StepContext) -> list[BatchStep]:
     from trilith.worker.learning.recommender_learner import PushPlanner
 
     model = cast("RecommenderCore", context.model)
-    relist = None
-    if (exposure := model.retrieval.exposure) is not None:
-        relist = ItemArrivals(context.client, exposure, context.partition_share).relist
-    planner = PushPlanner(model, context, relist)
+    planner = PushPlanner(model, context)
     return [*supervised_steps(context), planner.check_catalog, planner.plan]
 
 

@@ -109,10 +109,12 @@ class StateTables:
         for name in self._embeddings:
             if name in updates:
                 ensure_embeddings(self._tables[name], updates[name].fids, now_s)
-        for name, (fids, rows) in updates.items():
+        keys = {name: self._destinations(name, update.fids) for name, update in updates.items()}
+        for name, fids in keys.items():
             if name in self._embeddings:
                 continue
             table = self._tables[name]
+            rows = updates[name].rows
             rule = table.spec.rule
             assert isinstance(rule, MergeRule)  # noqa: S101  # check_update() has passed
             if name in self._attached:
@@ -130,6 +132,11 @@ class StateTables:
                     rows = rule.merge(table.pull(fids), rows)
                 no_state = np.empty((fids.size, 0), np.float32)
                 table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))
+
+    def _destinations(self, name: str, fids: U64) -> U64:
+        if isinstance(rule := self._tables[name].spec.rule, EntryRule) and len(fids):
+            return rule.destinations(fids, lambda table, keys: self._tables[table].pull(keys))
+        return fids
 
     def remove_orphans(self) -> None:
         """Remove the per-ID state, such as ID names, of embeddings that were removed since the last call."""

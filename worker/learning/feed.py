@@ -21,7 +21,7 @@ from trilith.model.recommender.updates import concat_updates
 from trilith.model.record_kinds import Effect
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.features.enricher import Pull
@@ -29,14 +29,10 @@ if TYPE_CHECKING:
     from trilith.model.recommender.retrieval import Retrieval
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import StateUpdate
-    from trilith.ps.stream import Spans
     from trilith.worker.learning.batch_reads import BatchReads
     from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.counted import CountedExamples
     from trilith.worker.stream.preparation import PreparedBatch
-
-    # Corrects the updates of a batch that is repeated after a failure. See worker.pacing.item_arrivals.
-    Relist = Callable[[Spans, U64, I64, dict[str, StateUpdate]], dict[str, StateUpdate]]
 
 _US = 1_000_000
 
@@ -56,22 +52,8 @@ def extract_exposures(seen: CountedExamples, users: U64, items: U64) -> Shown:
 class ViewCountStep:
     """The step that counts views and clicks for the selection rules, in a supervised job with serve.recommend."""
 
-    def __init__(
-        self,
-        client: RoutingClient,
-        exposure: Exposure,
-        item: str,
-        share: float,
-        *,
-        relist: Relist,
-        is_counted: Callable[[Spans], bool],
-    ) -> None:
-        """Create the step. `relist` and `is_counted` are methods of worker.pacing.item_arrivals.ItemArrivals."""
+    def __init__(self, client: RoutingClient, exposure: Exposure, item: str) -> None:
         self._pull, self._exposure, self._item = client.pull, exposure, item
-        self._share, self._relist, self._is_counted = share, relist, is_counted
-        # The number that the next new item gets in the @arrivals table. The shards have this counter too, but their
-        # value may not include this worker's unacknowledged batches.
-        self._arrivals = 0
 
     def __call__(self, ready: Ready) -> Ready:
         seen = ready.prepared.seen
@@ -79,12 +61,7 @@ class ViewCountStep:
             return ready
         names = self._exposure.rules.user or self._item, self._item
         shown = extract_exposures(seen, *(seen.batch.columns[name].fids for name in names))
-        counted = self._exposure.count_impressions(shown, self._pull, self._arrivals, self._share)
-        spans = ready.prepared.batch.spans
-        if not self._is_counted(spans):
-            self._arrivals = counted.arrivals
-        updates = self._relist(spans, shown.items, shown.event_ts_us, counted.updates)
-        return ready.with_updates(updates)
+        return ready.with_updates(self._exposure.count_impressions(shown, self._pull).updates)
 
 
 def feed_updates(
@@ -94,8 +71,6 @@ def feed_updates(
     guests: U64 | None,
     items: U64,
     pull: Pull,
-    *,
-    share: float,
 ) -> dict[str, StateUpdate]:
     """Return the updates to a feed's own tables, such as view counts. `users` has one ID per record of `seen`."""
     assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
@@ -112,7 +87,7 @@ def feed_updates(
 
             sums = pull({USER_LABELS: known})[USER_LABELS]
             moves[USER_LABELS] = guest_sum_transfers(sums, known, users[logins[first]])
-    counted = retrieval.exposure.count_impressions(shown, pull, share=share)
+    counted = retrieval.exposure.count_impressions(shown, pull)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
     sources = (source for source in retrieval.sources if isinstance(source, FeedSource))
     return concat_updates(

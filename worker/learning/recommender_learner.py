@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from trilith.model.recommender.updates import BatchChanges
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import PulledWeights
-    from trilith.worker.learning.feed import Relist
     from trilith.worker.learning.learners import Ready
     from trilith.worker.learning.step import BatchResult, TrainingStep
     from trilith.worker.learning.step_runner import StepContext
@@ -67,11 +66,10 @@ _MOST_UNLISTED = 20
 class PushPlanner:
     """The steps that compute a recommender's push, which its learner then only sends."""
 
-    def __init__(self, model: RecommenderCore, context: StepContext, relist: Relist | None) -> None:
-        """Create the planner, which uses `model` exclusively. Only a feed has `relist`."""
+    def __init__(self, model: RecommenderCore, context: StepContext) -> None:
+        """Create the planner, which uses `model` exclusively."""
         client, enrichers = context.client, context.enrichers
         self._stages = context.stages
-        self._share, self._relist = context.partition_share, relist
         self._options, self._retrieval = model.options, model.retrieval
         self._slots = {
             table: [field.slot for field in model.layout.fields if field.table == table]
@@ -250,11 +248,8 @@ class PushPlanner:
         updates = changes.updates
         for other in others:
             updates = other.prepend_to(updates)
-        if seen is not None and self._relist is not None:
-            updates |= feed_updates(
-                self._retrieval, seen, users, guests, items, reads.pull, share=self._share
-            )
-            updates = self._relist(step.spans, items, batch.event_ts_us, updates)
+        if seen is not None:
+            updates |= feed_updates(self._retrieval, seen, users, guests, items, reads.pull)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         if self._scorer is None:
             counted = {

@@ -36,7 +36,6 @@ class StepContext(NamedTuple):
     needs_lookups: Whether the learner takes batches with deduplicated feature IDs.
     in_flight: The earlier batches that the shards have not acknowledged yet, oldest first.
     sampler: Computes recommendations for the top-k metrics. It is set for a supervised job with serve.recommend.
-    partition_share: The fraction of the job's partitions that this worker reads. Workers that take turns read all.
     """
 
     model: Model
@@ -50,7 +49,6 @@ class StepContext(NamedTuple):
     needs_lookups: bool
     in_flight: Sequence[Ready]
     sampler: RetrievalSampler | None
-    partition_share: float
 
 
 class StepRunner:

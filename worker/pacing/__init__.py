@@ -1,6 +1,6 @@
 """Keep several workers in step, by shared windows of event time or by turns (worker.stream.pacing).
 
-Interface: `choose_pacing` and `item_arrivals`.
+Interface: `choose_pacing`.
 """
 
 from __future__ import annotations

@@ -16,14 +16,12 @@ from trilith.ps.shard.handle import CompletedCall, LendingShard
 from trilith.ps.state.event_order import RANK_BITS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
-    from trilith.ps.messages import ExamplePush, PushReceipt, Rotation, StateUpdate
+    from trilith.ps.messages import ExamplePush, PushReceipt, Rotation
     from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.stream import Spans
     from trilith.worker.stream.micro_batch import MicroBatch
-
-    StateUpdates = Mapping[str, StateUpdate]
 
 # How long a shard holds a push whose turn has not come. The worker then checks for an interruption, and resends it.
 _LOCAL_WAIT_MS, _REMOTE_WAIT_MS = 20, 500
@@ -60,9 +58,6 @@ class TurnTakingClient(RoutingClient):
         # the records of the oldest one that have been pushed.
         self._turns: deque[tuple[Turn, int]] = deque()
         self._pushed = 0
-        # A hook that may rewrite a push's state updates just before they are sent (worker.pacing.item_arrivals). It may
-        # call wait_for_others() to read state that includes all earlier batches.
-        self.revise: Callable[[Spans, StateUpdates], StateUpdates] = lambda _, updates: updates
 
     def select(self, stream: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
         """Yield this worker's batches of the stream that all workers read."""
@@ -84,14 +79,13 @@ class TurnTakingClient(RoutingClient):
     def begin_push(self, push: Push) -> CompletedCall[PushReceipt]:
         """Send the push in its turn. Unlike the base method, this blocks until every shard has applied it."""
         with self._next_turn(push.spans) as turn:
-            push = replace(push, state=self.revise(push.spans, push.state))
             return CompletedCall(self._send(push, turn))
 
     @contextmanager
     def in_stream_order(self, examples: ExamplePush) -> Iterator[ExamplePush]:
         with self._next_turn(examples.spans) as turn:
             self.wait_for_others()
-            yield replace(examples, state=self.revise(examples.spans, examples.state))
+            yield examples
             self._send(Push((), 0), turn)
 
     def wait_for_others(self) -> bool:

@@ -11,7 +11,6 @@ A @views row is laid out like a @users row, and an @outcomes row like two @items
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
@@ -22,6 +21,7 @@ from xxhash import xxh3_64_intdigest
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
 from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, FIRST, HISTORY_HEAD
+from trilith.model.recommender.kernels.page_keys import advance_to_bucket
 from trilith.model.recommender.requests import Requests, matching_key_indices
 from trilith.model.recommender.tables import (
     HALF_LIVES_S,
@@ -39,7 +39,7 @@ from trilith.ps.messages import StateUpdate
 from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.features import FeatureSpec
@@ -58,8 +58,13 @@ _VIEWS_TTL_S = 365 * 86_400
 _TRIAL_CLICKS, _MOST_TRIAL_VIEWS = 0.3, 10
 _PART = COUNTS + len(HALF_LIVES_S)
 # New items get consecutive numbers, and each page (row) of the table @arrivals lists the items of this many numbers.
-# A page has space for twice as many, because two workers may give the same number to different items.
+# A page has space for twice as many, because earlier releases could give the same number to different items.
 PAGE_ITEMS = 16
+# Each page has a range of keys, which lacks a key in a given hash bucket with a probability of e^-64. The ranges lie
+# above the consecutive keys that earlier releases gave their pages.
+_FIRST_PAGE_KEY, _KEYS_PER_PAGE = 1 << 47, 1 << 16
+# This field of an @outcomes row has the time, plus 1, of the record that created the row. Older records do not lower it.
+_ARRIVED = _PART + FIRST
 # A request samples one page of @arrivals per exponent. The page's age, from 0 (newest) to 1 (oldest), is a uniform
 # random number raised to that exponent, which favors new items.
 _POWERS = 4, 2, 1
@@ -77,7 +82,20 @@ class AddOutcomes(EntryRule):
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         given = as_float64(entries)
         both = pack_entries(given[:, 0].repeat(2), given[:, 1:].reshape(-1))
+        arrived = as_float64(rows)[:, _ARRIVED]
+        kept = np.where(arrived[places] > 0, arrived[places], given[:, 0] + 1)
         AddDecayed().add(rows, np.add.outer(2 * places, (0, 1)).reshape(-1), both)
+        # In reverse order, a row's first entry is assigned last.
+        arrived[places[::-1].copy()] = kept[::-1]
+
+
+@dataclass(frozen=True)
+class AppendArrivals(KeepBest):
+    """Puts new items on the next pages. Entries have the key of the counter, which the same push must advance."""
+
+    def destinations(self, fids: U64, read: Callable[[str, U64], F32]) -> U64:
+        numbers = item_arrival_count(read(OUTCOMES, fids[:1])) + np.arange(len(fids))
+        return _keys_beside_counter(fids[:1], numbers // PAGE_ITEMS)
 
 
 class Shown(NamedTuple):
@@ -135,13 +153,11 @@ class ExposureUpdates(NamedTuple):
     updates: The changes to push, by state table.
     items: The batch's distinct items.
     outcomes: The updated counts of each of `items`, followed by one row with the totals of all items.
-    arrivals: The number that the next new item gets in the @arrivals table.
     """
 
     updates: dict[str, StateUpdate]
     items: U64
     outcomes: Outcomes
-    arrivals: int
 
 
 def position_bias_weights(positions: F32 | I64) -> F32:
@@ -193,7 +209,7 @@ class Exposure:
         rule = MoveHistories() if len(users) > 1 else AddToHistory()
         return [
             state_table_spec(OUTCOMES, 4 * _PART, AddOutcomes(), items),
-            state_table_spec(ARRIVALS, 8 * PAGE_ITEMS, KeepBest(), items),
+            state_table_spec(ARRIVALS, 8 * PAGE_ITEMS, AppendArrivals(), items),
             *([state_table_spec(VIEWS, width, rule, users)] if users else []),
             *(
                 [state_table_spec(CLICKED, 1, Overwrite(), users)]
@@ -207,7 +223,7 @@ class Exposure:
         """The keys of two special rows of @outcomes: the totals of all items, and the counter that numbers new items.
 
         The counter reuses the row layout. Its `views` field holds the next free number, and its `clicks` field
-        holds how many numbers were left unused.
+        holds how many numbers earlier releases left unused.
         """
         return self.keys(_TOTALS_SALT, np.arange(2))
 
@@ -224,38 +240,30 @@ class Exposure:
         counter = Outcomes.from_rows(pull({OUTCOMES: self.global_counter_keys[1:]})[OUTCOMES])
         return float(counter.views[0] - counter.clicks[0])
 
-    def count_impressions(
-        self, shown: Shown, pull: Pull, earlier: int = 0, share: float = 1.0
-    ) -> ExposureUpdates:
-        """Count the views and clicks of a nonempty batch, and number its new items. Return the updates to push.
-
-        earlier: The lowest number that a new item may get in the @arrivals table.
-        share: This worker's share of the job's partitions. The other workers may number items at the same time.
-        """
+    def count_impressions(self, shown: Shown, pull: Pull) -> ExposureUpdates:
+        """Count the views and clicks of a nonempty batch, and list its new items. Return the updates to push."""
         items, first, places = np.unique(shown.items, return_index=True, return_inverse=True)
-        rows = pull({OUTCOMES: np.append(items, self.global_counter_keys)})[OUTCOMES]
-        outcomes, entries = Outcomes.from_rows(rows), shown.to_update_entries()
+        rows = pull({OUTCOMES: np.append(items, self.global_counter_keys[:1])})[OUTCOMES]
+        entries = shown.to_update_entries()
         times_s = shown.event_ts_us[first] / _US
         # After a failure, a batch may be repeated although the item's shard has already applied it. So an item also
-        # counts as new if its stored first-seen time equals the time of its first record in this batch.
-        is_new = (outcomes.first_seen_s[:-2] < 0) | (outcomes.rows[:-2, 0, FIRST] == times_s + 1)
+        # counts as new if one of these records has the time of the record that created its row.
+        arrived = as_float64(rows)[:-1, _ARRIVED]
+        is_new = arrived == 0
+        is_new[places[arrived[places] == shown.event_ts_us / _US + 1]] = True
         new = np.flatnonzero(is_new & ~is_anonymous(items))
         new = new[np.argsort(first[new])]
-        earlier = max(earlier, int(outcomes.views[-1]))
-        spacing = _arrival_spacing(len(new), share)
-        pages = (earlier + spacing * np.arange(len(new))) // PAGE_ITEMS
-        numbers = spacing * len(new)
         listed = pack_entries(fids_to_values(items[new]) + 1, times_s[new])
-        arrivals = np.array([[times_s.max(), numbers, numbers - len(new)]]).view(np.float32)
+        arrivals = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
         keys = np.concatenate([shown.items, self.global_counter_keys.repeat([len(entries), 1])])
         added = np.concatenate([entries, entries, arrivals])
         AddOutcomes().add(rows, np.append(places, np.full(len(places), len(items))), added[:-1])
         updates = {
             OUTCOMES: StateUpdate(keys, added),
-            ARRIVALS: StateUpdate(self.page_keys(pages), listed),
+            ARRIVALS: StateUpdate(self.global_counter_keys[1:].repeat(len(new)), listed),
         }
         updates |= self._user_state_updates(shown)
-        return ExposureUpdates(updates, items, Outcomes.from_rows(rows[:-1]), earlier + numbers)
+        return ExposureUpdates(updates, items, Outcomes.from_rows(rows))
 
     def _user_state_updates(self, shown: Shown) -> dict[str, StateUpdate]:
         if not self.user_slots:
@@ -303,8 +311,10 @@ class Exposure:
         return rows[:, ::2].astype(np.int64) - 1
 
     def page_keys(self, pages: I64) -> U64:
-        """Return the keys of some pages of @arrivals, given their indices."""
-        return (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64)
+        """Return two keys for each index of a page of @arrivals: that of earlier releases, and the current one."""
+        keys = (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64).repeat(2)
+        keys[1::2] = _keys_beside_counter(self.global_counter_keys[1:], pages)
+        return keys
 
     def user_views_and_clicks(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
         """Return two arrays that describe one user's history with each of `items`.
@@ -336,15 +346,12 @@ class Exposure:
         return found
 
 
-def _arrival_spacing(items: int, share: float) -> int:
-    """Return the step between the numbers of a batch's new items. The gaps leave space for other workers' items.
-
-    share: This worker's fraction of the job's partitions. Each page of @arrivals has space for PAGE_ITEMS extra items.
-        If this worker's fraction of that space holds all its new items, no gaps are needed.
-    """
-    if items <= PAGE_ITEMS * share:
-        return 1
-    return 1 << max(0, math.ceil(-math.log2(2 * share)))
+def _keys_beside_counter(counter: U64, pages: I64) -> U64:
+    """Return keys for pages in the slot and hash bucket of `counter` (uint64[1]), so that one shard has them all."""
+    prefix = counter.item() >> IDENTITY_BITS << IDENTITY_BITS
+    keys = (pages * _KEYS_PER_PAGE).astype(np.uint64) + np.uint64(prefix | _FIRST_PAGE_KEY)
+    advance_to_bucket(keys, counter.copy())
+    return keys
 
 
 def item_arrival_count(row: F32) -> int:
