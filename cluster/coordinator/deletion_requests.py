@@ -6,14 +6,14 @@ import json
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pyarrow as pa
 
 from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
 from trilith.cluster.coordinator.reports import RemainingData
+from trilith.model.columns.missing import MissingStrings
 from trilith.model.deleted_ids import ITEM_TABLES
 from trilith.model.features.statistics import Statistics
-from trilith.model.fids import column_fids, is_anonymous
+from trilith.model.fids import is_anonymous, text_identities
 from trilith.ps.state.label_counts import PAIRS
 
 if TYPE_CHECKING:
@@ -42,7 +42,8 @@ def resolve_ids(
         raise SpecError(f"{feature!r} belongs to the recommended items; withdraw an item instead")
     if not 0 < len(ids) <= MOST_IDS:
         raise SpecError(f"cannot delete {len(ids):,} IDs at once; give 1 to {MOST_IDS:,}")
-    identities = column_fids(np.uint64(0), pa.array(ids, pa.string()))
+    rounds = json.loads(model.recipe or "{}").get("rounds_fractions", False)
+    identities = text_identities(ids, MissingStrings(rounds_fractions=rounds)).view(np.uint64)
     if (is_shared := is_anonymous(identities)).any():
         raise SpecError(
             f"{ids[int(is_shared.argmax())]!r} stands for a missing ID; give a user's own ID"

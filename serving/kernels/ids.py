@@ -251,8 +251,8 @@ def cells_to_inputs(
 ) -> Int:
     """Write numeric features to `out` (float32[size, width]), which holds the inputs of missing values.
 
-    rules: float64[features, 7], each feature's column, input, index in TRANSFORMS, mean, scale, whether a
-        missing value is invalid, and whether the scaling is learned.
+    rules: float64[features, 8], each feature's column, input, index in TRANSFORMS, mean, scale, whether a
+        missing value is invalid, whether the scaling is learned, and whether FractionRules.round() applies.
     markers: The numbers that count as missing.
     unusual: Receives indices of `rules`, whose number is returned.
     """
@@ -273,6 +273,7 @@ def cells_to_inputs(
             if is_missing:
                 is_usual &= rules[feature, 5] == 0
                 continue
+            x = np.float64(np.float32(x)) if rules[feature, 7] and abs(x) < 2.0**24 else x
             if is_learned and _CLIP < abs(x) < math.inf:
                 x = np.float64(math.copysign(_CLIP, x))
             value = float(x)

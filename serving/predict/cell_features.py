@@ -13,7 +13,6 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.batch import Batch, FidColumn
-from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.numbers import NumericColumn, missing_numbers, parse_numbers
 from trilith.model.errors import ModelError
 from trilith.model.features import FidFeature, MultiValued, Numeric
@@ -151,7 +150,8 @@ class CellFeatures:
     def _number_rule(self, feature: Numeric) -> tuple[float, ...]:
         place = self._columns[feature.column], self._layout.dense_slices[feature.name].start
         scaling = TRANSFORMS.index(feature.transform), feature.mean or 0.0, feature.scale or 1.0
-        return *place, *scaling, feature.is_required and not feature.normalised, feature.normalised
+        flags = feature.is_required and not feature.normalised, feature.normalised
+        return *place, *scaling, *flags, self._missing.rounds_fractions and not feature.mean
 
     def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         """Return a request's features, or None if it is invalid or has too many IDs."""
@@ -258,7 +258,7 @@ class _CellRows(InputRows):
         request, at = self._request, self._places[name]
         begin, count = request.firsts.item(at), self.size if request.varies[at] else 1
         kinds, words = request.kinds[begin : begin + count], request.words[begin : begin + count]
-        if wire.TEXT in kinds.tobytes() or self.missing != USUAL_MISSING:
+        if wire.TEXT in kinds.tobytes() or not self.missing.is_usual:
             return parse_numbers(self.column(feature, name), self.missing)
         integers = np.where(kinds, words, np.nan)
         values = np.where(kinds == wire.NUMBER, words.view(np.float64), integers)

@@ -14,7 +14,6 @@ import pyarrow as pa
 
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.columns.canonical import as_string
-from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.numbers import NumericColumn
 from trilith.model.features import Cross, FidFeature, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
@@ -66,7 +65,7 @@ class ContextReader:
         has_plain_lists = not any(f.is_sequence or f.weighted for f in spec.layout.fields)
         # The features of an empty context, or None if all contexts take the general path.
         self._defaults = None
-        if has_plain_lists and not spec.computed and spec.missing == USUAL_MISSING:
+        if has_plain_lists and not spec.computed and spec.missing.is_usual:
             nothing = pa.RecordBatch.from_pydict(dict.fromkeys(spec.columns, pa.nulls(1)))
             self._defaults = spec.extract(nothing, np.zeros(1, np.int64), requested=True)
 
@@ -115,16 +114,17 @@ class ContextReader:
         if defaults is None or not self._counted.isdisjoint(values):
             return None
         rows, columns, dense = _ContextRows(context), dict(defaults.columns), defaults.dense.copy()
+        rows.missing = self._spec.missing
         for feature in self._features:
             value = values.get(feature.columns[0]) if feature.columns else None
             if value is None and feature.columns and not feature.is_required:
                 continue
             if isinstance(feature, FidFeature) and feature.reads == "id":
-                if (identity := value_identity(value)) is None:
+                if (identity := value_identity(value, rows.missing)) is None:
                     return None
                 fid = feature.slot << IDENTITY_BITS | identity
                 columns[feature.name] = FidColumn(np.array([fid], np.uint64))
-            elif isinstance(feature, MultiValued) and (listed := _read_list(feature, value)):
+            elif isinstance(feature, MultiValued) and (listed := _read_list(feature, value, rows)):
                 columns[feature.name] = listed
             elif not _is_plain_number(value) or (feature.has_many and feature.columns):
                 return None
@@ -153,7 +153,7 @@ def _is_plain_number(value: object) -> bool:
     return not isinstance(value, list)
 
 
-def _read_list(feature: MultiValued, value: object) -> FidColumn | None:
+def _read_list(feature: MultiValued, value: object, rows: InputRows) -> FidColumn | None:
     """Return the feature IDs of one example's values, or None if they must be split or limited first."""
     texts = [as_string(member) or "" for member in (value if isinstance(value, list) else [value])]
     if (
@@ -162,7 +162,7 @@ def _read_list(feature: MultiValued, value: object) -> FidColumn | None:
         or (feature.attribute_of and len(texts) > feature.max_values)
     ):
         return None
-    identities = text_identities(texts).view(np.uint64)
+    identities = text_identities(texts, rows.missing).view(np.uint64)
     fids = identities[identities != MISSING_IDENTITY] | np.uint64(feature.slot << IDENTITY_BITS)
     return FidColumn(fids, np.array([0, len(fids)]))
 

@@ -156,7 +156,7 @@ def _parse_filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> At
         np.sort(filter_values(feature, values, spec))
         for values in (message.any_of, message.none_of)
     ]
-    given += [np.array(least), np.array(most)]
+    given += [np.array([float(spec.missing.canonical(str(x))) for x in xs]) for xs in (least, most)]
     if isinstance(feature, FidFeature):
         return AttributeFilter(feature.name, given[0], given[1], given[2], given[3])
     sizes = np.abs(np.concatenate(given).real)

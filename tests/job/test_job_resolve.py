@@ -19,7 +19,7 @@ from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.job.schema.document import parse_document
 from trilith.job.schema.features import make_feature_section
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
-from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
+from trilith.model.columns.missing import MissingStrings
 from trilith.model.features import (
     KINDS,
     Bucketised,
@@ -221,9 +221,9 @@ def test_the_time_unit_is_inferred_unless_the_job_sets_it() -> None:
 
 
 def test_a_job_can_define_its_missing_values() -> None:
-    assert plan_of().examples.features.missing == USUAL_MISSING
+    assert plan_of().examples.features.missing.is_usual
     chosen = plan_of(missing=["NA", "-1"]).examples.features.missing
-    assert chosen == MissingStrings(("NA", "-1"), ())
+    assert chosen == MissingStrings(("NA", "-1"), (), rounds_fractions=True)
 
 
 def test_formats_without_a_list_type_require_a_separator() -> None:

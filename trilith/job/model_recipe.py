@@ -102,6 +102,7 @@ class ModelRecipe(Struct, frozen=True):
     batches_if_wide: Whether a DeepFM with `fast_layers` trains per batch by default if its examples have many IDs.
     scales_batches: Whether the default batch size depends on the number of dense weights and on a module's memory use.
     checks_towers: Whether a module's invalid query_vectors() or item_vectors() is an error instead of a warning.
+    rounds_fractions: Whether the 32-bit and 64-bit forms of a fraction are one value (FractionRules).
     """
 
     version: int = VERSION
@@ -123,6 +124,7 @@ class ModelRecipe(Struct, frozen=True):
     item: str | None = None
     scales_batches: bool = False
     checks_towers: bool = False
+    rounds_fractions: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.columns.missing import MissingStrings
 from trilith.model.features import Categorical, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import IDENTITY_MASK, column_fids, slot_prefix
@@ -135,5 +136,7 @@ def deleted_record_mask(columns: pa.RecordBatch, ids: Mapping[str, U64]) -> Bool
     rows = InputRows(columns, np.zeros(columns.num_rows, np.int64))
     mask = np.zeros(rows.size, np.bool_)
     for name in filter(rows.has_typed_column, ids):
-        mask |= is_among(column_fids(np.uint64(0), rows.id_column(name, name)), ids[name])
+        for rules in (rows.missing, MissingStrings(rounds_fractions=True)):  # for either recipe
+            fids = column_fids(np.uint64(0), rows.id_column(name, name), rules)
+            mask |= is_among(fids, ids[name])
     return mask

@@ -15,7 +15,7 @@ Hashes are truncated to their low 48 bits.
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -29,7 +29,7 @@ from trilith.model.columns.arrow import (
     text_buffers,
     to_int64_filled,
 )
-from trilith.model.columns.canonical import BOOLEANS, as_string, canonical_text, is_integer_text
+from trilith.model.columns.canonical import BOOLEANS, FRACTION, as_string, is_integer_text
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL_MISSING
 from trilith.model.errors import FeatureError
 from trilith.model.kernels.fids import ALIAS_SLOTS, integers_to_fids, texts_to_fids
@@ -60,8 +60,8 @@ def make_fid(slot: int, identity: int | str | None) -> int:
     return int(column_fids(slot_prefix(f"slot {slot}", slot), column)[0])
 
 
-def value_identity(value: object) -> int | None:
-    """Return the identity of a Python value, given the usual missing values. Return None for unusual types."""
+def value_identity(value: object, missing: MissingStrings = USUAL_MISSING) -> int | None:
+    """Return the identity of a Python value, if `missing` has the usual markers. Return None for unusual types."""
     if type(value) is int and 0 <= value <= IDENTITY_MASK:
         return value
     if value is not None and not isinstance(value, str | int | float | np.integer | np.bool_):
@@ -69,13 +69,13 @@ def value_identity(value: object) -> int | None:
     text = as_string(value) or ""
     if not text.isascii() and not text.isprintable():
         return None  # it may have surrogates
-    return MISSING_IDENTITY if text in USUAL_MISSING.texts else _to_identity(canonical_text(text))
+    return MISSING_IDENTITY if text in missing.texts else _to_identity(missing.canonical(text))
 
 
 def text_identities(texts: Sequence[str], missing: MissingStrings = USUAL_MISSING) -> I64:
     """Return the identities (int64[n]) of strings."""
-    if len(texts) <= _FEW_TEXTS and missing == USUAL_MISSING:
-        identities = [*map(value_identity, texts)]
+    if len(texts) <= _FEW_TEXTS and missing.is_usual:
+        identities = [value_identity(text, missing) for text in texts]
         if None not in identities:
             return np.array(identities, np.int64)
     return column_fids(np.uint64(0), pa.array([*texts], pa.string()), missing).view(np.int64)
@@ -160,24 +160,25 @@ def _text_fids(prefix: np.uint64, column: Column, missing: MissingStrings) -> U6
         other &= ~absent
     if others:
         rows = np.flatnonzero(other)
-        texts: list[Any] = take_rows(column, rows).to_pylist()
-        identities = [_to_identity(canonical_text(text)) for text in texts]
-        fids[rows] = np.array(identities, np.uint64) | prefix
+        distinct, codes = dictionary_encode(take_rows(column, rows))
+        identities = [_to_identity(missing.canonical(str(text))) for text in distinct.to_pylist()]
+        fids[rows] = np.array(identities, np.uint64)[codes] | prefix
     return fids
 
 
 @cache
 def missing_integer_identities(missing: MissingStrings) -> U64:
-    """Return the low 48 ID bits of the integers configured as missing values. The default is none."""
-    whole = [canonical_text(text) for text in missing.texts]
-    return np.array([_to_identity(text) for text in whole if is_integer_text(text)], np.uint64)
+    """Return the low 48 ID bits of the numbers configured as missing values. The default is none."""
+    texts = map(missing.canonical, missing.texts)
+    numbers = [text for text in texts if is_integer_text(text) or FRACTION.fullmatch(text)]
+    return np.array([*map(_to_identity, numbers)], np.uint64)
 
 
 @cache
 def aliases(missing: MissingStrings) -> U64:
     """Build the hash table that maps missing-value strings and boolean spellings to their standard IDs."""
     means = {_to_identity(word): _to_identity(value) for word, value in BOOLEANS.items()}
-    gone = {_to_identity(canonical_text(text)) for text in missing.texts if text}
+    gone = {_to_identity(missing.canonical(text)) for text in missing.texts if text}
     means = {word: MISSING_IDENTITY if value in gone else value for word, value in means.items()}
     means |= dict.fromkeys(gone, MISSING_IDENTITY)
     if 2 * len(means) > ALIAS_SLOTS:

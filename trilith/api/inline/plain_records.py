@@ -16,7 +16,6 @@ import numpy as np
 from trilith.api.inline.plain_pairs import NumericPairs, PlainPairs
 from trilith.base.jit.direct import compiled_for
 from trilith.model.batch import Batch
-from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features.candidates import Candidates
 from trilith.model.features.categorical import Categorical
 from trilith.model.features.flatten import Flat
@@ -49,7 +48,6 @@ if TYPE_CHECKING:
 
 _EXTREMES = extremes_variable_name()
 _NUMBERS = frozenset({int, float, bool, np.int64, np.int32, np.float64, np.float32, np.bool_})
-_identity_of_text = lru_cache(maxsize=1 << 16)(value_identity)
 
 
 class PlainRecords:
@@ -57,6 +55,7 @@ class PlainRecords:
 
     def __init__(self, engine: Engine, learner: ExampleLearner, label: LabelSpec) -> None:
         self._features = features = engine.spec.examples.features
+        self._hash = lru_cache(1 << 16)(lambda text: value_identity(text, features.missing))
         self._ids = [
             (at, feature.columns[0], feature.slot << IDENTITY_BITS)
             for at, feature in enumerate(features.fid_features)
@@ -114,7 +113,7 @@ class PlainRecords:
                 table.is_state_table or isinstance(table.rule, Kalman)
                 for table in spec.shards[0].tables
             )
-            and features.missing == USUAL_MISSING
+            and features.missing.is_usual
             and not any("." in name for name in examples.columns)
             and 0 < len(features.slots) == len(features.fid_features)
             and all(type(feature) is Categorical for feature in features.fid_features)
@@ -216,10 +215,11 @@ class PlainRecords:
 
     def _load_record(self, record: Mapping[str, Any]) -> bool:
         """Write a record's feature IDs and numbers into the example. Return False if a value needs the general path."""
+        rules = self._features.missing
         for at, column, prefix in self._ids:
             if (value := record.get(column)) is self._values[at]:
                 continue
-            identity = _identity_of_text(value) if type(value) is str else value_identity(value)
+            identity = self._hash(value) if type(value) is str else value_identity(value, rules)
             if identity is None:
                 return False
             if self._deleted and prefix | identity in self._deleted:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
 
 _PLACEHOLDERS = frozenset(text.casefold() for text in (*PLACEHOLDERS, *USUAL))
+_EIGHT_DIGITS = re.compile(r"-?[1-9][0-9.]{7,}[1-9]")
 # Placeholders that can also be ordinary categories. They are reported only if unusually frequent.
 _SUSPECTS = re.compile(
     r"[(<\[]?(?:anon(?:ymous)?|guest|unknown|unset|not[ _]set|missing|empty|default|nil|na|false|true|-1|0+|-+|\?+)[)>\]]?"
@@ -96,6 +97,8 @@ def check_rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> 
             values = np.asarray(records[name])
             if (np.abs(values) >= 2 / np.finfo(values.dtype).eps).any():
                 yield f"{name} has floats too large to be exact IDs; read it as integers or strings"
+            elif kind == pa.float32() and any(map(_EIGHT_DIGITS.fullmatch, map(str, values[:999]))):
+                yield f"{name} has more digits than 32-bit floats keep; write these IDs as strings"
 
 
 def find_placeholders(values: Column, counts: I64, *, is_owner: bool) -> dict[str, int]:

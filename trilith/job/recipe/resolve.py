@@ -37,6 +37,8 @@ _CHUNKS, _CHUNKS_PER_FILE = 128, 32
 
 def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRecipe, FeatureSpec]:
     """Return a job's recipe, and its features with the slates and statistics. Raises JobFileError."""
+    rounds = (earlier := given.stored or given.base) is None or earlier.rounds_fractions
+    features = replace(features, missing=replace(features.missing, rounds_fractions=rounds))
     slates = decide_slates(given, features.missing)
     # Even without slates, an example must not see the labels of its own request.
     groups = slates.value or configured_slates(given.job).value
@@ -76,6 +78,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
         settling_layers=defaults.has_settling_layers(stored),
         fast_layers=defaults.has_fast_layers(stored),
         item=item,
+        rounds_fractions=rounds,
     )
     return recipe, features
 

@@ -13,13 +13,15 @@ from __future__ import annotations
 
 import math
 import re
+from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import numpy as np
+import pyarrow as pa
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 _WHOLE = re.compile(r"(-?(?:0|[1-9][0-9]*))(?:\.0+)?")
 # Large floats as C, Python, Arrow and Java print them. Without a plus or a point, 12e5 is an ID.
 _EXPONENT = re.compile(r"-?[0-9](?:(?:\.[0-9]+)?e\+[0-9]{2,3}|\.[0-9]+E[0-9]{1,3})")
+FRACTION = re.compile(r"-?(?:(?:0|[1-9][0-9]{0,6})\.([0-9]+)|[1-9](?:\.[0-9]+)?[eE]-[0-3]?[0-9])")
+_CODE_DECIMALS, _LEAST_CODE = 6, 100_000  # a fraction that is this short or large may be a code
 BOOLEANS: Mapping[str, str] = MappingProxyType(
     {"True": "true", "TRUE": "true", "False": "false", "FALSE": "false"}
 )
@@ -55,6 +59,8 @@ def as_string(value: object) -> str | None:
     """
     if value is None or isinstance(value, str):
         return value
+    if type(value) is float and value % 1 > 0:  # the checks below take longer than printing
+        return repr(value)
     if isinstance(value, bool | np.bool_):
         return "true" if value else "false"
     if isinstance(value, int | np.integer):
@@ -96,3 +102,35 @@ def _time_text(value: datetime) -> str | None:
     if clock == "00:00:00":
         return day
     return f"{day} {clock.rstrip('0') if '.' in clock else clock}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class FractionRules:
+    """The rules that equate a fraction's 32-bit and 64-bit forms (docs/reference/input-data.md#precision)."""
+
+    rounds_fractions: bool = False
+
+    def round(self, values: Any) -> Any:
+        """Round numbers to float32. Those from 2^24, such as timestamps, keep their digits."""
+        rounded = np.array(values, np.float64)
+        mask = abs(rounded) < (2.0**24 if self.rounds_fractions else 0)
+        rounded[mask] = rounded[mask].astype(np.float32)
+        return rounded
+
+    def shorten(self, values: Any) -> Any:
+        """Replace fractions with their float32's shortest decimal, except for codes such as 2401.12345."""
+        values, small = values.copy(), values.clip(-_LEAST_CODE, _LEAST_CODE)
+        is_inexact = (self.round(values) == values) | (small.round(_CODE_DECIMALS) != small)
+        mask = is_inexact & (np.floor(values) < values) & (abs(values) < 2**24)
+        if self.rounds_fractions and mask.any():
+            values[mask] = pa.array(values[mask].astype("f")).cast(pa.string()).cast(pa.float64())
+        return values
+
+    def canonical(self, text: str) -> str:
+        """Return canonical_text() of a string, after the rule of shorten() if it is a fraction."""
+        if self.rounds_fractions and (match := FRACTION.fullmatch(text)):
+            short = np.float32(value := float(text))
+            is_long = not match[1] or len(match[1]) > _CODE_DECIMALS or abs(value) < 1e-4
+            if (is_long and abs(value) < _LEAST_CODE) or text == repr(float(short)):
+                return repr(float(str(short)) + 0.0).removesuffix(".0")  # -0 becomes 0
+        return canonical_text(text)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from trilith.model.columns.canonical import FractionRules
+
 # What pandas reads as missing by default, and \N of Hive, MySQL and PostgreSQL.
 USUAL = (
     *(
@@ -33,7 +35,7 @@ PLACEHOLDERS = (
 
 
 @dataclass(frozen=True)
-class MissingStrings:
+class MissingStrings(FractionRules):
     """The strings that are treated as missing values, in addition to the empty string and NaN.
 
     texts: Markers for every column. They match by value, so "-1" also matches the integer -1.
@@ -42,9 +44,11 @@ class MissingStrings:
 
     texts: tuple[str, ...] = USUAL
     in_numbers: tuple[str, ...] = ("NA",)
+    is_usual: bool = field(init=False, repr=False, compare=False)
     _hash: int = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "is_usual", (self.texts, self.in_numbers) == (USUAL, ("NA",)))
         # Precompute the hash, since this is a cache key for every column of every request.
         object.__setattr__(self, "_hash", hash((self.texts, self.in_numbers)))
 

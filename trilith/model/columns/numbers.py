@@ -149,4 +149,5 @@ def _missing_value_strings(missing: MissingStrings) -> Column:
 def missing_numbers(missing: MissingStrings) -> tuple[float, ...]:
     """Return the numbers configured as missing values. By default there are none."""
     numbers, _ = cast_or_null(_missing_value_strings(missing), pa.float64(), _NUMBER)
-    return tuple(value for value in numbers.to_pylist() if value is not None and value == value)
+    markers = [value for value in numbers.to_pylist() if value is not None and value == value]
+    return tuple({*markers, *missing.round(markers)})

@@ -61,11 +61,11 @@ def column_to_numbers(column: Column, missing: MissingStrings) -> Any:
         return _to_seconds(column)
     numbers = parse_numbers(column, missing)
     if numbers.unreadable is None or not pt.is_string(kind):
-        return numbers.values
+        return missing.shorten(numbers.values)
     # Requests send times as strings.
     rows = np.flatnonzero(numbers.unreadable)
     times = parse_times(take_rows(column, rows), ISO)
-    values = numbers.values.copy()
+    values = missing.shorten(numbers.values)
     values[rows] = np.where((times >= 0) & (times < LIMIT_US), times / _US, np.nan)
     return values
 

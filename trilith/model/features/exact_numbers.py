@@ -39,7 +39,7 @@ def read_exact_numbers(column: Column, missing: MissingStrings) -> Exact:
     if pt.is_float32(column.type) or pt.is_decimal(column.type):
         column = column.cast(pa.string())
     values = parse_numbers(column, missing).values
-    found = values.astype(np.complex128)
+    found: Exact = missing.shorten(values).astype(np.complex128)
     rows = np.flatnonzero((np.abs(values) >= LEAST_ROUNDED) & (np.abs(values) <= MOST_ROUNDED))
     if len(rows):
         for row, text in zip(

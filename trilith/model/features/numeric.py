@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 import numpy as np
@@ -56,6 +57,7 @@ _FOR_ALL = {"log1p": "; signed_log1p takes it", "sqrt": "; signed_log1p takes it
 _TWO_READINGS = "is a number with two readings, such as 1,234 or (5); write 1234, 1.234 or -5"
 # The largest magnitude of a bucket number, so that it fits an integer identity.
 _LARGEST_BUCKET = 2.0**47
+_round_once = cache(lambda rules, boundaries: rules.round(boundaries))
 
 
 @section
@@ -222,6 +224,9 @@ class Numeric(DenseFeature):
         any finite value is accepted. Values below the transform's domain rank below all others.
         """
         numbers = self.numbers(rows)
+        # Subtracting a mean uncovers later digits. A plain input is rounded by its conversion to float32.
+        if not self.mean and (self.transform != "none" or self.scale):
+            numbers = replace(numbers, values=rows.missing.round(numbers.values))
         if self.date_format is not None and numbers.unreadable is not None:
             rows.reject(numbers.unreadable, self.name, self.column, "is not a date in date_format")
         found = (
@@ -372,22 +377,24 @@ class Bucketised(FidFeature):
         prefix = slot_prefix(self.name, self.slot)
         finite = np.isfinite(numbers.values)
         if finite.all():
-            return FidColumn(integer_fids(prefix, self._bucket_indices(numbers.values)))
+            return FidColumn(integer_fids(prefix, self._bucket_indices(rows, numbers.values)))
         _reject_invalid_numbers(
             self.name, self.column, rows, numbers, ~finite & ~numbers.missing_mask
         )
-        fids = integer_fids(prefix, self._bucket_indices(np.where(finite, numbers.values, 0.0)))
+        fids = integer_fids(prefix, self._bucket_indices(rows, np.where(finite, numbers.values, 0)))
         fids[~finite] = missing_fid(prefix)
         return FidColumn(fids)
 
-    def _bucket_indices(self, values: F64) -> I64:
+    def _bucket_indices(self, rows: InputRows, values: F64) -> I64:
         """Return the bucket numbers (int64[n]) of finite values.
 
         With boundaries, bucket i holds boundaries[i - 1] <= x < boundaries[i]. log2 is floor(log2(1 + |x|))
         with the sign of x. criteo is floor(log(x)^2) + 3 for x > 2, else floor(x) (Juan et al. 2014).
         """
+        values = rows.missing.round(values)
         if self.boundaries is not None:
-            return np.searchsorted(self.boundaries, values, side="right").astype(np.int64)
+            edges: F64 = _round_once(rows.missing, self.boundaries)
+            return edges.searchsorted(values, side="right")
         if self.buckets == "log2":
             size = np.floor(np.log2(1.0 + np.abs(values)))
             return np.copysign(size, values).astype(np.int64)

@@ -290,7 +290,7 @@ class FeatureSpec:
     def fingerprint(self) -> str:
         """Return a 16-digit hex hash of all settings that determine the model inputs for a raw row."""
         described: list[Any] = [[type(f).__name__, f.identity_settings()] for f in self.features]
-        if self.missing != USUAL_MISSING:
+        if not self.missing.is_usual:
             described.append([self.missing.texts, self.missing.in_numbers])
         described += [
             [column.name, column.function.__qualname__, dict(column.of)] for column in self.computed

@@ -129,6 +129,8 @@ def fid_of_text(
                     return prefix | integer_identity(value), False
             if (fraction and not fits) or (end - first > 3 and _has_exponent(text, first, end)):
                 return missing, True
+            if at + 2 < end and at - first < 8 and _may_be_shortened(text, first, at, end):
+                return missing, True
     if end - begin > LONGEST:
         return missing, True
     return prefix | _resolve_alias(xxh3_of_text(text, begin, end) & _IDENTITY_MASK, aliases), False
@@ -149,7 +151,7 @@ def texts_to_fids(
 
     starts: int32[n + 1], offsets into text (uint8[m]). missing: The feature ID of the empty string. aliases:
         A hash table of ALIAS_SLOTS (hash, replacement) pairs; 0 is empty. out: uint64[n], set where other
-        (bool[n]) is False. Flagged are strings over LONGEST bytes, possible floats with an exponent, and
+        (bool[n]) is False. Flagged are strings over LONGEST bytes, possible floats with an exponent or many digits, and
         integers over 64 bits that have a fractional part.
     """
     others = 0
@@ -173,6 +175,18 @@ def _has_exponent(text: U8, begin: int, end: int) -> bool:
         if text[i] == _CAPITAL_E and text[begin + 1] == POINT:
             return True
     return False
+
+
+@inlined
+def _may_be_shortened(text: U8, begin: int, point: int, end: int) -> bool:
+    """Return whether FractionRules.canonical() may change a string whose leading digits end at `point`."""
+    digits, at, _ = parse_digits(text, point + (text[point] == POINT), end)
+    if at < end:
+        return bool(2 < end - at < 5 and text[at] | 32 == _E and text[at + 1] == MINUS)
+    places = end - point - 1
+    is_binary = end - begin > 7 and places < 8 and np.int64(digits) % 5**places == 0
+    is_tiny = places > 4 and digits < 100 and text[begin] == ZERO
+    return bool(is_binary or is_tiny or (places > 6 and point - begin <= 5))
 
 
 @kernel

@@ -107,12 +107,12 @@ class LabelSpec(Target):
         if bad.any():
             rows.reject(numbers.missing_mask, _FEATURE, self.column, MISSING)
             rows.reject(bad, _FEATURE, self.column, "is not a finite number")
-        thresholds = [float(value) for value in rule.values]
+        values, thresholds = map(rows.missing.round, (numbers.values, [*map(float, rule.values)]))
         positive: Bool
         if rule.sign in _COMPARE:
-            positive = _COMPARE[rule.sign](numbers.values, thresholds[0])
+            positive = _COMPARE[rule.sign](values, thresholds[0])
         else:
-            positive = np.isin(numbers.values, thresholds, invert=rule.sign == "not in")
+            positive = np.isin(values, thresholds, invert=rule.sign == "not in")
         return (positive & ~bad).astype(np.float32)
 
     def _labels_by_membership(self, rows: InputRows, rule: _Rule) -> F32:
