@@ -40,6 +40,7 @@ _REMEDIES = {
     "write failed": "free space on the disk of the events, or check the events service or broker",
     "queue full": "the events are written too slowly; lower serve.impressions.top or sample",
     "too large": "send smaller feature values",
+    "rejected": "check the Kafka topic's validation and max.message.bytes",
     "invalid": "check the replicas' logs",
     "too late": "check the clock and the delay of their sender, or raise join.remember",
     "unusable": "give each a request_id, and an event_ts_us that is not in the future",
@@ -95,6 +96,7 @@ def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
     if job.joining and (now := job.joining.counts) and (earlier := job.joining.earlier):
         counts = {
             "too late": max(now.too_late - earlier.too_late, 0),
+            "rejected": max(now.rejected - earlier.rejected, 0),
             "unusable": max(now.unusable_impressions - earlier.unusable_impressions, 0),
         }
         total = max(now.impressions - earlier.impressions, sum(counts.values()))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from trilith.base.errors import PartlyWrittenError
 from trilith.serving.errors import ServingError
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ def send_impressions(channel: ProcessChannel, records: pa.RecordBatch) -> None:
 
 def write_impressions(channel: ProcessChannel, append: Callable[[pa.RecordBatch], None]) -> None:
     """Append each batch that a serving process sends, until that process exits."""
+    error: Exception | None
     with suppress(EOFError, OSError):
         while True:
             sent, error = channel.receive()[0], None
@@ -45,5 +47,6 @@ def write_impressions(channel: ProcessChannel, append: Callable[[pa.RecordBatch]
                 append(pa.ipc.open_stream(sent).read_next_batch())
             except Exception as rejected:  # noqa: BLE001  # the sending process counts and logs it
                 error = (OSError if hasattr(rejected, "errno") else ServingError)(str(rejected))
+                error = rejected if isinstance(rejected, PartlyWrittenError) else error
             channel.send(error)
     channel.shutdown()

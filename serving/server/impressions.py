@@ -19,7 +19,7 @@ import pyarrow.types as pt
 import xxhash
 
 from trilith.base.clock import SystemClock
-from trilith.base.errors import TrilithError
+from trilith.base.errors import PartlyWrittenError, TrilithError
 from trilith.base.stopwatch import Stopwatch
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.packed import pack_column, packed_statistic_names
@@ -313,7 +313,9 @@ class ImpressionLog:
                     _log_failure(error)
                 self._is_failing, self._failed_s = True, now_s
                 if not hasattr(error, "errno") or now_s >= until_s or self._closed.is_set():
-                    self._metrics.observe_drop(WRITE_FAILED, records.num_rows)
+                    lost = error.rejected if isinstance(error, PartlyWrittenError) else len(records)
+                    self._metrics.observe_drop(WRITE_FAILED, lost)
+                    self._metrics.impressions.inc(len(records) - lost)
                     return
                 self._closed.wait(_AGAIN_S)
             else:

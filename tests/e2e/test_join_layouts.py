@@ -40,7 +40,11 @@ pytest.importorskip("confluent_kafka")
 pytestmark = pytest.mark.system
 
 OFFSET_FETCH, GROUP_NOT_AUTHORIZED = 9, 30
-NO_TRANSACTIONS = {"enable.idempotence": "false"}
+PRODUCE, INVALID_RECORD = 0, 87
+
+
+def deny_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(KafkaSink, "_init_transactions", lambda *_: "not authorized")
 
 
 class Machines:
@@ -125,24 +129,40 @@ def assert_rejected(machines: Machines, machine: str, part: int = 0, parts: int 
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "settings"),
+    ("first", "second", "has_transactions"),
     [
-        ((0, 1), (0, 1), None),
-        ((0, 1), (1, 2), None),
-        ((1, 2), (0, 1), NO_TRANSACTIONS),
-        ((1, 2), (1, 2), NO_TRANSACTIONS),
+        ((0, 1), (0, 1), True),
+        ((0, 1), (1, 2), True),
+        ((1, 2), (0, 1), False),
+        ((1, 2), (1, 2), False),
     ],
 )
 def test_second_writer_is_rejected_before_the_first_example_and_after_the_last(
-    machines: Machines, first: tuple[int, int], second: tuple[int, int], settings: Any
+    machines: Machines,
+    first: tuple[int, int],
+    second: tuple[int, int],
+    has_transactions: bool,
+    monkeypatch,
 ) -> None:
-    machines.kafka["settings"] = settings
+    if not has_transactions:
+        deny_transactions(monkeypatch)
     with machines.joiner("a", *first) as healthy:
         assert_rejected(machines, "b", *second)
         machines.join(healthy)
     assert_rejected(machines, "b", *second)
     assert not (machines.folder / "b" / "events").exists()
     assert set(machines.examples().values()) == {1}
+
+
+def test_the_joiner_counts_an_example_that_the_broker_rejects(machines: Machines) -> None:
+    with machines.joiner("a") as joiner:
+        machines.show(1)
+        machines.read_all(joiner)
+        machines.broker.respond(PRODUCE, [INVALID_RECORD] * 2)
+        joiner.commit()
+        machines.join(joiner, 2)
+        assert joiner.counts.rejected == 1
+    assert machines.examples() == {"r1": 1, "r2": 1}
 
 
 def test_messages_reject_a_second_writer_if_the_consumer_group_is_denied(
@@ -187,7 +207,7 @@ def test_paused_joiner_that_was_replaced_neither_writes_nor_resumes(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No transaction fences it, and both joiners give different examples the same sequence number."""
-    machines.kafka["settings"] = NO_TRANSACTIONS
+    deny_transactions(monkeypatch)
     monkeypatch.setattr(claim, "_EXPIRY_S", 0.2)
     monkeypatch.setattr(JoinerClaim, "_keep_renewed", lambda _: None)
     with machines.joiner("a") as paused:

@@ -45,6 +45,14 @@ class TemporaryError(OperationalError):
     """A store or service is busy or unreachable. The same call may succeed later."""
 
 
+class PartlyWrittenError(DataError):
+    """A broker rejected `rejected` records of an append, and stored the others."""
+
+    def __init__(self, rejected: int, message: str) -> None:
+        self.rejected = rejected
+        super().__init__(message)
+
+
 class PsError(TrilithError):
     """The base class of all parameter server errors."""
 

@@ -110,6 +110,7 @@ def _format_progress(process: JoinerProcess) -> str:
         "duplicates": counts.duplicates,
         "from unused responses": counts.discarded,
         "too late": counts.too_late,
+        "rejected by the broker": counts.rejected,
         "unusable": counts.unusable_impressions + counts.unusable_actions,
         "actions": counts.actions,
         "late": counts.actions_late,

@@ -15,11 +15,12 @@ class EventSink(Protocol):
     appends, so every record is in the stream exactly once.
     """
 
-    def append(self, records: pa.RecordBatch, sequence: int) -> None:
+    def append(self, records: pa.RecordBatch, sequence: int) -> int | None:
         """Append records, and return once they are durable. Raises ingest.errors.SinkError.
 
         sequence: At least 1, and increasing. An append whose sequence is not above `last_sequence` is a
             duplicate and has no effect. A failed append may be partial, so repeat it with the same records.
+        A sink that skips the records that its broker rejects returns their number.
         """
         ...
 

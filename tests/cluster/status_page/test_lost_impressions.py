@@ -47,6 +47,12 @@ def test_advice_matches_the_cause_of_the_current_drops():
     assert found.advice.startswith("free space")
 
 
+def test_examples_that_the_broker_rejects_are_reported():
+    joining = JoinStatus(JoinCounts(100, rejected=2), earlier=JoinCounts())
+    [found] = find_problems(replace(WELL, joining=joining))
+    assert "(rejected: 2)" in found.text
+
+
 def test_the_joiners_drops_are_reported_but_not_its_duplicates():
     joining = JoinStatus(JoinCounts(100, duplicates=50, too_late=2), earlier=JoinCounts())
     [found] = find_problems(replace(WELL, joining=joining))

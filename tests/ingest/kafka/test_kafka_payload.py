@@ -12,6 +12,7 @@ import pytest
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
 from tests.ingest.sources.tf_examples import encode
+from trilith.base.errors import PartlyWrittenError
 from trilith.ingest.arrow import serialize
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
@@ -144,7 +145,7 @@ def test_message_without_a_timestamp_has_no_event_time(cluster: MockCluster) -> 
 
 @pytest.mark.parametrize("payload", ["json", "msgpack", "arrow"])
 def test_oversized_batch_is_split_and_an_oversized_record_is_dropped(
-    cluster: MockCluster, caplog: pytest.LogCaptureFixture, payload: PayloadFormat
+    cluster: MockCluster, payload: PayloadFormat
 ) -> None:
     name = f"large-{payload}"
     cluster.make_topic(name)
@@ -152,9 +153,8 @@ def test_oversized_batch_is_split_and_an_oversized_record_is_dropped(
     # Random, so that nothing becomes small by compression.
     texts = [random.Random(at).randbytes(40_000).hex() for at in range(40)]  # noqa: S311
     texts[7] *= 20
-    producer.append(pa.record_batch({"id": list(range(40)), "text": texts}))
-    assert producer.too_large == 1
-    assert "exceeds the size limit" in caplog.text
+    with pytest.raises(PartlyWrittenError, match=r"rejected 1 records .*too large"):
+        producer.append(pa.record_batch({"id": list(range(40)), "text": texts}))
     # The broker may refuse what the client holds for small enough.
     cluster.respond(PRODUCE, [TOO_LARGE])
     producer.append(pa.record_batch({"id": [40, 41, 42], "text": ["", "", ""]}))

@@ -194,13 +194,25 @@ def test_restarted_sink_finds_its_last_sequence_number_after_a_large_append(
     assert KafkaSink(topic, "joiner").last_sequence == 2
 
 
-def test_settings_that_disable_transactions_are_respected(
-    cluster: MockCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    settings = {"enable.idempotence": "false"}
+def test_a_job_without_idempotence_runs_on_a_broker_without_transactions(cluster, caplog):
+    cluster.respond(
+        22, [confluent_kafka.KafkaError.CLUSTER_AUTHORIZATION_FAILED] * 100
+    )  # InitProducerId
+    settings = {"enable.idempotence": "false", "acks": "1"}
     KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner").append(records(0, 3), 1)
     assert "written without transactions" in caplog.text
     assert ids(cluster.servers) == [0, 1, 2]
+
+
+def test_a_topic_that_rejects_every_record_loses_none(cluster, monkeypatch):
+    hide_aborted_messages(monkeypatch)
+    monkeypatch.setattr(kafka_sink, "_MOST_INVALID", 2)
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples", {"linger.ms": "50"}), "joiner")
+    cluster.respond(PRODUCE, [confluent_kafka.KafkaError.INVALID_RECORD] * 3)
+    with pytest.raises(SinkError, match="compaction"):
+        sink.append(records(0, 5), 1)
+    assert sink.append(records(0, 5), 1) == 0
+    assert ids(cluster.servers) == list(range(5))
 
 
 def test_records_of_a_batch_that_is_too_large_are_sent_one_by_one(cluster: MockCluster) -> None:
@@ -227,7 +239,11 @@ def test_oversized_record_is_dropped_and_reported(
 
 @pytest.mark.parametrize(
     ("code", "settings"),
-    [(TOO_LARGE, {}), (18, {"batch.num.messages": "50", "queue.buffering.max.messages": "100"})],
+    [
+        (TOO_LARGE, {}),
+        (87, {}),
+        (18, {"batch.num.messages": "50", "queue.buffering.max.messages": "100"}),
+    ],
 )
 def test_only_the_record_that_the_broker_rejects_is_dropped(cluster, monkeypatch, code, settings):
     hide_aborted_messages(monkeypatch)
@@ -271,9 +287,10 @@ def test_a_slow_append_may_use_the_time_of_its_transaction(cluster, monkeypatch)
         ({"socket.timeout.ms": "90000", "message.timeout.ms": "0"}, 90),
         ({"message.timeout.ms": "2147483647"}, 900),
         ({"delivery.timeout.ms": "120000", "transaction.timeout.ms": "70000"}, 70),
+        ({"enable.idempotence": "false", "acks": "1", "retries": "0", "max.in.flight": "9"}, 60),
     ],
 )
-def test_timeout_settings_keep_transactions(cluster, monkeypatch, settings, timeout_s):
+def test_valid_settings_keep_transactions(cluster, monkeypatch, settings, timeout_s):
     coordinator = SlowCoordinator(monkeypatch)
     sink = KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner")
     sink.append(records(0, 1), 1)
@@ -303,10 +320,11 @@ class MortalSink(KafkaSink):
             raise CrashError
         super()._produce(value, number)
 
-    def append(self, records: pa.RecordBatch, sequence: int) -> None:
-        super().append(records, sequence)
+    def append(self, records: pa.RecordBatch, sequence: int) -> int:
+        dropped = super().append(records, sequence)
         if records.num_rows == self.dies_at:
             raise CrashError
+        return dropped
 
 
 def test_crash_anywhere_in_an_append_loses_and_duplicates_nothing() -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from tests.conditions import until
 from tests.serving.world import DEADLINE_S, make_world
+from trilith.base.errors import PartlyWrittenError
 from trilith.base.process_channel import ProcessChannel
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import LogWriteError, RecordsError
@@ -206,3 +207,17 @@ def test_requests_share_a_batch_of_limited_size(monkeypatch, most_bytes, sizes) 
             client.predict_packed({**CONTEXT, "country": country}, {"item_id": [1]})
     assert [*map(len, written)] == sizes
     assert concat_batches(written)["country"].to_pylist() == [7, 8, 9]
+
+
+def test_only_the_impressions_that_a_broker_rejects_count_as_dropped(world) -> None:
+    def append(_: pa.RecordBatch) -> None:
+        raise PartlyWrittenError(1, "a record is invalid")
+
+    sink = ImpressionSink(ImpressionSettings(top=3), append)
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S, receipts=False) as client,
+    ):
+        client.predict(CONTEXT, [{"item_id": n} for n in range(5)])
+    counts = server.request_counts()
+    assert (counts.written_impressions, counts.dropped_impressions) == (2, {"write failed": 1})

@@ -41,6 +41,7 @@ class OutputWriter:
 
     def __init__(self, sinks: Sequence[EventSink]) -> None:
         self._sinks = sinks
+        self.rejected = 0
         self._threads = ThreadPoolExecutor(_THREADS, "join-append")
 
     def __len__(self) -> int:
@@ -58,7 +59,7 @@ class OutputWriter:
         share recognize the sequence number and ignore the repeat.
         """
         if partitions == 1:
-            self._sinks[0].append(examples, sequence)
+            self.rejected += self._sinks[0].append(examples, sequence) or 0
             return
         chosen = choose_output_partitions(examples, partitions, column)
         appends = [
@@ -68,8 +69,7 @@ class OutputWriter:
             for n in np.unique(chosen).tolist()
         ]
         wait(appends)
-        for append in appends:
-            append.result()
+        self.rejected += sum(append.result() or 0 for append in appends)
 
     def close(self) -> None:
         """Stop the threads. The sinks stay open."""

@@ -360,6 +360,7 @@ class JoinerProcess(CloseOnExit):
         if examples is not None:
             crash_point("joiner.append")
             self._append_examples(examples, state)
+        joiner.counts.rejected = self._outputs.rejected
         self._state, self._changes = state, PendingChanges()
         self._unsaved = self._unwritten_bytes = 0
         self._first_open_segment = joiner.segments.newest

@@ -76,6 +76,7 @@ class JoinCounts:
     reports: int = 0
     reports_missing: int = _unused(reason="report missing")
     reports_unmatched: int = _unused(reason="report unmatched")
+    rejected: int = _unused(reason="rejected by broker")  # examples, since the joiner started
 
     @property
     def waiting_count(self) -> int:

@@ -137,6 +137,7 @@ class JoinState:
 
     def encode(self) -> bytes:
         found = {"version": _WITH_REPORTS, **asdict(self)}
+        del found["counts"]["rejected"]
         if not any(found["counts"][name] for name in _REPORT_COUNTS):
             found["version"] = _VERSION
             for name in _REPORT_COUNTS:

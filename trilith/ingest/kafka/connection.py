@@ -115,6 +115,11 @@ def is_too_large(error: KafkaError) -> bool:
     return error.code() in {codes.MSG_SIZE_TOO_LARGE, codes.RECORD_LIST_TOO_LARGE}
 
 
+def is_bad_record(error: KafkaError) -> bool:
+    """Return whether one record of a batch can cause an error. An invalid timestamp comes from the clock instead."""
+    return is_too_large(error) or error.name() in {"INVALID_RECORD", "_INVALID_DIFFERENT_RECORD"}
+
+
 def is_transient(error: KafkaError) -> bool:
     """Return whether an error is transient, such as an unreachable broker or a leader election."""
     codes = import_kafka().KafkaError

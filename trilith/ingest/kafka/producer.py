@@ -6,7 +6,6 @@ ingest.kafka.sink.
 
 from __future__ import annotations
 
-import logging
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -15,9 +14,10 @@ import msgspec
 import numpy as np
 
 from trilith.base.clock import SystemClock
+from trilith.base.errors import PartlyWrittenError
 from trilith.ingest.arrow import filter_rows, serialize
 from trilith.ingest.errors import SinkError
-from trilith.ingest.kafka.connection import import_kafka, is_too_large, make_client, produce
+from trilith.ingest.kafka.connection import import_kafka, is_bad_record, make_client, produce
 from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
 from trilith.ingest.kafka.payload import ROWS_A_MESSAGE
 from trilith.model.columns.packed import unpack_columns
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from trilith.ingest.kafka.connection import KafkaTopic
     from trilith.ingest.kafka.partitioners import Partitioner
     from trilith.ingest.kafka.payload import PayloadFormat
-
-logger = logging.getLogger(__name__)
 
 _CALL_TIMEOUT_S = 30.0
 # How long the number of partitions is cached.
@@ -48,10 +46,7 @@ class _Message(NamedTuple):
 
 
 class TopicProducer:
-    """A thread-safe producer of records to a topic, in the payload format that its reader expects.
-
-    too_large: The number of records that were dropped because they exceed the message size limit.
-    """
+    """A thread-safe producer of records to a topic, in the payload format that its reader expects."""
 
     def __init__(
         self,
@@ -75,15 +70,22 @@ class TopicProducer:
         self._append_lock = threading.Lock()
         self._kafka = import_kafka()
         self._producer = make_client("Producer", settings)
-        self.too_large = 0
+        self._rejections: list[str] = []
 
     def append(self, records: pa.RecordBatch) -> None:
         """Send records and wait for the broker. Raises SinkError, after which some may have been stored.
 
-        An oversized message is split. A single oversized record is dropped, logged and counted.
+        Raises PartlyWrittenError if some records are oversized or invalid, after storing the others.
         """
         with self._append_lock:  # otherwise another thread could receive these delivery reports
+            self._rejections.clear()
             self._send(list(self._encode_messages(records)))
+            if count := len(self._rejections):
+                raise PartlyWrittenError(
+                    count,
+                    f"topic {self._topic.topic} rejected {count} records ({self._rejections[0]}); check its "
+                    "validation and max.message.bytes, and message.max.bytes in join.kafka.settings",
+                )
 
     def _encode_messages(self, records: pa.RecordBatch) -> Iterator[_Message]:
         if self._payload == "arrow":
@@ -137,11 +139,11 @@ class TopicProducer:
         before = len(self._producer)
         while 0 < (left := self._producer.flush(_CALL_TIMEOUT_S)) < before:
             before = left  # the broker is slow, but still accepts messages
-        others = [error.str() for _, error in failures if not is_too_large(error)]
+        others = [error.str() for _, error in failures if not is_bad_record(error)]
         if left or others:
             reason = others[0] if others else f"no response for {_CALL_TIMEOUT_S:g} s"
             raise SinkError(f"cannot write records to topic {self._topic.topic}: {reason}")
-        for message, _ in failures:
+        for message, failure in failures:
             count = message.records.num_rows
             if len(messages) > 1:
                 # The broker rejects a whole batch of messages, although each may fit on its own.
@@ -152,14 +154,7 @@ class TopicProducer:
                     [message._replace(records=half, value=serialize(half)) for half in halves]
                 )
             else:
-                self.too_large += 1
-                logger.error(
-                    "topic %s: dropped a record of %d bytes, which exceeds the size limit (%d so far); "
-                    "raise the topic's max.message.bytes, and message.max.bytes in join.kafka.settings",
-                    self._topic.topic,
-                    len(message.value),
-                    self.too_large,
-                )
+                self._rejections.append(failure.str())
 
 
 def _record_failure(

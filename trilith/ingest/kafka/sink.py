@@ -12,6 +12,7 @@ back to writing without them.
 from __future__ import annotations
 
 import logging
+import re
 import struct
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,7 +22,13 @@ import msgspec
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SinkError, WorkerError
-from trilith.ingest.kafka.connection import import_kafka, is_too_large, make_client, produce
+from trilith.ingest.kafka.connection import (
+    import_kafka,
+    is_bad_record,
+    is_too_large,
+    make_client,
+    produce,
+)
 from trilith.ingest.kafka.consumer import TopicConsumer
 from trilith.model.columns.packed import unpack_columns
 
@@ -40,6 +47,10 @@ _Number = struct.Struct("<QII")
 _CALL_TIMEOUT_S, _POLL_S = 30.0, 0.1
 # The newest append is searched backwards from the end of the partition. Each step reads twice as many offsets.
 _FIRST_STEP = 10_000
+# After this many invalid records in a row, the topic is at fault. Skipping them would lose every example.
+_MOST_INVALID = 10
+# Transactions determine these settings, so the user's values apply only to other producers.
+_FIXED = re.compile(r".*(\.idempotence|\backs|\bretries|\.gapless\.guarantee)|max\.in\.flight.*")
 
 
 @dataclass
@@ -74,6 +85,8 @@ class KafkaSink:
         self._partition_label = f"{topic.topic}/{partition}"
         self._transactional_id = f"trilith-{topic.topic}-{partition}-{producer}"
         self._timeout_s = topic.transaction_timeouts()["transaction.timeout.ms"] / 1000
+        idempotence = str(topic.settings.get("enable.idempotence")).lower()
+        self._allows_duplicates = idempotence in ("false", "f", "0")
         # None between an error and the next append.
         self._producer: Any = None
         self._has_transactions = False
@@ -84,6 +97,7 @@ class KafkaSink:
         self._sends_singly = False
         # The broker's delivery errors, by record index.
         self._rejected: dict[int, Any] = {}
+        self._invalid_in_a_row = 0
         self._newest = _Append()
         self.topic_partitions = self.too_large = 0
         self.mark: bytes | None = None
@@ -110,40 +124,41 @@ class KafkaSink:
         found = [*self._scan_headers(reader, partition, max(oldest, end - _FIRST_STEP), end)]
         return found[-1][_PRODUCER].decode() if found else None
 
-    def append(self, records: pa.RecordBatch, sequence: int) -> None:
-        """Append records exactly once. An oversized record is dropped, logged and counted in `too_large`."""
+    def append(self, records: pa.RecordBatch, sequence: int) -> int:
+        """Append records exactly once. Return how many were dropped as oversized or invalid."""
         if self._producer is None:
             self.take_over()
         elif self._pending_producer is not None:
             self._poll_pending_transactions()
         if sequence <= self.last_sequence:
-            return
+            return 0
         values = dict(enumerate(map(msgspec.json.encode, unpack_columns(records).to_pylist())))
         count = len(values)
-        while too_large := self._write_missing_records(values, sequence, count):
+        while bad := self._write_missing_records(values, sequence, count):
             if self._rejected and not self._sends_singly:
                 self._sends_singly = True
             else:
-                values = {place: value for place, value in values.items() if place not in too_large}
+                values = {place: value for place, value in values.items() if place not in bad}
             self._producer.purge()
             self.take_over()
         self._newest = _Append(sequence, count, range(count), self.mark)
         if dropped := count - len(values):
             self.too_large += dropped
             logger.error(
-                "%s: dropped %d records that exceed the message size limit (%d so far); raise the topic's "
-                "max.message.bytes, and message.max.bytes in join.kafka.settings",
+                "%s: dropped %d records that exceed the message size limit or are invalid (%d so far); check the "
+                "topic's validation and max.message.bytes, and message.max.bytes in join.kafka.settings",
                 self._partition_label,
                 dropped,
                 self.too_large,
             )
+        return dropped
 
     def _write_missing_records(
         self, values: Mapping[int, bytes], sequence: int, count: int
     ) -> set[int]:
-        """Send an append's missing records. If any are too large, return their indices and do not commit."""
+        """Send an append's missing records. If any are rejected, return their indices and do not commit."""
         written = self._newest.places if sequence == self._newest.sequence else set()
-        too_large, self._rejected = set(), {}
+        bad, self._rejected = set(), {}
         clock, failure = SystemClock(), None
         until_s = clock.monotonic_s() + self._timeout_s
         try:
@@ -152,10 +167,10 @@ class KafkaSink:
                     try:
                         self._produce(value, _Number.pack(sequence, place, count))
                     except self._kafka.KafkaException as error:
-                        if not is_too_large(error.args[0]):
+                        if not is_bad_record(error.args[0]):
                             failure = error.args[0]
                             break
-                        too_large.add(place)
+                        bad.add(place)
             # A delivery error ends the transaction. The client sends nothing more, and later errors only follow from it.
             while self._producer.flush(_POLL_S) and not (self._in_transaction and self._rejected):
                 if clock.monotonic_s() >= until_s:
@@ -163,10 +178,13 @@ class KafkaSink:
                         f"timed out after {self._timeout_s:g} s; check the broker, or raise transaction.timeout.ms"
                     )
             failure = next(iter(self._rejected.values()), failure)
-            if failure is not None and not is_too_large(failure):
+            if failure is not None and not is_bad_record(failure):
                 raise self._reset_after_failure(failure.str())
-            too_large |= {place for place, error in self._rejected.items() if is_too_large(error)}
-            if self._in_transaction and not too_large:
+            if self._rejected and self._invalid_in_a_row >= _MOST_INVALID:
+                reason = "every record is invalid; turn off the topic's compaction or validation"
+                raise self._reset_after_failure(reason)
+            bad |= {place for place, error in self._rejected.items() if is_bad_record(error)}
+            if self._in_transaction and not bad:
                 self._producer.commit_transaction(-1)  # waits for the transaction's remaining time
                 self._in_transaction = False
         except (self._kafka.KafkaException, SystemError) as error:
@@ -174,7 +192,7 @@ class KafkaSink:
             cause: Any = error.__cause__ if isinstance(error, SystemError) else error
             reason = cause.args[0].str() if cause else self._fatal_reason() or str(error)
             raise self._reset_after_failure(reason) from error
-        return too_large
+        return bad
 
     def _fatal_reason(self) -> str | None:
         """Return the text of the Kafka client's fatal error, if any, by trying to begin a transaction."""
@@ -209,12 +227,17 @@ class KafkaSink:
         del message
         # A failed transaction may report its purged messages before their cause. It cannot commit in any case.
         purged = self._kafka.KafkaError._PURGE_QUEUE  # noqa: SLF001
-        if error is not None and not (self._in_transaction and error.code() == purged):
+        if error is None:
+            self._invalid_in_a_row = 0
+        elif not (self._in_transaction and error.code() == purged):
             self._rejected[place] = error
+            if self._sends_singly and is_bad_record(error) and not is_too_large(error):
+                self._invalid_in_a_row += 1
 
     def take_over(self) -> None:
         """Take over from the previous producer of this name. After a SinkError, the next append retries."""
         settings = self._topic.client_settings(linger_ms=1, compression_type="zstd")
+        settings = {name: value for name, value in settings.items() if not _FIXED.fullmatch(name)}
         settings |= self._topic.transaction_timeouts()
         if self._sends_singly:
             settings["batch.num.messages"] = 1
@@ -224,7 +247,7 @@ class KafkaSink:
             if (reason := self._init_transactions(named)) is None:
                 self._has_transactions = True
             else:
-                self._disable_transactions(reason, {"enable.idempotence": True, **settings})
+                self._disable_transactions(reason, settings)
             self._newest = self._recover_last_append()
         except WorkerError:
             self._producer = self._pending_producer = None
@@ -235,8 +258,6 @@ class KafkaSink:
 
         Returns None on success, or the reason why transactions are unavailable.
         """
-        if str(settings.get("enable.idempotence")).lower() in ("false", "f", "0"):
-            return "join.kafka.settings turns off enable.idempotence, which they need"
         codes = self._kafka.KafkaError
         try:
             self._producer = make_client("Producer", settings)
@@ -250,7 +271,7 @@ class KafkaSink:
                 codes.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
                 codes.CLUSTER_AUTHORIZATION_FAILED,
             }
-            if self._has_transactions or not (is_timeout or is_rejected):
+            if self._has_transactions or not (is_timeout or is_rejected or self._allows_duplicates):
                 raise self._reset_after_failure(error.str()) from failure
             if is_timeout:
                 self._call_broker(self._producer.list_topics, self._topic.topic)
@@ -272,7 +293,8 @@ class KafkaSink:
         return bool(decided < written)
 
     def _disable_transactions(self, reason: str, settings: Mapping[str, Any]) -> None:
-        self._producer = make_client("Producer", settings)
+        idempotence = {"enable.idempotence": not self._allows_duplicates}
+        self._producer = make_client("Producer", {**settings, **idempotence})
         logger.warning(
             "%s is written without transactions (%s). Examples can be duplicated if a joiner loses its connection "
             "to the broker and restarts; %s",
