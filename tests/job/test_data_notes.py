@@ -147,6 +147,11 @@ def test_a_placeholder_is_reported_unless_it_counts_as_missing(tmp_path: Path, u
     assert not id_notes(tmp_path, users, missing=[str(user)])
 
 
+def test_ids_that_rounding_merges_are_reported(tmp_path: Path) -> None:
+    assert "IDs that merge" in id_notes(tmp_path, [f"12345.67890{n:02}" for n in range(100)])
+    assert not id_notes(tmp_path, [f"2401.123{n:02}" for n in range(100)])
+
+
 def test_validate_reports_an_id_once_across_all_samples(tmp_path: Path) -> None:
     lines = [line.replace(",u6,", ",undefined,") for line in records(40)]
     lines[-1] = lines[-1].replace(",u", ",\u200bu")

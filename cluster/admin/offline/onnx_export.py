@@ -20,7 +20,6 @@ from trilith.job.errors import JobFileError
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.job.planner import resolve_job_config
 from trilith.job.schema.compatibility import require_compatible
-from trilith.model.columns.canonical import canonical_text
 from trilith.model.errors import ModelError
 from trilith.model.features import Numeric
 from trilith.model.graph import GraphInputs, Value, concat_tensors
@@ -119,7 +118,8 @@ def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict
         and _describe_crossed_keys(spec.pair_counts, files[spec.pair_counts.table]),
         "held": spec.held,
         "computed": [feature.name for feature in spec.computed],
-        "missing": [*map(canonical_text, spec.missing.texts)],
+        "rounds_fractions": spec.missing.rounds_fractions,
+        "missing": [*map(spec.missing.canonical, spec.missing.texts)],
         "missing_numbers": [*spec.missing.texts, *spec.missing.in_numbers],
         "seed": shard.seed,
         "tables": {

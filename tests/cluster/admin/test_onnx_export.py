@@ -87,6 +87,20 @@ def test_onnx_runtime_matches_predict(tmp_path, name) -> None:
     check_export(shop_job(tmp_path, **JOBS[name]))
 
 
+def test_export_rounds_fractions_like_trilith(tmp_path) -> None:
+    values = [1 / 3, 4.989999771118164, 0.699999988079071, 2401.12345, 1e-5, -9.899999618530273]
+    shown = [row | {"x": values[n % 6], "click": n % 2} for n, row in enumerate(records())]
+    band = {"name": "band", "kind": "bucketised", "column": "x", "boundaries": [0.7, 4.99]}
+    features = [{"name": "x", "kind": "categorical"}, band]
+    job = shop_job(tmp_path, shown, features=features, model=FM, missing=["-9.9"])
+    train(job)
+    assert export(job, "--format", "onnx", "--job", job).exit_code == 0
+    (tmp_path / "new.jsonl").write_text("\n".join(map(json.dumps, shown[:6])))
+    assert run("score", job, tmp_path / "new.jsonl", "--out", tmp_path / "new.csv").exit_code == 0
+    expected = [float(row["probability"]) for row in rows(tmp_path / "new.csv")]
+    assert exported_predict(job)(shown[:6])[:, 0] == pytest.approx(expected, abs=1e-5)
+
+
 # By column: values that the export must read, and values that it may reject.
 SPELLINGS = {
     "user": (

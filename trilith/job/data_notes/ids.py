@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,6 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.model.columns.arrow import take_rows
+from trilith.model.columns.canonical import FRACTION
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import SHOWN_CHARS, as_strings
@@ -71,6 +73,10 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[tuple[str
         odd = values.filter(is_odd[: len(values)]).to_pylist()
         is_odd = is_odd[len(values) :]
         notes = [*_check_lookalike_ids(column, odd)]
+        fractions = filter(FRACTION.fullmatch, values[:999].to_pylist())
+        # One fraction has up to three forms: long, short and widened.
+        if max(Counter(map(rows.missing.canonical, fractions)).values(), default=0) > 3:
+            notes.append(f"{column} has IDs that merge when rounded to 32 bits; give them a prefix")
         if readers[column].name == spec.features.recommended:
             lengths = pc.call_function("binary_length", [values])
             if (longest := int(np.asarray(lengths).max(initial=0))) > MOST_NAME_BYTES:

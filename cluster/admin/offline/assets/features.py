@@ -39,6 +39,7 @@ WEIGHTED_ID = re.compile(r"^(.+)[:=] ?([-+]?[\d.]+(?:[eE][-+]?\d+)?)$")
 WORD_ID = re.compile(r"(?!(true|false|inf|infinity)$|[a-z]{3}[^a-z])[a-z][\w-]*", re.IGNORECASE)
 # A large float, as C, Python and Java print it.
 EXPONENT = re.compile(r"-?[0-9]((\.[0-9]+)?e\+[0-9]{2,3}|\.[0-9]+E[0-9]{1,3})")
+FRACTION = re.compile(r"-?(?:(?:0|[1-9][0-9]{0,6})\.([0-9]+)|[1-9](?:\.[0-9]+)?[eE]-[0-3]?[0-9])")
 # A string that Trilith may read as a list or an object.
 BRACKETED = re.compile(r"\s*(array\(|set\(|frozenset\(|deque\(|[\[{(])")
 
@@ -351,6 +352,11 @@ def _text(value):
     if isinstance(value, str) and EXPONENT.fullmatch(value) and math.isfinite(float(value)):
         value = float(value)
     text = str(int(value) if isinstance(value, float) and value.is_integer() else value)
+    if INPUTS["rounds_fractions"] and (match := FRACTION.fullmatch(text)):
+        short = np.float32(x := float(text))
+        is_long = not match[1] or len(match[1]) > 6 or abs(x) < 1e-4
+        if (is_long and abs(x) < 100_000) or text == repr(float(short)):
+            text = repr(float(str(short)))
     if whole := re.fullmatch(r"(-?(?:0|[1-9][0-9]*))(?:\.0+)?", text):
         text = "0" if whole[1] == "-0" else whole[1]
     text = text.lower() if text in ("True", "TRUE", "False", "FALSE") else text
@@ -370,8 +376,12 @@ def _number(value, missing=None):
     number = math.nan if value is None else float(value)
     if math.isinf(number):
         raise ValueError("the number is infinite")
-    is_missing = any(NUMBER.fullmatch(text) and float(text) == number for text in missing)
-    return math.nan if is_missing else number
+    markers = [*map(float, filter(NUMBER.fullmatch, missing))]
+    return math.nan if number in (*markers, *map(_round, markers)) else number
+
+
+def _round(x):
+    return float(np.float32(x)) if INPUTS["rounds_fractions"] and abs(x) < 1 << 24 else x
 
 
 def _identity(text):
@@ -381,16 +391,17 @@ def _identity(text):
 
 
 def _bucket(feature, x):
-    if math.isnan(x):
+    if math.isnan(x := _round(x)):
         return ""
     if feature["boundaries"]:
-        return str(bisect_right(feature["boundaries"], x))
+        return str(bisect_right(feature["boundaries"], x, key=_round))
     if feature["buckets"] == "log2":
         return str(int(math.copysign(math.log2(1 + abs(x)), x)))
     return str(int(math.log(x) ** 2) + 3 if x > 2 else max(math.floor(x), -(1 << 47)))
 
 
 def _scaled(feature, x):
+    x = x if feature["mean"] else _round(x)
     x = feature["missing"] if math.isnan(x) and feature["missing"] is not None else x
     is_learned, transform = feature.get("normalised"), feature["transform"]
     if math.isnan(x) and not is_learned:
