@@ -254,6 +254,23 @@ def test_training_orders_the_updates_of_one_day(tmp_path, monkeypatch, has_joine
         shop.expect(ITEMS - {"i1"})
 
 
+def test_an_update_between_examples_of_its_day_is_not_a_clock_error(tmp_path, monkeypatch):
+    now = datetime.now(UTC)
+    zone = f"Etc/GMT{now.hour - 12:+}"  # it is about noon there
+    monkeypatch.setitem(JOB, "event_time", {"column": "day", "format": "%Y%m%d", "zone": zone})
+    monkeypatch.delitem(JOB, "join")
+    monkeypatch.delitem(JOB["serve"], "impressions")
+    examples = [{"user": n, "item": "i1", "click": 0, "day": f"{now:%Y%m%d}"} for n in range(100)]
+    with shop_in(tmp_path) as shop:
+        shop.run.target.pause("training")
+        shop.run.target.create_snapshot("paused")
+        shop.post("/v1/events/examples", examples)
+        shop.post("/v1/items", [{"item": "i0", "stock": 5, "brand": "b"}])
+        shop.post("/v1/events/examples", examples)
+        shop.run.target.resume("training")
+        shop.expect_attributes("i0", brand="b", stock=5)
+
+
 def test_a_challenger_adds_its_availability_rule_to_that_of_the_job(tmp_path, caplog):
     copy = str(tmp_path / "copy")
 

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import I64, Bool
 
 # Smaller errors are the ordinary skew between hosts.
 LEAST_JUMP_US = 15 * 60 * 1_000_000
@@ -28,6 +28,7 @@ _LEVEL = 9
 _UNUSUAL, _STEPS_AROUND = 8, 32
 # At the end of a log, a gap is trusted once more than this many event times follow it.
 _LONGEST_TAIL = 4
+_MINUTE_US, _DAY_US = 60_000_000, 86_400_000_000
 
 
 def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
@@ -51,8 +52,17 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
             # Neighbors that are closer to the wrong time than to the log may be wrong themselves.
             usual = nearest[2 * nearest <= _median(nearest) + max(after[0], _median(nearest))]
             run = corrected[begin : begin + length]
-            run[run == BELIEVED] = usual.max() if len(before) else usual[0]
+            earliest_us = min(nearest.min(), after[: length + _LEVEL].min())
+            is_wrong = (run == BELIEVED) & ~_is_more_precise(after[:length], earliest_us)
+            run[is_wrong] = usual.max() if len(before) else usual[0]
     return corrected
+
+
+def _is_more_precise(times: I64, neighbor_us: int) -> Bool:
+    """Mark exact times, such as those of item calls, that are ahead only because a neighbor has just a date or an hour."""
+    # In every time zone, hours begin on a quarter hour of UTC. The neighbor may be from the previous day.
+    is_coarse = neighbor_us % (15 * _MINUTE_US) == 0
+    return (times < neighbor_us + 2 * _DAY_US) & (times % _MINUTE_US > 0) & is_coarse
 
 
 def has_time_jump(times: I64, jump_us: int) -> bool:
