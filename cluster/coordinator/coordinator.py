@@ -230,6 +230,8 @@ class Coordinator:
                 match = partial(start.report_matches, plan, notify)
                 if not match() and plan.source.is_live:
                     threading.Thread(target=self._match_later, args=[match], daemon=True).start()
+                if names := ", ".join(start.uncompared):
+                    notify(f"init_from is unchecked so far: the first records lack IDs of {names}")
             if self._is_new:
                 store.next_generation()  # base snapshots may have been written at the previous generation
                 crash_point("start.commit_bases")
@@ -290,9 +292,11 @@ class Coordinator:
         job.lifecycle.woken.set()
 
     def _match_later(self, match: Callable[[], bool]) -> None:
-        """Compare an import with a stream that was empty at the start. Gives up after 36 hours."""
+        """Compare an import with a stream that lacked its IDs at the start. Gives up after 36 hours."""
         try:
-            any(self.job.lifecycle.stopped.wait(2**attempt) or match() for attempt in range(17))
+            for attempt in range(17):
+                if self.job.lifecycle.stopped.wait(2**attempt) or match():
+                    return
         except TrilithError as error:
             self.job.notify(f"init_from was not compared with the records: {error}")
 

@@ -2,6 +2,7 @@
 
 import copy
 import runpy
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,10 +18,14 @@ from tests.conditions import until
 from tests.e2e.jobs import job_text
 from tests.e2e.served_models import plan_of
 from tests.e2e.serving import serving
+from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app
 from trilith.engine import importing
+from trilith.ingest.log.writer import LogWriter
+from trilith.job import load_job
+from trilith.job.planner import resolve_plan
 from trilith.model.fids import make_fid
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import OPTIMIZERS
@@ -216,6 +221,27 @@ def test_an_empty_stream_is_compared_once_it_has_records(tmp_path):
         until(lambda: any("have 'soup', and the import has '0'" in note for note in notes))
 
 
+def test_a_feature_without_ids_is_reported_as_unchecked():
+    write("log", **LOG | {"user": [None] * ROWS})
+    output = train(0, init_from={"embeddings": {"item": "items", "user": "items"}})
+    assert "100% of the first 20 IDs of item" in output
+    assert "the first records lack IDs of user" in output
+
+
+def test_a_log_that_begins_with_items_is_compared_once_it_has_users(tmp_path):
+    keys = keys_of(init_from={"embeddings": {"user": "items"}}, store={"url": "job"})
+    source, events = {"format": "log", "path": "events/all"}, {"path": "events"}
+    Path("job.yaml").write_text(job_text(source=source, events=events, **keys))
+    plan, notes = resolve_plan(load_job(tmp_path / "job.yaml"), follow=True), []
+    start = importing.FileImport(plan, plan.init_from)
+    with closing(LogWriter(tmp_path / "events/all", SystemClock())) as log:
+        log.append(pa.record_batch({"item": [1, 2]}))
+        assert not start.report_matches(plan, notes.append)
+        log.append(pa.record_batch({"item": [1, 2], "user": [1, 99], "click": [0, 1]}))
+        assert start.report_matches(plan, notes.append)
+    assert notes == ["init_from has 50% of the first 2 IDs of user"]
+
+
 @pytest.mark.parametrize("scale", [0, 0.03, 5])
 def test_an_unsuitable_scale_is_named(scale):
     write("items/a", id=range(30), weight=[9] * 30, embedding=[[scale, -scale] * 2] * 30)
@@ -229,6 +255,15 @@ def test_only_an_added_or_changed_init_from_is_reported_as_ignored():
     train(0, "next")
     assert "ignored" not in train(100, "next")
     assert "init_from is ignored" in train(200, "next", init_from={"store": "job"})
+
+
+def test_a_replay_with_a_label_delay_can_be_resumed_once_it_has_finished():
+    delayed = {"label": {"column": "click", "delay": "100s"}, "init_from": None}
+    resume = {"store": "job", "resume": True}
+    train(300, **delayed)
+    assert "still waiting" in train(name="new", fails=True, init_from=resume)
+    train(2 * ROWS, **delayed)
+    train(name="new", init_from=resume)
 
 
 def test_a_loaded_model_regains_no_deleted_id_from_other_records():

@@ -18,6 +18,7 @@ from trilith.base.errors import SpecError
 from trilith.base.units import RoutineMessage
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.sources.files import READ_ERRORS, find_files
+from trilith.job.errors import JobFileError
 from trilith.job.model_spec import ModelSpec
 from trilith.job.plan import Plan
 from trilith.model.columns.arrow import as_lists, null_mask, to_simplest_type
@@ -100,6 +101,8 @@ class FileImport:
         # Features that share a slot may name the same files, which are imported only once.
         distinct = {(self._features[name].slot, url): name for name, url in self._urls.items()}
         self._imported = list(distinct.values())
+        features = map(self._features.get, self._urls)
+        self.uncompared = {f.name: f for f in features if isinstance(f, ValueFeature)}
         self.url: None = None  # there is no source store
         self.reported = ("starting from the files of init_from",)
 
@@ -224,30 +227,36 @@ class FileImport:
             notify(f"{len(ids):,} imported IDs, such as {ids[:2]}, share a hash and so a vector")
 
     def report_matches(self, plan: Plan, notify: Notify) -> bool:
-        """Report the imported share of the IDs in the first records. Return False if there are too few records."""
+        """Report the imported share of the IDs in the first records. Return whether every feature has been compared."""
         spec, explode = plan.examples.features, plan.examples.explode
-        features = [f for f in map(self._features.get, self._urls) if isinstance(f, ValueFeature)]
+        features = [*self.uncompared.values()]
         if not features or plan.sample is None:
             return True
         names = plan.examples.columns if explode or spec.computed else {f.column for f in features}
-        heads = [chunk[:5_000] for chunk in islice(plan.sample.first_chunks([*names], 1), 8)]
+        try:
+            heads = [chunk[:5_000] for chunk in islice(plan.sample.first_chunks([*names], 1), 8)]
+        except JobFileError:  # no record has the column yet, as in a stream that begins with items
+            return False
         if sum(map(len, heads)) < 2:
             return False
         raw = concat_batches([explode.explode(h).columns if explode else h for h in heads])
         records = spec.with_computed_columns(raw)[0]
         for feature in features:
             fids, texts = extract_id_strings([feature], records, spec.missing)
+            if not len(fids):
+                continue
+            del self.uncompared[feature.name]
             is_new, example = np.ones(len(fids), np.bool_), None
             for _, _, ids, imported, _ in self.read(feature.name, only_ids=True):
                 is_new &= ~np.isin(fids, imported)
                 example = example or next(filter(None, map(str, ids.drop_null())), None)
-            share = np.count_nonzero(~is_new) / max(len(fids), 1)
+            share = np.count_nonzero(~is_new) / len(fids)
             note = f"init_from has {share:.0%} of the first {len(fids):,} IDs of {feature.name}"
             if is_few := is_new.any() and share < 0.5:
                 note += f"; check the spelling: the records have {texts[is_new][0].decode()!r}"
                 note += f", and the import has {example!r}" if example else ""
             notify(note if is_few else RoutineMessage(note))
-        return True
+        return not self.uncompared
 
 
 def _new_rows(table: TableSpec, fids: U64, weights: F32) -> TableDelta:

@@ -11,8 +11,10 @@ from trilith.base.errors import (
     FileMissingError,
     IncompatibleModelError,
     NoCheckpointError,
+    SpecError,
 )
 from trilith.base.redaction import redact_url
+from trilith.ingest.sources.passes import LABELS, partition_name_in_pass
 from trilith.job.model_spec import AnySpec, TrainedModel
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import find_incompatibilities, scorer_tables
@@ -100,6 +102,10 @@ def plan_warm_start(
     reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.messages())
     worker = b""
     if resumes:
+        for name, offset in manifest.positions.items():
+            if manifest.positions.get(partition_name_in_pass(name, LABELS), offset) < offset:
+                advice = "finish that job's replay with its label delay, or remove init_from.resume"
+                raise SpecError(f"labels are still waiting in store {where}; {advice}")
         # The tables of a feed's scorer hold its catalog, so they cannot start empty.
         renewed = (dropped - scorer_tables(stored, job)).union(found.new_state)
         # A new model need not predict like its source, and `reported` says if it may not.
