@@ -12,7 +12,7 @@ from trilith.model.recommender.kernels.merges import LATEST
 from trilith.model.recommender.tables import ITEMS, as_float64
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F64
+    from trilith.base.arrays import F64, Bool
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.retrieval import Retrieval
@@ -90,7 +90,7 @@ class ExplorationPayoff:
         sampled = exposure.arrivals_at_ages(_SAMPLED_AGES, feed.arrivals, self._pull)
         fids = self._retrieval.state.item_fids(np.append(promising, sampled))
         keys = np.append(fids, exposure.global_counter_keys[:1])
-        rows = self._pull({OUTCOMES: keys, ITEMS: fids[: len(promising)]})
+        rows = self._pull({OUTCOMES: keys, ITEMS: fids})
         outcomes = Outcomes.from_rows(rows[OUTCOMES])
         if not outcomes.views[-1]:
             return Payoff()
@@ -102,25 +102,30 @@ class ExplorationPayoff:
         earned = max(later.sum() / (len(later) + 1), outcomes.clicks[-1] / (items + 1))
         earned += _COMING_VIEWS * outcomes.overall_ctr
         # An item that has no events besides its clicks in this feed must have been discovered by the feed's exploration.
-        is_own_find = as_float64(rows[ITEMS])[:, -1] <= clicks
-        own_share = (clicks[is_own_find].sum() + 1) / (clicks.sum() + 1)
+        is_own_find = as_float64(rows[ITEMS])[:, -1] <= outcomes.clicks[:-1]
+        own_share = (clicks[is_own_find[: len(clicks)]].sum() + 1) / (clicks.sum() + 1)
         traffic = min(earned / _FULL_CLICKS + own_share, 1)
         dispersion = rate_dispersion(Outcomes(outcomes.rows[len(promising) :]))
         differences = min(dispersion / _FULL_DISPERSION + earned / _ABUNDANT_CLICKS, 1)
         outside = self._retrieval.total_event_weight(self._pull) - outcomes.clicks[-1]
         return Payoff(
             float(max(traffic * differences, LEAST_PAYOFF)),
-            _factors_by_arrival(outcomes, outside / (items + 1)),
+            _factors_by_arrival(outcomes, outside / (items + 1), is_own_find),
         )
 
 
-def _factors_by_arrival(outcomes: Outcomes, outside_per_item: float) -> tuple[F64, F64] | None:
+def _factors_by_arrival(
+    outcomes: Outcomes, outside_per_item: float, is_own_find: Bool
+) -> tuple[F64, F64] | None:
     """Return Payoff.by_arrival: factors that lower the exploration bonus of old items, and raise that of young ones.
 
     Old items need less exploration, because events from outside the feed have already shown how popular they are.
+    Young items keep their advantage only as far as unproven items, which are young or have no such events, reach the
+    overall click rate. Otherwise, a steady supply of weak new items would fill the slates.
     Return None if no item is old or there are no such events.
 
     outside_per_item: The mean number of events per item, not counting the feed's own clicks.
+    is_own_find: Whether each item has no events besides those clicks.
     """
     young_since_s = outcomes.rows[-1, 0, LATEST] - _YOUNG_S
     span_s = young_since_s - outcomes.first_seen_s[-1]
@@ -128,7 +133,11 @@ def _factors_by_arrival(outcomes: Outcomes, outside_per_item: float) -> tuple[F6
         return None
     ages = _SAMPLED_AGES[::-1]
     certainty = np.sqrt(1 + outside_per_item * ages**2)
-    return young_since_s - span_s * ages, min(certainty[0], _MOST_RAISE) / certainty
+    is_unproven = is_own_find | (outcomes.first_seen_s[:-1] > young_since_s)
+    expected = outcomes.views[:-1][is_unproven].sum() * outcomes.overall_ctr
+    success = min((outcomes.clicks[:-1][is_unproven].sum() + 1) / (expected + 1), 1)
+    of_oldest = min(_MOST_RAISE / certainty[0], 1)
+    return young_since_s - span_s * ages, of_oldest * (certainty[0] / certainty) ** success
 
 
 def rate_dispersion(outcomes: Outcomes) -> float:

@@ -88,3 +88,21 @@ def test_outside_events_move_the_bonus_from_old_items_to_young_ones(days, old, y
     assert bonus(model, exclude=["young"]) == old
     assert bonus(model, exclude=["old"]) == young
     assert bonus(model, FULL, exclude=["young"]) == 0.85
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("age_days", [1, 10])
+@pytest.mark.parametrize(("views", "success"), [(0, 1), (10, 1 / 2), (90, 1 / 10)])
+def test_young_items_lose_their_larger_bonus_if_earlier_new_items_failed(age_days, views, success):
+    model = trilith.Model("recommender", label="click", time="time")
+    times_s = 1_700_000_000 + 86_400 * np.arange(32)
+    log = [{"user": day, "item": "old", "time": int(time)} for day, time in enumerate(times_s)]
+    log.insert(-age_days, log[-age_days - 1] | {"user": None, "item": "weak"})
+    model.fit([*log, log[-1] | {"user": None, "item": "young"}])
+    # The smoothed overall click rate is 0.1, and the old item gets all clicks.
+    order = np.random.default_rng(0).permutation(900)
+    items = np.where(order < 900 - views, "old", "weak")
+    shown = {"user": range(100, 1_000), "item": items, "click": order < 99}
+    model.partial_fit(shown | {"time": [times_s[-1]] * 900, "position": [0] * 900})
+    assert bonus(model, exclude=["young", "weak"]) == 0.425
+    assert bonus(model, exclude=["old", "weak"]) == 0.425 * 3**success
