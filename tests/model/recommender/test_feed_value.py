@@ -11,6 +11,7 @@ import trilith
 from trilith.job.model_recipe import ModelRecipe
 from trilith.model.columns.packed import pack_column, packed_column_name
 from trilith.model.features.rows import InputRows
+from trilith.model.recommender import label_model
 from trilith.model.recommender.label_sums import AddUserLabels, read_user_sums
 
 pytestmark = pytest.mark.system
@@ -146,6 +147,27 @@ def test_an_absurd_first_amount_does_not_spoil_the_means(loss, first):
         model.partial_fit([{"user": 0, "item": 0, "click": True, "watch": float(amount)}])
     slate = best(model.partial_fit(LOG | {"watch": CLICK * np.where(IS_ODD, 90.0, 5)}))
     assert slate.heads["watch"] == pytest.approx(90, rel=0.15)
+
+
+@pytest.mark.parametrize("own_label", [0, 1])
+@pytest.mark.parametrize(
+    ("loss", "lift"), [("logistic", np.log(4 / 3)), ("poisson", np.log(4 / 3)), ("squared", 0.2)]
+)
+def test_training_inputs_do_not_depend_on_the_labels_of_their_batch(
+    monkeypatch, loss, lift, own_label
+):
+    model = feed({"buy": 1}, BOUGHT | {"loss": loss})
+    # Item 1 has two labels of 1, which are smoothed toward the overall mean of 0.5 by four more (eight if squared).
+    model.fit({"user": range(4), "item": [0, 1, 1, 0], "click": [1] * 4, "buy": [0, 1, 1, 0]})
+    item_lifts, pack = [], label_model.pack_examples
+
+    def record_inputs(inputs, *others):
+        item_lifts.extend(inputs[:, 0])
+        return pack(inputs, *others)
+
+    monkeypatch.setattr(label_model, "pack_examples", record_inputs)
+    model.partial_fit([{"user": 9, "item": 1, "click": 1, "buy": own_label}])
+    assert item_lifts == pytest.approx([lift])
 
 
 def test_a_login_moves_the_sums_of_a_guest_once():

@@ -200,7 +200,12 @@ class LabelModel:
             total = entries[is_known].sum(axis=0)
             if sums.overall[0, NONZERO] or total[NONZERO]:
                 scale = _Scale(label.spec.loss.link, sums.overall[0] + total)
-                inputs, logits = self._inputs(at, pairs, groups, scale, sums)
+                # Inputs must not depend on this batch's labels. Large labels would raise the overall mean and
+                # lower every lift, so the regression would learn that groups with low means earn more.
+                earlier = scale
+                if sums.overall[0, NONZERO]:
+                    earlier = _Scale(label.spec.loss.link, sums.overall[0])
+                inputs, logits = self._inputs(at, pairs, groups, earlier, sums)
                 targets, importance = scale.targets(values[is_known], counts[is_known])
                 if weights is not None:
                     importance = weights[is_known] * (1 if importance is None else importance)
