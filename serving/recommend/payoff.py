@@ -35,7 +35,7 @@ _ABUNDANT_CLICKS = 1_000
 _COMING_VIEWS = 100
 # An item counts as young up to this age. It may still become popular, even if it has had few events so far.
 _YOUNG_S = 7 * 86_400
-# The largest factor by which _factors_by_arrival() raises the exploration bonus of young items.
+# The largest factor by which _with_ages() raises the exploration bonus of young items.
 _MOST_RAISE = 1.5
 
 
@@ -45,10 +45,12 @@ class Payoff(NamedTuple):
     overall: The factor for all items, from LEAST_PAYOFF (little gain) to 1 (explore at full strength).
     by_arrival: A further factor that depends on when an item was first seen. It is a pair of arrays to interpolate
         between: ascending times in seconds, and the factor at each time. None treats items of all ages alike.
+    success: The click rate of unproven items relative to the overall rate, at most 1. See _with_ages().
     """
 
     overall: float = 1.0
     by_arrival: tuple[F64, F64] | None = None
+    success: float = 1.0
 
     def scale_deviations(self, deviations: F64, outcomes: Outcomes) -> F64:
         """Scale the candidates' standard deviations, which set their exploration bonus under the default policy."""
@@ -62,7 +64,7 @@ class Payoff(NamedTuple):
 
         Trials use only a slate's last position and cost little, so they are reduced less than other exploration.
         """
-        return math.sqrt(self.overall)
+        return math.sqrt(max(self.overall * self.success, LEAST_PAYOFF))
 
 
 class ExplorationPayoff:
@@ -108,21 +110,19 @@ class ExplorationPayoff:
         dispersion = rate_dispersion(Outcomes(outcomes.rows[len(promising) :]))
         differences = min(dispersion / _FULL_DISPERSION + earned / _ABUNDANT_CLICKS, 1)
         outside = self._retrieval.total_event_weight(self._pull) - outcomes.clicks[-1]
-        return Payoff(
-            float(max(traffic * differences, LEAST_PAYOFF)),
-            _factors_by_arrival(outcomes, outside / (items + 1), is_own_find),
-        )
+        overall = float(max(traffic * differences, LEAST_PAYOFF))
+        return _with_ages(overall, outcomes, outside / (items + 1), is_own_find)
 
 
-def _factors_by_arrival(
-    outcomes: Outcomes, outside_per_item: float, is_own_find: Bool
-) -> tuple[F64, F64] | None:
-    """Return Payoff.by_arrival: factors that lower the exploration bonus of old items, and raise that of young ones.
+def _with_ages(
+    overall: float, outcomes: Outcomes, outside_per_item: float, is_own_find: Bool
+) -> Payoff:
+    """Return a payoff that lowers the exploration bonus of old items, and raises that of young ones.
 
     Old items need less exploration, because events from outside the feed have already shown how popular they are.
     Young items keep their advantage only as far as unproven items, which are young or have no such events, reach the
     overall click rate. Otherwise, a steady supply of weak new items would fill the slates.
-    Return None if no item is old or there are no such events.
+    All ages are treated alike if no item is old or there are no such events.
 
     outside_per_item: The mean number of events per item, not counting the feed's own clicks.
     is_own_find: Whether each item has no events besides those clicks.
@@ -130,14 +130,15 @@ def _factors_by_arrival(
     young_since_s = outcomes.rows[-1, 0, LATEST] - _YOUNG_S
     span_s = young_since_s - outcomes.first_seen_s[-1]
     if span_s <= 0 or outside_per_item <= 0:
-        return None
+        return Payoff(overall)
     ages = _SAMPLED_AGES[::-1]
     certainty = np.sqrt(1 + outside_per_item * ages**2)
     is_unproven = is_own_find | (outcomes.first_seen_s[:-1] > young_since_s)
     expected = outcomes.views[:-1][is_unproven].sum() * outcomes.overall_ctr
     success = min((outcomes.clicks[:-1][is_unproven].sum() + 1) / (expected + 1), 1)
     of_oldest = min(_MOST_RAISE / certainty[0], 1)
-    return young_since_s - span_s * ages, of_oldest * (certainty[0] / certainty) ** success
+    factors = of_oldest * (certainty[0] / certainty) ** success
+    return Payoff(overall, (young_since_s - span_s * ages, factors), float(success))
 
 
 def rate_dispersion(outcomes: Outcomes) -> float:

@@ -5,7 +5,7 @@ import pytest
 
 import trilith
 from trilith.model.recommender.exposure import Outcomes
-from trilith.serving.recommend.payoff import rate_dispersion
+from trilith.serving.recommend.payoff import Payoff, rate_dispersion
 
 ITEMS = 60
 FULL = trilith.Explore()
@@ -106,3 +106,8 @@ def test_young_items_lose_their_larger_bonus_if_earlier_new_items_failed(age_day
     model.partial_fit(shown | {"time": [times_s[-1]] * 900, "position": [0] * 900})
     assert bonus(model, exclude=["young", "weak"]) == 0.425
     assert bonus(model, exclude=["old", "weak"]) == 0.425 * 3**success
+
+
+@pytest.mark.parametrize(("success", "factor"), [(1, 1), (0.25, 0.5), (0, 0.2**0.5)])
+def test_trials_shrink_but_continue_if_new_items_fail(success, factor):
+    assert Payoff(success=success).trial_factor == pytest.approx(factor)
