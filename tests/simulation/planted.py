@@ -108,7 +108,7 @@ BUGS = {
     "deletion": Bug(
         "a leader publishes the deleted rows that a rollback has restored",
         Shard.begin_seal,
-        "self.remove(self._forgetting_tables, self._forgotten)",
+        "self.remove_forgotten()",
         "pass",
     ),
     "held-deletion": Bug(
