@@ -150,10 +150,8 @@ def test_an_absurd_first_amount_does_not_spoil_the_means(loss, first):
 
 
 @pytest.mark.parametrize("own_label", [0, 1])
-@pytest.mark.parametrize(
-    ("loss", "lift"), [("logistic", np.log(4 / 3)), ("poisson", np.log(4 / 3)), ("squared", 0.2)]
-)
-def test_training_inputs_do_not_depend_on_the_labels_of_their_batch(
+@pytest.mark.parametrize(("loss", "lift"), [("poisson", np.log(4 / 3)), ("squared", 0.2)])
+def test_inputs_of_amounts_do_not_depend_on_the_labels_of_their_batch(
     monkeypatch, loss, lift, own_label
 ):
     model = feed({"buy": 1}, BOUGHT | {"loss": loss})

@@ -200,10 +200,11 @@ class LabelModel:
             total = entries[is_known].sum(axis=0)
             if sums.overall[0, NONZERO] or total[NONZERO]:
                 scale = _Scale(label.spec.loss.link, sums.overall[0] + total)
-                # Inputs must not depend on this batch's labels. Large labels would raise the overall mean and
+                # An amount's inputs must not depend on this batch's labels. Large labels would raise the overall mean and
                 # lower every lift, so the regression would learn that groups with low means earn more.
+                # A binary label has no large values, and a cold feed earned less if its mean left out the batch.
                 earlier = scale
-                if sums.overall[0, NONZERO]:
+                if sums.overall[0, NONZERO] and label.spec.loss.link != "logit":
                     earlier = _Scale(label.spec.loss.link, sums.overall[0])
                 inputs, logits = self._inputs(at, pairs, groups, earlier, sums)
                 targets, importance = scale.targets(values[is_known], counts[is_known])
