@@ -184,7 +184,10 @@ def _may_be_shortened(text: U8, begin: int, point: int, end: int) -> bool:
     if at < end:
         return bool(2 < end - at < 5 and text[at] | 32 == _E and text[at + 1] == MINUS)
     places = end - point - 1
-    is_binary = end - begin > 7 and places < 8 and np.int64(digits) % 5**places == 0
+    divisor = 1
+    for _ in range(places):  # 5**places could raise, which a kernel without the GIL must not
+        divisor *= 5
+    is_binary = end - begin > 7 and places < 8 and np.int64(digits) % divisor == 0
     is_tiny = places > 4 and digits < 100 and text[begin] == ZERO
     return bool(is_binary or is_tiny or (places > 6 and point - begin <= 5))
 
