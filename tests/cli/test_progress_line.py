@@ -151,7 +151,7 @@ def test_the_joiners_lines_fit_and_keep_every_count(rng) -> None:
     for _ in range(50):
         text = join._format_progress(SimpleNamespace(counts=Counts(), waiting_count=1))
         assert max(map(len, text.splitlines())) <= 100
-        assert len(re.findall(r"\d [a-z]", text)) == 14
+        assert len(re.findall(r"\d [a-z]", text)) == 15
 
 
 def test_the_steps_of_ps_admin_fit(rng, capsys) -> None:
