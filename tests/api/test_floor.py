@@ -143,7 +143,7 @@ def test_guard_sees_predictions_before_base_rate_shrinkage():
 
         class Observer:
             reset = record_rejected = staticmethod(lambda *_: None)
-            observe = staticmethod(lambda _, predictions, __: found.extend(predictions))
+            observe = staticmethod(lambda _, predictions, *__: found.extend(predictions))
 
         model._fitted.engine.ledger._observer = Observer()
         model.partial_fit(table())
